@@ -1,7 +1,7 @@
 """The price of a request: the sum of its quantities (seconds, bytes, joules, ...) times the weights of the objective.
 
-The reward is minus the price.  Outcomes, simulators and predictions have the quantities as attributes, and only this module applies
-weights.  To add a term, add a weight to `Objective` and a line to `TERMS`.
+This price is also called the cost, and the reward is minus it.  Outcomes, simulators and predictions have the quantities as attributes,
+and only this module applies weights.  To add a term, add a weight to `Objective` and a line to `TERMS`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
     device --- uplink --- edge --- wan --- cloud        one route for each edge that the device reaches
     device --- cloud_uplink --------------- cloud        and perhaps a direct one
 
+A route has one or two legs, each a link with the server at its end.
 A device chooses the route first. Its policy then sees that route, and decides variant, exit and cuts. So every policy works with any number
 of edges, and an edge that joins needs no training. On the direct route, the policy sees the cloud as the edge, with nothing above it.
 
@@ -83,6 +84,7 @@ class UsualRequest:
     """Mean bytes sent to the cloud, over the requests that the cloud computes."""
     cloud_s: float = 0.0
     cloud_share: float = 0.0
+    """Share of the offloaded requests that compute in the cloud."""
 
 
 @dataclass(slots=True)
@@ -214,6 +216,6 @@ def _score_price_s(router: Router, route: Route, index: int) -> float:
     cloud_share = min(usual.cloud_share, MOST_CLOUD_SHARE)
     # Gumbel's trick: the route with the lowest log(-log(chance)) - log(weight) is drawn with a probability in proportion to its weight.
     chance = max(hash_to_fraction(router.salt, MAX_EDGES * router.turn + index), 1e-9)
-    drawn = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)
+    random_term = math.log(-math.log(chance)) - (1 - usual.cloud_share) * math.log(route.cores / edge.time_factor)
     spread_s = SPREAD * usual.edge_s * router.crowd / (1 + router.crowd)
-    return (1 - cloud_share) * on_edge_s + cloud_share * in_cloud_s + edge.delay_s + spread_s * drawn
+    return (1 - cloud_share) * on_edge_s + cloud_share * in_cloud_s + edge.delay_s + spread_s * random_term

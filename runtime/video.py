@@ -75,8 +75,11 @@ def hide_password(source: str) -> str:
     if not _is_stream(source):
         return source
     scheme, _, rest = source.partition("://")
-    place = re.split(r"[/?#]", rest)[0].rpartition("@")[2]
-    return f"{scheme}://{place if _PLACE.fullmatch(place) else '...'}"
+    head, *tail = re.split(r"[/?#]", rest)
+    place = head.rpartition("@")[2]
+    if "@" in "".join(tail) or not _PLACE.fullmatch(place):  # a later "@" may end a password that has one of those characters
+        place = "..."
+    return f"{scheme}://{place}"
 
 
 def read_frames(source: str) -> Generator[VideoFrame]:

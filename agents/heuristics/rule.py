@@ -1,4 +1,7 @@
-"""The base of rules without memory, which decide one request or many at once."""
+"""The base of rules without memory, which decide one request or many at once.
+
+In shapes, D is the number of decisions and N that of requests.  A `RawState` has the observations of N requests as arrays.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ class Rule(ABC):
 
 
 class Cuts:
-    """Seconds and bytes of D decisions with a cut between device and edge, by the profile's means."""
+    """Simple estimates for baselines such as Neurosurgeon: each decision's mean time on device, edge and uplink, without queues."""
 
     def __init__(self, cost_model: CostModel) -> None:
         self.device_s, self.edge_s = (cost_model.mean(name)[:, None] for name in ("device_s", "edge_s"))
@@ -55,21 +58,22 @@ class Cuts:
         """bool [D, 1]"""
         self._uplink_bytes = cost_model.mean("uplink_bytes")[:, None]
         self._per_file_byte = (cost_model.mixture @ cost_model.per_file_byte["uplink_bytes"])[:, None]
+        """[D, 1] further bytes on the uplink for each byte by which a picture file is larger than the mean."""
         self._mean_file_bytes = cost_model.files.mean_bytes if cost_model.files is not None else 0.0
 
     def estimate_computing_s(self, raw: RawState) -> tuple[FloatArray, FloatArray]:
         """`device_s` and `edge_s` on the machines of N requests, [D, N] or [D, 1] each."""
-        edge, device = raw.machines[:2] if raw.machines is not None else (1.0, 1.0)
-        return self.device_s * device, self.edge_s * edge
+        edge_factor, device_factor = raw.machines[:2] if raw.machines is not None else (1.0, 1.0)
+        return self.device_s * device_factor, self.edge_s * edge_factor
 
     def estimate_sending_s(self, raw: RawState) -> FloatArray:
         """[D, N] time to send each decision's data at the uplink's estimated rate.  A picture file counts with its actual size."""
         input_bytes = raw.input_bytes
         if input_bytes is None:
-            more = 0.0
+            more_bytes = 0.0
         else:
-            more = self._per_file_byte * (input_bytes - self._mean_file_bytes)
-        return (self._uplink_bytes + more) / np.maximum(raw.uplink_rate_bytes_per_s, SLOWEST_BYTES_PER_S)
+            more_bytes = self._per_file_byte * (input_bytes - self._mean_file_bytes)
+        return (self._uplink_bytes + more_bytes) / np.maximum(raw.uplink_rate_bytes_per_s, SLOWEST_BYTES_PER_S)
 
 
 SLOWEST_BYTES_PER_S = 1.0

@@ -4,6 +4,9 @@ A bundle is data, and loading it runs no code.  The manifest contains the networ
 (the catalogue), digests, and the policy's provenance.  `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and
 finiteness of the tensors, and raises InvalidBundle if any is wrong.
 
+A network only corrects a rule: its score of a candidate is its output minus the weight `kappa` times the root of the prior cost, which
+is the candidate's queue price above the best one's.  So with output weights of 0, a bundle decides as the queue price.
+
 `save_bundle` is `pack_bundle`, which computes digests and files, and then a write.  `load_bundle` is `read_bundle` and then `open_bundle`,
 which verifies files in memory.  `BundlePolicy` (policy.py) decides with a loaded bundle.
 """
@@ -130,6 +133,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         cost_model = msgspec.structs.replace(self.manifest.cost_model, job=other.manifest.cost_model.job)
         shape = msgspec.structs.replace(self.manifest.network, state_size=other.manifest.tau_network.state_size)
         arrays = self.arrays | {name: array for name, array in other.arrays.items() if name.startswith(TAU_PREFIX)}
+        # A training job adds fields to the state.  The network for requests gets weights of 0 for them.
         arrays["state_weight"] = np.pad(arrays["state_weight"], [(0, 0), (0, shape.state_size - self.manifest.network.state_size)])
         manifest = msgspec.structs.replace(
             self.manifest,
@@ -293,7 +297,7 @@ def _reduce_to_rule(manifest: BundleManifest, files: BundleFiles) -> Bundle:
         tau_network=manifest.tau_network and replace(manifest.tau_network, state_size=size),
         feature_schema=get_schema(manifest.cost_model),
     )
-    # All weights are 0, and kappa is 1.  So the scores follow the prior cost alone (network.py).
+    # All weights are 0, and kappa is 1.  So the scores follow the prior cost alone.
     arrays = {name: np.full(shape, name.endswith("kappa"), np.float32) for name, shape in _list_tensor_shapes(manifest).items()}
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 
@@ -352,6 +356,7 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     num_state = len(list_state_fields(manifest.cost_model))
     num_candidate = len(CANDIDATE_FIELDS)
     if OLDER_FEATURES.fullmatch(manifest.feature_schema):
+        # Their sizes are no longer known, so any pass.  `open_bundle` then drops the weights.
         num_state = manifest.network.state_size
         num_candidate = manifest.network.candidate_size
     elif manifest.feature_schema != schema:
@@ -415,7 +420,7 @@ def _decode_weights(data: bytes, expected: dict[str, tuple[int, ...]], path: Pat
 
 
 def _hash_manifest(manifest: BundleManifest, written: dict[str, Any] | None = None) -> str:
-    """SHA-256 of the manifest's fields; with `written`, of the fields that it has."""
+    """SHA-256 of the manifest's fields; with `written`, the JSON object of its file, only of the fields in that file."""
     fields = msgspec.to_builtins(manifest, order="deterministic")
     return _sha256(msgspec.json.encode(fields if written is None else _as_written(fields, written)))
 

@@ -35,10 +35,13 @@ class TrainingPhase(NamedTuple):
 
 
 class _Episodes(NamedTuple):
+    """Held-out episodes of one kind: those of the scenario, or varied ones, which have other links and loads."""
+
     suffix: str
     """Suffix of the names of the scores on these episodes."""
     held_out: HeldOut
     share: float
+    """Share of this kind among the episodes of the training."""
 
 
 class EvalCallback(BaseCallback):
@@ -76,7 +79,8 @@ class EvalCallback(BaseCallback):
         """Start another phase.  `best` stays until a bundle has less cost."""
         self.phase = phase
         self._due = np.linspace(0, phase.num_steps, self._num_evaluations + 1)[1:].astype(int).tolist()
-        if phase.first_step:  # the first update of the policy for tau imitates a rule, and may be its best
+        """Steps of this phase at which an evaluation is still due."""
+        if phase.first_step:  # the phase for tau: its first update imitates a rule, and may be its best
             self._due.insert(0, 1)
 
     def resume(self, timesteps: int) -> None:
@@ -135,6 +139,7 @@ class EvalCallback(BaseCallback):
         bundle = Bundle(manifest=self._manifest, arrays=arrays)
         choose = make_network_chooser(bundle.build_network(), bundle.build_tau_network())
         costs = [each.held_out.costs(choose) for each in self._episodes]
+        # A network learns corrections to the queue price.  Without them, the bundle is that rule, and it is the first `best`.
         self.best = self.best or self._save(bundle.as_rule(), self._rule_costs)
         best_costs = [self.best.manifest.scores.get(f"learned{each.suffix}", np.inf) for each in self._episodes]
         is_best = (

@@ -1,4 +1,9 @@
-"""PPO and DQN for a fleet: one policy learns from the steps of all devices (agents/wrappers/device_steps.py)."""
+"""PPO and DQN for a fleet: one policy learns from the steps of all devices (agents/wrappers/device_steps.py).
+
+A step of an environment decides the next request of any of its devices.  So the agents here ignore the environment's rewards.
+They learn from the cost of each step's own request, and take the next step of the same device as its successor.
+A step is complete once both are known.  Arrays [T, N] have T steps of N environments.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +75,7 @@ def estimate_advantages(steps: SortedSteps, rewards: NDArray[Any], values: NDArr
 
 
 def _take_steps(agent: BaseAlgorithm, reward_scale: float) -> tuple[SortedSteps, NDArray[Any]]:
-    """The steps and their rewards, which are near 0 on average."""
+    """The steps since the last call, and their rewards [T, N]: the mean cost minus the cost of the step, times `reward_scale`."""
     assert agent.env is not None
     steps: SortedSteps = agent.env.env_method("take_steps", indices=0)[0]
     usual_cost = steps.costs[steps.is_complete].mean() if steps.is_complete.any() else 0.0
@@ -104,6 +109,7 @@ class FleetDQN(ExploringDQN):
         return result
 
     def _store_transition(self, replay_buffer: ReplayBuffer, buffer_action: NDArray[Any], new_obs: Any, *args: Any, **kwargs: Any) -> None:
+        """Called by stable-baselines3 after each step.  Only note the step, because its cost and successor are not known yet."""
         self._collected.append((self._last_obs, buffer_action))
         self._last_obs = new_obs
 

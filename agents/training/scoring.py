@@ -2,6 +2,7 @@
 
     logit_k = kappa * (net(state, candidate_k) - sqrt(prior_cost_k))
 
+The prior cost is a candidate's cost by the rule "queue price", minus that of the cheapest allowed candidate.
 The last layer of `net` is initialised to zero, so an untrained policy is the queue price (agents/heuristics/queue_price.py).  Training
 corrects its estimate of a decision's effect on later requests.  The input of `net` is physical features of a candidate, such as times and
 bytes, so the number of candidates may differ between models.  `agents/learned/network.py` is the same function in numpy.
@@ -29,7 +30,7 @@ from drlctl.agents.learned.network import MASKED_LOGIT, Float32, NetworkShape
 from drlctl.agents.training.configs import NetworkConfig
 
 ObsTensors = dict[str, Tensor]
-"""{"state": [N, S], "candidates": [N, K, F], "mask": [N, K]}; float32"""
+"""{"state": [N, S], "candidates": [N, K, F], "mask": [N, K]}; float32.  N observations have K candidates, with S and F features."""
 OUTPUT_GAIN = 0.3
 """Factor on the last layer.  It sets how fast the corrections grow beside the prior."""
 LEAST_DEVIATION = 0.05
@@ -79,7 +80,7 @@ class Standardiser(nn.Module):
 
 
 def take_root(values: Tensor) -> Tensor:
-    """The square root with the argument's sign."""
+    """The square root with the argument's sign.  It enlarges the small differences between good candidates, and shrinks large ones."""
     return values * values.abs().add_(1e-30).rsqrt_()
 
 
@@ -170,7 +171,7 @@ class CandidateScorer(nn.Module):
 
 
 class StateValue(nn.Module):
-    """The value [N, 1] of a state, computed from its features, those of the prior's candidate, and the mean over allowed candidates."""
+    """The value [N, 1] of a state, from its features, those of the candidate with the least prior cost, and the allowed ones' mean."""
 
     def __init__(self, shape: NetworkShape, hidden_size: int) -> None:
         super().__init__()

@@ -9,6 +9,7 @@ in units of the group's standard deviation, because episodes with bad links woul
 noise of arrivals and links, which a value network cannot know.  So there is no use for one.
 
 A million requests are only some hundred episodes, too few to find a saving of a percent.  So the first update imitates a tuned rule.
+A group is GROUP_SIZE adjacent environments that play the same episode.  N is the number of environments, and R that of an episode's steps.
 Sources: Kool, van Hoof, Welling, "Buy 4 REINFORCE samples, get a baseline for free!", 2019; Shao et al., arXiv 2402.03300, section 4.1.
 """
 
@@ -48,7 +49,9 @@ class Decided(NamedTuple):
     log_probability: NDArray[np.float32]
     env: NDArray[np.int64]
     request: NDArray[np.int64]
+    """The step of the episode at which it was decided."""
     round: NDArray[np.int64]
+    """The number of rounds that the job had finished then."""
     advised_tau: NDArray[np.int64]
     """The tau that the tuned rule would have chosen."""
 
@@ -82,6 +85,7 @@ class TauPPO(PPO):
     """PPO for tau.  It needs an SB3VecEnv of a TauEnv, and updates after each episode of all environments."""
 
     _has_imitated_now = False
+    """Whether the last rollout was the first one, after which the policy imitates the rule."""
 
     def collect_rollouts(self, env: VecEnv, callback: BaseCallback, rollout_buffer: RolloutBuffer, n_rollout_steps: int) -> bool:
         """Run the episodes, and replace the rollout buffer by one with the decisions that took effect."""
@@ -119,14 +123,16 @@ class TauPPO(PPO):
             actions = np.zeros(env.num_envs, np.int64)
             due = env.get_job_row("tau_due").nonzero()[0]
             if len(due):
-                seen = [features[name][due] for name in ("state", "candidates", "mask")]
+                state_candidates_mask = [features[name][due] for name in ("state", "candidates", "mask")]
                 with torch.no_grad():
-                    distribution = self.policy.get_distribution(_to_tensors(*seen))
+                    distribution = self.policy.get_distribution(_to_tensors(*state_candidates_mask))
                     drawn = distribution.sample()
                     log_probability = distribution.log_prob(drawn).numpy()
                 actions[due] = drawn.numpy()
-                where = (due, np.full(len(due), len(request_rewards)), env.get_job_row("num_rounds")[due].astype(np.int64))
-                parts.append(Decided._make([*seen, actions[due], log_probability, *where, env.advise_taus()[due]]))
+                env_request_round = (due, np.full(len(due), len(request_rewards)), env.get_job_row("num_rounds")[due].astype(np.int64))
+                parts.append(
+                    Decided._make([*state_candidates_mask, actions[due], log_probability, *env_request_round, env.advise_taus()[due]])
+                )
             features, rewards, terminated, _, infos = env.step(actions)
             request_rewards.append(rewards - infos["job_reward"])
             job_rewards += infos["job_reward"]
@@ -135,6 +141,7 @@ class TauPPO(PPO):
 
     def _build_buffer(self, decided: Decided, advantages: NDArray[np.float64]) -> DictRolloutBuffer:
         buffer = DictRolloutBuffer(len(advantages), cast(Any, self.observation_space), self.action_space, device=self.device)
+        # For the buffer, all decisions are the steps of one environment.
         for name, array in buffer.observations.items():
             array[:, 0] = getattr(decided, name)
         buffer.actions[:, 0, 0] = decided.action

@@ -128,7 +128,8 @@ def train(
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
     fleet = FleetSize(scenario.topology.num_devices, num_envs)
     held_out = apply_best_fixed_tau(HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out))
-    released = msgspec.structs.replace(held_out.cost_model, objective=scenario.objective)
+    # Training adds the goals' prices to the objective.  The bundle keeps the original objective, because devices add their own prices.
+    bundle_cost_model = msgspec.structs.replace(held_out.cost_model, objective=scenario.objective)
     scenario = held_out.scenario
     scores = evaluate_references(held_out)
     env = OffloadVectorEnv(
@@ -141,38 +142,43 @@ def train(
     )
     cost_model = env.cost_model
     usual_cost = scores["queue-price"]
-    if scenario.job is not None:
+    if scenario.job is not None:  # that score includes the training job, so measure the requests without it
         usual_cost = float(held_out.evaluate_policy(QueuePrice(cost_model), with_job=False).mean())
     start = start or _choose_default_start(settings.network, cost_model)
     agent = make_agent(_wrap(env, settings, usual_cost), settings, seed, start, fleet if fleet.num_devices > 1 else None)
     job = cost_model.job
-    untrained = make_tau_scorer(cost_model, seed) if job is not None else None
+    untrained_tau_scorer = make_tau_scorer(cost_model, seed) if job is not None else None
     tau_steps = 0 if job is None else timesteps * (1 if list_event_driven_features(scenario) else TAU_STEPS_FACTOR)
-    manifest = _build_manifest(agent, released, _build_provenance(scenario, profile, seed, timesteps + tau_steps), scores, untrained)
+    manifest = _build_manifest(
+        agent, bundle_cost_model, _build_provenance(scenario, profile, seed, timesteps + tau_steps), scores, untrained_tau_scorer
+    )
     folder = TrainingFolder(out_dir)
-    requests = TrainingPhase(prefix="", others=export_tau_arrays(untrained), num_steps=timesteps)
+    request_phase = TrainingPhase(prefix="", others=export_tau_arrays(untrained_tau_scorer), num_steps=timesteps)
     eval_callback = EvalCallback(
-        held_out, manifest, folder, requests, num_evaluations if job is None else max(1, num_evaluations // 2), progress
+        held_out, manifest, folder, request_phase, num_evaluations if job is None else max(1, num_evaluations // 2), progress
     )
     _open_folder(
         folder, RunRequest(scenario=scenario, algo=algo, seed=seed, timesteps=timesteps, num_envs=num_envs, config=settings), resume=resume
     )
     logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else Logger(None, [])
+    # Phase 1 trains the policy for requests.  A checkpoint of phase 2 shows that it is over.
     if learns_requests and not (resume and folder.can_resume(TAUS_NAME)):
         learn(agent, eval_callback, folder if resume else None, logger)
+    # Phase 2 trains the policy for tau, while the result of phase 1 decides the requests.
     if job is not None:
         best = Bundle(manifest=manifest, arrays=get_scorer(agent).arrays()).as_rule()
         if learns_requests:
             best = eval_callback.best or eval_callback.load()
         request_arrays = {name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)}
         eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, tau_steps, TAUS_NAME, timesteps))
+        # A run is one environment.  The runs of a group play the same episode, so that their rewards differ only by their decisions.
         num_runs = GROUP_SIZE * max(1, min(num_envs // GROUP_SIZE, NUM_TAU_GROUPS))
         runs = OffloadVectorEnv(
             scenario, profile, num_runs, decisions=chosen, expected_error=True, pool_size=1, varied_share=scenario.training.varied_share
         )
-        adviser = TauTuner(scenario, profile, num_held_out).tune_threshold().rule
-        assert adviser is not None
-        tau_env = SB3VecEnv(TauEnv(runs, make_network_chooser(best.build_network()), adviser))
+        imitated_rule = TauTuner(scenario, profile, num_held_out).tune_threshold().rule
+        assert imitated_rule is not None
+        tau_env = SB3VecEnv(TauEnv(runs, make_network_chooser(best.build_network()), imitated_rule))
         learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, seed, TauPPO), eval_callback, folder if resume else None, logger)
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(
@@ -183,6 +189,7 @@ def train(
 def _wrap(env: OffloadVectorEnv, settings: PPOConfig | DQNConfig, usual_cost: float) -> SB3VecEnv:
     """The environment in which the policy for requests learns.  `usual_cost`: the rule's mean cost of a request."""
     cost_model = env.cost_model
+    # In this unit a usual request costs about USUAL_COST.  A small share of a miss is added, as in the scaling of the features.
     unit = (usual_cost + LEAST_RISK * price_miss(cost_model.objective, cost_model.deadline_s)) / USUAL_COST
     group_size = math.gcd(env.num_envs, GROUP_SIZE) if isinstance(settings, PPOConfig) else 1
     if env.scenario.topology.num_devices > 1:

@@ -1,4 +1,8 @@
-"""Long simulated episodes under goals, and the prices at which the devices' accounts settle in them."""
+"""Long simulated episodes under goals, and the prices at which the devices' accounts settle in them.
+
+A device keeps an account for each goal.  The goal's price rises while the device misses or spends more than the goal allows, and falls
+otherwise.  A price is in multiples of the cost of a miss.
+"""
 
 from __future__ import annotations
 
@@ -30,20 +34,22 @@ class GoalRun(NamedTuple):
     """The result of simulated episodes, each of which was one period of the goals."""
 
     devices: list[GoalViews]
+    """For each device of each episode, the state and the price of each goal at the end."""
     latency_s: float
     """Mean latency of the answered requests."""
     in_time: float
+    """Share of the requests that were answered by their deadline."""
 
 
 def run_goals(scenario: Scenario, profile: Profile, policy: BatchPolicy, first_seed: int = FIRST_SEED) -> GoalRun:
-    """Simulate a policy.  Each episode has its share of the budgets."""
+    """Simulate a policy under the scenario's goals.  An episode shorter than their period gets a proportional share of the budgets."""
     num_requests = max(scenario.workload.num_requests, scenario.scale_episodes(NUM_REQUESTS))
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=num_requests))
     num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
     sim = choose_simulator(scenario)(scenario, profile, num_episodes, decisions=policy.decisions, pool_size=1)
     raw = sim.reset(range(first_seed, first_seed + num_episodes))
     totals = np.zeros(3)
-    for _ in range(sim.num_requests - 1):  # the last step would begin new accounts
+    for _ in range(sim.num_requests - 1):  # the last step would start the next episode, with new accounts
         step = sim.step(policy.choose(raw))
         totals += len(step.ended.env), step.ended.answered.sum(), step.ended.latency_s @ step.ended.answered
         raw = step.raw
@@ -60,8 +66,8 @@ def fix_prices(scenario: Scenario, profile: Profile, decisions: Sequence[Decisio
         return scenario
     run = run_goals(scenario, profile, QueuePrice(remove_tuning(build_catalogue_costs(scenario, profile, decisions=decisions))))
     weights = scenario.objective
-    unit = price_miss(weights, scenario.workload.deadline_s)
-    for views in zip(*run.devices, strict=True):
+    miss_cost = price_miss(weights, scenario.workload.deadline_s)
+    for views in zip(*run.devices, strict=True):  # one goal, on all devices
         name = {"in_time": "miss", "traffic_bytes": "uplink_per_byte", "energy_joules": "energy_per_joule"}[views[0].name]
-        weights = replace(weights, **{name: getattr(weights, name) + unit * float(np.median([view.price for view in views]))})
+        weights = replace(weights, **{name: getattr(weights, name) + miss_cost * float(np.median([view.price for view in views]))})
     return replace(scenario, objective=weights, goals=Goals(changed_answers=scenario.goals.changed_answers))

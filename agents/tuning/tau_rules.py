@@ -1,6 +1,7 @@
 """Find the constants of the rules for tau that cost least in simulated episodes, in which the queue price decides the requests.
 
-Each constant has a row of values.  A coordinate search moves one constant at a time along its row, as long as that saves cost.
+A rule sets tau, the local steps per round of a training job.  A `TauControl` is a rule with its constants.
+Each constant has a row of values to try.  A coordinate search moves one constant at a time along its row, as long as that saves cost.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ NUM_EPISODES, NUM_EPISODES_SLOW = 128, 6
 STEPS = (1, -1, 2, -2)
 """Moves along a row.  A move by two places can skip a value that costs about the same."""
 PHIS = tuple(10.0**-power for power in (1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 25, 30, 40, 60, 100))
-"""Values of phi to try.  The bound of Wang et al. grows exponentially with tau, so a tau of 50 can need a phi near 1e-20."""
+"""Values to try for phi, with which the adaptive rule (Wang et al., JSAC 2019) weighs the number of steps against client drift.
+
+The bound of that paper grows exponentially with tau, so a tau of 50 can need a phi near 1e-20."""
 
 
 def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any]], start: Sequence[int]) -> list[Any]:
@@ -63,7 +66,7 @@ class TauTuner:
 
     def tune_fixed(self) -> TauControl:
         """The best of the job's taus."""
-        return TauControl(make_fixed_tau(self._fit, self._job.taus[self._best_row]))
+        return TauControl(make_fixed_tau(self._fit, self._job.taus[self._best_index]))
 
     def tune_adaptive(self) -> TauControl:
         """The rule of Wang et al. with the best phi and budget.  The job ends when its budget is spent."""
@@ -75,18 +78,22 @@ class TauTuner:
         return self._search(make_control, [PHIS, budgets_s], [PHIS.index(1e-8), 4])
 
     def tune_decreasing(self) -> TauControl:
-        """AdaComm with the best first tau and interval."""
+        """The rule that lowers tau as the loss falls (AdaComm), with the best first tau and the best interval between changes."""
         job = self._job
 
         def make_control(first_tau: int, interval_s: float) -> TauControl:
             return TauControl(make_decided_tau(self._fit, first_tau), DecreasingTau(job.taus, first_tau, job.initial_loss, interval_s))
 
         intervals_s = [self._episode_s * 2.0**power for power in range(-4, 2)]
-        return self._search(make_control, [job.taus, intervals_s], [min(self._best_row + 1, len(job.taus) - 1), 3])
+        return self._search(make_control, [job.taus, intervals_s], [min(self._best_index + 1, len(job.taus) - 1), 3])
 
     def tune_threshold(self) -> TauControl:
-        """The best four taus and two thresholds.  The search starts with the best fixed tau, which is also that of the first round."""
-        first = make_decided_tau(self._fit, self._job.taus[self._best_row])
+        """The rule with one tau for each of four cases: the uplink is slow or fast, and the device is busy or quiet.
+
+        The search has six rows: the four taus, then the thresholds for "slow" and "busy".  It starts with the best fixed tau, which
+        is also that of the first round, and with the middle thresholds.
+        """
+        first = make_decided_tau(self._fit, self._job.taus[self._best_index])
 
         def make_control(*values: Any) -> TauControl:
             return TauControl(first, ThresholdTau(values[:4], *values[4:]))
@@ -94,10 +101,11 @@ class TauTuner:
         load = self._workload
         slow_bytes_per_s = [self._median_bytes_per_s * 2.0**power for power in range(-3, 4)]
         busy_per_s = [load.rate_per_s + (load.burst_rate_per_s - load.rate_per_s) * share for share in (0, 0.15, 0.3, 0.5, 0.75)]
-        return self._search(make_control, [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s], [*[self._best_row] * 4, 3, 2])
+        return self._search(make_control, [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s], [*[self._best_index] * 4, 3, 2])
 
     @cached_property
-    def _best_row(self) -> int:
+    def _best_index(self) -> int:
+        """The index of the cheapest fixed tau among the job's taus."""
         costs = [self._simulate_cost(TauControl(make_fixed_tau(self._fit, tau))) for tau in self._job.taus]
         return costs.index(min(costs))
 

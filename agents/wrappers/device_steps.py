@@ -44,9 +44,9 @@ class DeviceSteps(OffloadWrapper):
         """The recorded costs are divided by `unit`."""
         super().__init__(env)
         self._unit = unit
-        self._fleet = env
+        self._offload_env = env
         self._requests_per_device = env.scenario.workload.num_requests
-        self._price = FleetPrice(env.cost_model, np.float64)
+        self._fleet_price = FleetPrice(env.cost_model, np.float64)
         self._envs = np.arange(env.num_envs)
         self._step_of = np.full((env.num_envs, env.sim.num_requests), -1)
         """[N, requests] the step that has decided each request; -1 if it is not among the recorded ones."""
@@ -54,9 +54,12 @@ class DeviceSteps(OffloadWrapper):
 
     def _begin(self) -> None:
         self._step_of[:] = -1
-        self._prices: list[NDArray[Any]] = []
-        self._earlier: list[NDArray[np.int64]] = []
+        self._fleet_costs: list[NDArray[Any]] = []
+        """For each step, [N]: the price of the time that other devices lose."""
+        self._previous_steps: list[NDArray[np.int64]] = []
+        """For each step, [N]: the step before it of the same device; -1 for none."""
         self._ended: list[tuple[NDArray[Any], ...]] = []
+        """For each step, three arrays about the requests that ended in it: their deciding step, environment and cost."""
 
     def reset(self, *, seed: Any = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
         """Start new episodes, and discard the recorded steps."""
@@ -65,27 +68,27 @@ class DeviceSteps(OffloadWrapper):
 
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment, and record the step."""
-        ids = self._fleet.sim.request_ids
-        self._earlier.append(np.where(ids % self._requests_per_device > 0, self._step_of[self._envs, ids - 1], -1))
-        self._step_of[self._envs, ids] = len(self._prices)
-        raw = self._fleet.raw
-        objective = self._fleet.cost_model.objective
+        ids = self._offload_env.sim.request_ids  # request k of device d has the id d * requests per device + k
+        self._previous_steps.append(np.where(ids % self._requests_per_device > 0, self._step_of[self._envs, ids - 1], -1))
+        self._step_of[self._envs, ids] = len(self._fleet_costs)
+        raw = self._offload_env.raw
+        objective = self._offload_env.cost_model.objective
         per_s = price_delay(objective, objective.miss + objective.error, raw.deadline_s)
-        self._prices.append(per_s * self._price.estimate_lost_s(raw, self._price.factors)[actions, self._envs])
+        self._fleet_costs.append(per_s * self._fleet_price.estimate_lost_s(raw, self._fleet_price.factors)[actions, self._envs])
         result = super().step(actions)
-        ended = self._fleet.ended
+        ended = self._offload_env.ended
         self._ended.append((self._step_of[ended.env, ended.request], ended.env, ended.cost))
         return result
 
     def take_steps(self) -> SortedSteps:
         """The steps since the last call, at least one."""
         steps, envs, own = map(np.concatenate, zip(*self._ended, strict=True))
-        costs = np.full((len(self._prices), self.num_envs), np.nan)
+        costs = np.full((len(self._fleet_costs), self.num_envs), np.nan)
         costs[steps[steps >= 0], envs[steps >= 0]] = own[steps >= 0]
-        earlier = np.array(self._earlier)
+        earlier = np.array(self._previous_steps)
         steps, envs = np.nonzero(earlier >= 0)
         following = np.full(costs.shape, -1)
         following[earlier[steps, envs], envs] = steps
-        taken = SortedSteps((costs + self._prices) / self._unit, following)
+        taken = SortedSteps((costs + self._fleet_costs) / self._unit, following)
         self._begin()
         return taken

@@ -1,4 +1,9 @@
-"""The clients of a running system, for threads and for asyncio.  They send any input of a model, and return its answer."""
+"""The clients of a running system, for threads and for asyncio.  They send any input of a model, and return its answer.
+
+A client prepares each input for one version of the model, and a release may replace that version.  An outcome then names the new one, and
+`Submitter.follow` returns a future of its description, or None if there is no news.  If the device has also refused the input, the client
+prepares and sends it again.  A reply is the pair of an outcome and the model's outputs.
+"""
 
 from __future__ import annotations
 
@@ -128,6 +133,7 @@ class Client:
                     num_repeats *= _is_refused(reply.result())  # back to 0 once the device takes an input
                     num_ended += 1
                     yield reply.result()[0]
+            # The input is prepared only once for all requests, and again when the model's description changes.
             if (asking := self._submitter.model(options)).done() and asking.result() is not model:
                 model = asking.result()
                 request = self._submitter.prepare(data, options, model, 0.0).omit_outputs()

@@ -16,11 +16,14 @@ WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Follow the r
 
 
 def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
-    """Print the progress of an order and its end.  Exits with code 1 if the release is withdrawn."""
+    """Print the progress and the end of a rollout.  Exits with code 1 if the release is withdrawn.
+
+    `order`: the instruction to bring a release into use, which the command has left for the controller.
+    """
     from drlctl.operate.releasing import follow
     from drlctl.site.members import has_members, read_members
 
-    if has_members(site) and read_members(site).ahead:
+    if has_members(site) and read_members(site).ahead:  # they know changes that the site has lost since its backup
         note("machines that are ahead of this restored controller get the release only after `drlctl rollback --to-backup`")
         wait = False
     if not wait:

@@ -1,8 +1,8 @@
 """`drlctl train`: train an offloading policy in the simulator.
 
 The command gets a scenario and a profile, tunes the queue price for them, and trains one policy for each seed.
-With --site, it fits both to the site first.  After the training it adds a network for tau if the model has had a training job,
-and compares the best policy with the one in use before it offers or releases it.
+With --site, it first fits scenario and profile to the site, and afterwards adds a network for tau if the model has had a training job.
+It then compares the best policy with the one in use.  Only a policy that passes is offered: released, or named in the next command.
 """
 
 from __future__ import annotations
@@ -82,10 +82,11 @@ def command(
         raise typer.BadParameter(
             "it needs --site, and --set may change only `training.`; see `drlctl release --set`", param_hint="--release"
         )
-    found = measure_site(scenario, model, settings) if site else None
-    chosen = found.pair.scenario if found else load_scenario(scenario or "congested", settings=settings)
+    measured_site = measure_site(scenario, model, settings) if site else None
+    chosen = measured_site.pair.scenario if measured_site else load_scenario(scenario or "congested", settings=settings)
     config = build_config(algo, chosen.training.settings)
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
+    # These imports follow `require`, which explains a missing package.
     from drlctl.agents.tuning.queue_factors import add_queue_factors
     from drlctl.envs.simulation.supported import describe_training_gaps
     from drlctl.policy.generalist import pack_generalist
@@ -96,19 +97,20 @@ def command(
     from drlctl.workflows.training.site_offer import may_offer
 
     folder = _choose_folder(out, resume=resume, overwrite=overwrite)
-    decisions = None
-    if found is None:
-        chosen, fitting = ensure_pair(chosen, model, profile)
+    decisions = None  # the policy's candidates; None: the usual catalogue
+    if measured_site is None:
+        chosen, chosen_profile = ensure_pair(chosen, model, profile)
         next_command = f"up {scenario or 'congested'}{as_options(settings)}"
     else:
-        note(*found.notices)
-        chosen, fitting = keep_world(found.pair, folder)
-        decisions = tuple(found.keep_allowed(pack_generalist(found.reference, chosen)))
+        note(*measured_site.notices)
+        chosen, chosen_profile = keep_world(measured_site.pair, folder)
+        # On a site, the candidates are those of the pretrained agent (the generalist) that the site's limits allow.
+        decisions = tuple(measured_site.keep_allowed(pack_generalist(measured_site.reference, chosen)))
         next_command = f"release --site {scenario}" if scenario else "release"
     note(*describe_training_gaps(chosen))
     training = Training(
-        scenario=add_queue_factors(chosen, fitting, decisions, chosen.training.varied_share if site else 0.0),
-        profile=fitting,
+        scenario=add_queue_factors(chosen, chosen_profile, decisions, chosen.training.varied_share if site else 0.0),
+        profile=chosen_profile,
         algo=algo,
         seed=seed,
         timesteps=n_timesteps,
@@ -118,14 +120,14 @@ def command(
     )
     with ProgressLine() as progress:
         results = train_seeds(training, range(seed, seed + seeds), folder, ray, progress)
-        if found is not None:
-            train_tau(found, training, results, folder, progress)
+        if measured_site is not None:
+            train_tau(measured_site, training, results, folder, progress)
     best = min(results, key=lambda trained: trained.scores["learned"])
     if not as_json:
         _print_results(best, results)
-    is_offered = found is None or may_offer(found, Path(best.bundle))
-    if found is not None and release and is_offered:
-        _release(found.folder, best, as_json=as_json)
+    is_offered = measured_site is None or may_offer(measured_site, Path(best.bundle))
+    if measured_site is not None and release and is_offered:
+        _release(measured_site.folder, best, as_json=as_json)
     elif as_json:
         _print_json(training, results, best if is_offered else None)
     elif is_offered:

@@ -1,4 +1,7 @@
-"""A candidate release during its rollout: the nodes fetch it, and then it has a trial if it needs one."""
+"""A candidate release during its rollout: the nodes fetch it, and then it has a trial if it needs one.
+
+In a trial, the candidate and the present release take turns to decide. This module prices each request, and trial.py compares the costs.
+"""
 
 from __future__ import annotations
 
@@ -68,11 +71,13 @@ class Candidate:
             if old is not None and (old.digest, before.get(model)) != (new.digest, after.get(model)):
                 self._tested[model] = RequestComparer(replace(old.cost_model, objective=new.cost_model.objective))
         self.mode: RolloutMode = "direct" if mode == "trial" and not self._tested else mode
+        """`direct` means without a trial.  A release that changes no policy or version of a present model has nothing to test."""
         self.trial: Trial | None = None
         """The release's trial; None while the nodes fetch the release."""
         self.silent: list[str] = []
         """The devices that have lately had no request for its trial."""
         self._counted_at_s: dict[str, float] = {}
+        """Device -> when the trial last counted a request of it, or else first saw it."""
         if state is not None:
             self.begin_trial(state)
 
@@ -113,6 +118,7 @@ class Candidate:
         if self.trial is None or model not in self._tested:
             return
         self._counted_at_s[device] = at_s
+        # The candidate's policy was asked for this request, or else that of the present release.
         if self.loaded.find_policy(origin):
             comparer = self.loaded.comparers[model]
         else:

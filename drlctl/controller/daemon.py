@@ -1,7 +1,10 @@
-"""The controller daemon: sockets, signals and HTTP around `Supervisor`.
+"""The controller daemon: sockets, signals and HTTP around `Supervisor`, which reads the nodes' reports and chooses their release.
+
+The daemon answers each report with a Rollout: the releases that the node should hold.  It also lets machines join the site (`Registry`),
+and passes calls from this host on to devices (`Relay`).
 
     one thread    poll > up to BATCH messages, each: decode, read, answer > tell the nodes of a change > poll
-    each second   look for an order of the operator; save the state of the rollout
+    each second   look whether the operator has ordered a release; save the state of the rollout
     two threads   load and verify releases, which the loop takes between two messages; read files for the nodes
     SIGTERM       save the state and stop; the devices go on deciding
 
@@ -116,6 +119,7 @@ class Daemon:
         self._files = FileServer(self._source.folder.store, self._waker.wake)
         self._is_stopping = False
         self._started_at_s = self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()
+        """The daemon's start, the loop's last iteration, the last `_check`, and the last iteration that left no message unread."""
 
     def run(self, announce: Callable[[dict[str, object]], None], *, exit_with_parent: bool = False) -> None:
         """Serve until SIGTERM, or with `exit_with_parent` until stdin closes.  `announce` is called once, with the addresses."""
@@ -198,7 +202,7 @@ class Daemon:
     def _check(self, router: Router) -> None:
         self._checked_at_s = self._ticked_at_s
         self._supervisor.tick(self._ticked_at_s, self._ticked_at_s - self._caught_up_at_s)
-        self._supervisor.limited_at_s["files"] = router.displaced_at_s
+        self._supervisor.limited_at_s["files"] = router.displaced_at_s  # when it last closed a connection for lack of descriptors
         self._follow_members(router)
         if self._ticked_at_s - self._started_at_s > SILENT_S:  # the nodes have had time to connect
             self._supervisor.tell_problems(self._ticked_at_s)
@@ -209,7 +213,7 @@ class Daemon:
         """Tell the machines of a site what has changed for them, forget the removed ones, and find the problems of the others."""
         at_s = self._ticked_at_s
         loaded = self._supervisor.loaded
-        holdings = self._supervisor.holdings
+        holdings = self._supervisor.holdings  # the nodes that report, and their releases
         clouds = frozenset(
             one.name for one in self._registry.members.machines if one.tier == "cloud" and at_s - self._started_at_s > SILENT_S
         )
@@ -230,6 +234,7 @@ class Daemon:
         self._supervisor.outer_problems = problems
 
     def _serve(self, router: Router) -> None:
+        """Answer the waiting messages.  Until none waits, each key has a limited share of the time, and its further ones are dropped."""
         for _ in range(BATCH):
             received = router.recv()
             if received is None:
@@ -291,7 +296,7 @@ class Daemon:
             self._relay.connect(router, holder.name, peer)
 
     def _answer_report(self, router: Router, sender: Sender, report: DeviceReport | NodeReport) -> None:
-        """Reply to a report with the rollout.  A node without any release gets one, even if it is ahead of a restored controller."""
+        """Reply to a report with the rollout.  A node without any release always gets it, because `_send_rollout` gets no key for it."""
         self._registry.confirm(sender.device_id, report.condition.membership)
         self._send_rollout(
             router, sender.device_id if report.release.present else "", sender.connection, self._supervisor.make_rollout(sender)
@@ -299,6 +304,10 @@ class Daemon:
         self._roll_out(router)
 
     def _send_rollout(self, router: Router, key: str, connection: bytes, rollout: Rollout) -> None:
+        """Send a rollout.  A machine that is ahead gets an empty one, and so keeps its release.
+
+        A machine is ahead if it knows a change of the site that the controller has lost, as after restoring a backup.
+        """
         self._send(router, connection, Rollout() if self._registry.is_ahead(key) else rollout)
 
     def _read(self, sender: Sender, report: DeviceReport) -> None:

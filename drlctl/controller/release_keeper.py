@@ -1,4 +1,9 @@
-"""Brings new releases from the disk to the supervisor, and its state back to the disk, so that a rollout survives a restart."""
+"""Brings new releases from the disk to the supervisor, and its state back to the disk, so that a rollout survives a restart.
+
+An order is the operator's instruction to bring a release into use.  Commands write it into the site's folder, each with a higher id.
+The supervisor is the part of the controller that rolls a release out.  It gets each one as a Proposal: loaded, with its mode of rollout.
+The controller calls `check` to find and load a new order's release, `take_loaded` to pass it on, and `save` to keep the progress.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ class _Job(NamedTuple):
     name: str
     """The release's name in messages."""
     order_id: int = 0
+    """0 for the candidate that was under way before a restart."""
 
 
 class ReleaseKeeper:
@@ -62,7 +68,7 @@ class ReleaseKeeper:
     def save(self) -> None:
         """Write the supervisor's state if it has changed.  On a full disk the rollout goes on, and a restart repeats a part of it."""
         state = self._supervisor.state(self._taken_id)
-        if state == self._saved or not state.view.present:
+        if state == self._saved or not state.view.present:  # `present` is the number of the release in use, or 0
             return
         try:
             self._source.folder.save(state)

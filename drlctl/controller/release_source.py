@@ -1,4 +1,8 @@
-"""The controller's view of the releases in its site's folder."""
+"""Loads the releases in a site's folder for the controller: the one to start with, and those that should come into use.
+
+An order is the operator's instruction to bring a release into use, as `drlctl release` and `drlctl rollback` leave it in the folder.
+Releases are numbered, and the number 0 stands for none.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ class ReleaseSource:
         with ExitStack() as stack:
             stack.enter_context(occupy(self.folder.path, f"another controller serves {site}"))
             self.state, self.first = self._start_site()
+            """The state of the rollout at the start, and the release that the controller starts with."""
             self._stack = stack.pop_all()
 
     def close(self) -> None:
@@ -55,7 +60,7 @@ class ReleaseSource:
         """The state and the release to start with.  If the release in use is damaged, a newly ordered one replaces it."""
         state = self.folder.state()
         order = self.folder.read_last_order()
-        is_ordered = order is not None and order.id > state.order_id
+        is_ordered = order is not None and order.id > state.order_id  # no controller has taken it up yet
         try:
             if state.view.present:
                 return state, self.load(state.view.present)
@@ -63,6 +68,7 @@ class ReleaseSource:
             if not is_ordered:
                 raise
             log.warning("release %d is not used: %s", state.view.present, exc)
+        # No release is in use yet, or it is damaged.  Start with the one that was ordered last, or else with the newest.
         number = order.number if order is not None else self.folder.numbers()[-1]
         return RolloutState(order_id=order.id if order is not None else 0, earlier=state.earlier), self.load(number)
 

@@ -4,13 +4,13 @@
 
 The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick` once a second.
 A new release is called the candidate, and takes these steps:
-    1. `offer` gets it from the ReleaseKeeper
+    1. the operator orders it, as with `drlctl release` or `drlctl rollback`, and the ReleaseKeeper passes it to `offer`
     2. the nodes fetch it, if it has new models or a chooser (holdings.py)
     3. it has a trial against the release in use, if its mode asks for one (trial.py)
     4. it comes into use, or is rolled back or withdrawn
 
 Devices decide and watch drift themselves, and their reports say what they did and saw.
-With keys, a device is its key: all connections of a key have one name, one entry in `devices`, and one vote.
+With keys, a device is its key: all connections of a key have one name, one entry in `devices`, and one vote in a trial.
 
 One thread calls the methods.  Other threads may read the attributes and properties.
 """
@@ -87,6 +87,7 @@ class Supervisor:
         """The numbers of the releases that were in use before, the oldest first."""
         self._last_verdict = ""
         self.holdings = Holdings()
+        """The nodes of all tiers that report, and the releases that each of them holds."""
         self.devices: dict[str, ReportingDevice] = {}
         """The devices that send reports, by `Sender.device_id`."""
         self.history = History()
@@ -94,10 +95,13 @@ class Supervisor:
         """When the controller last reached each of its limits."""
         self._advanced_at_s = -math.inf
         self._previous: LoadedRelease | None = None
-        """The release to return to if nodes crash with the one in use; None at first, after a rollback, or if their `limits` differ."""
+        """The release to return to if nodes crash with the one in use; None at first, after a rollback, or if the owner's limits differ.
+
+        These are the limits on what leaves a device, on changed answers, and on the privacy of training data."""
         self._has_failed = False
         """Whether the last order has ended with a release that was damaged, or that nodes could not run."""
         self._now_s = self._used_at_s = self._offered_at_s = time.monotonic()
+        """The times of the last tick, of the last change of the release in use, and of the last `offer`."""
         self._told: dict[tuple[str, str], str] = {}
         """Machine and topic of each problem in the log -> its sentence."""
         self.outer_problems: Sequence[Problem] = ()
@@ -172,6 +176,7 @@ class Supervisor:
         """A problem for each server that no device reaches.  A device reports only the servers that have ever answered it."""
         topology = self.loaded.scenario.topology
         reached = {route.edge for device in self.devices.copy().values() for route in device.report.routes}
+        # Nothing follows if no device reports a route, if the reports may be cut short, or if devices are bound to certain edges.
         if not 0 < len(reached) < MAX_EDGES / 2 or any(group.edges for group in topology.devices.values()):
             return []
         servers = [node.name for node in nodes if node.tier == "edge" or (node.tier == "cloud" and topology.has_direct_route)]
@@ -276,7 +281,11 @@ class Supervisor:
                 self._fail(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}")
 
     def _count_requests(self, device: ReportingDevice) -> None:
-        """Pass the ended requests of a device's report to the trial, the metrics, the live page and the recorder."""
+        """Pass the ended requests of a device's report to the trial, the metrics, the live page and the recorder.
+
+        A request's origin says how it got its decision: the observation, the policy and the reason.  Requests without one, such as
+        those that came with a decision, count only for the cost metric and the live page.
+        """
         report = device.report
         origins = report.origins_by_id
         candidate = self._candidate

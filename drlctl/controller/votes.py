@@ -1,5 +1,6 @@
 """One device's vote on a candidate, from its own requests for one model.
 
+In a trial, the present release and the candidate take turns at deciding.  A round is a few turns, of which the candidate has one.
 The Trial (trial.py) keeps a Voter for each device and model.  A vote comes about in one of two ways:
     pairs     A pair has the mean costs of the present release and of the candidate, from one or more rounds.  `compute_vote` tests
               their differences.  Requests that follow each other are alike, so only means are compared.
@@ -120,6 +121,7 @@ class Voter(msgspec.Struct, kw_only=True):
     num_in_turn: int = 0
     """Its requests in the present turn."""
     unfinished: TurnPair = msgspec.field(default_factory=TurnPair)
+    """The pair that is being measured."""
     num_decided: int = 0
     """Number of the candidate's requests in `unfinished` that the fallback did not decide."""
     pairs: list[TurnPair] = []

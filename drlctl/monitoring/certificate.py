@@ -33,7 +33,7 @@ SERVER_NAME = x509.Name.from_rfc4514_string("CN=drlctl")
 
 
 def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> None:
-    """Give a server the certificate of this keyring, for these names and all addresses of this host.
+    """Load into `tls` the certificate of the keyring in the folder `keys`, for the names `hosts` and all addresses of this host.
 
     An `http.pem` that drlctl has not made is used as it is.  Raises OSError if that is invalid, and InvalidConfig.
     """
@@ -41,8 +41,8 @@ def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> N
     all_hosts = {*hosts, socket.gethostname(), *hosts_for_others(), "localhost", "127.0.0.1"}
     names = {_make_subject(host) for host in all_hosts if host and host.isascii()}
     secret = hashlib.sha256(b"drlctl certificates\n" + Keyring(keys).own.curve_secret).digest()
-    signer = ec.derive_private_key(int.from_bytes(secret[:31]), ec.SECP256R1())
-    if path.is_symlink() or _may_stay(path, signer, names):
+    signer = ec.derive_private_key(int.from_bytes(secret[:31]), ec.SECP256R1())  # 31 bytes are always below the curve's order
+    if path.is_symlink() or _may_stay(path, signer, names):  # drlctl makes no links, so a link is the owner's
         tls.load_cert_chain(path)
         return
     authority, server = _make_certificates(signer, names)
@@ -54,12 +54,14 @@ def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> N
     if sys.platform != "linux":
         tls.load_cert_chain(path)
         return
+    # The disk may have refused the files, so the certificate is loaded from memory.
     with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # Python reads a certificate only from a file
         file.write(server)
         tls.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
 
 
 def _may_stay(path: Path, signer: ec.EllipticCurvePrivateKey, names: set[x509.GeneralName]) -> bool:
+    """Whether the certificate is the owner's, or is intact, signed by `signer` and valid for all `names`."""
     try:
         server = x509.load_pem_x509_certificate(path.read_bytes())
         if server.subject != SERVER_NAME:

@@ -26,7 +26,7 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
         yield blame(kind, name, fault)
     if report.release.error:
         yield blame("release", name, f"cannot load a release: {report.release.error}; mend that, or run `drlctl rollback`")
-    if isinstance(report, NodeReport):
+    if isinstance(report, NodeReport):  # this short report has no policy, goals or links
         return
     if report.policy is not None and report.policy.failure:
         yield blame("fallback", name, f"decides with its fallback, because {report.policy.failure}; release another policy")
@@ -44,13 +44,15 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
 
 def _judge_links(name: str, report: StatusReport | DeviceReport) -> Iterator[Problem]:
     nodes = report.telemetry if isinstance(report, StatusReport) else report.nodes
+    # `nodes` has the node itself, then the tiers above that it reaches.  A link up from the last of them leads to an unreached tier.
     if 0 < len(nodes) <= len(report.links):
         yield blame("link", name, UNREACHED.format("edge" if nodes[-1].tier == "device" else "cloud"))
     for route in report.routes:
-        if route.state == SILENT and len(report.routes) > 1:
+        if route.state == SILENT and len(report.routes) > 1:  # the test above covers an only route
             yield blame("link", name, UNREACHED.format(f"server {route.edge}"))
         elif route.state.startswith(("has another version", "does not have")):
             yield blame("release", name, f"does not use {route.edge}, which {route.state}; let both reach the controller")
+    # A tier above is of no use for a model of which it lacks this node's version.
     for node in nodes[1:]:
         for model, version in nodes[0].versions.items():
             if model in node.versions and node.lacks(model, version):

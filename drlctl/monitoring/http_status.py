@@ -108,6 +108,8 @@ class HttpStatus:
         `certificate`: for HTTPS.
         """
         host, _ = parse_host_port(address)
+        # The app fills these two sets of client addresses, and the server reads them to choose a connection to close when it has too many.
+        # `waiting`: the clients that wait for the API.  `trusted`: those that have passed the checks of a protected page.
         waiting: set[tuple[str, int]] = set()
         trusted: set[object] = set()
         app = _build_app(health, token, trusted, host, more or {}, api and partial(_call_api, api, waiting))
@@ -173,6 +175,7 @@ def _build_app(health: Health, token: str, trusted: set[object], host: str, more
         if path in PUBLIC:
             return route(request)
         if token and not hmac.compare_digest(_read_given_token(request), token.encode()):
+            # For "Basic", a browser asks its user for a password.  Programs read /metrics and /status.
             asks_browser = path in more and path not in ("/metrics", "/status")
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
             return error(401, "this page needs the token in keys/http.token in the folder of the site or machine", headers)

@@ -79,7 +79,7 @@ def plan_release(
     Raises InvalidInput, InvalidConfig, InvalidBundle and UnknownModel.
     """
     before = read_description(folder)
-    if before:
+    if before:  # the site exists, so only the settings of --set may change it
         released = parse_description(before).models
         if bundle is not None or not set(released) >= set(change.models):
             raise InvalidInput(
@@ -87,9 +87,9 @@ def plan_release(
             )
         if change.scenario is not None:
             given = name_models(change_description("", change.scenario, change.settings), released)
-            if other := list_values(given).items() - list_values(before).items():
+            if differing := list_values(given).items() - list_values(before).items():
                 raise InvalidInput(
-                    f"the site in {folder} exists, with another {min(other)[0]}; `drlctl release SCENARIO` changes its description"
+                    f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl release SCENARIO` changes its description"
                 )
         elif change_description(before, None, change.settings) != before:
             return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
@@ -135,13 +135,13 @@ def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str
     if is_served(folder):
         raise InvalidConfig(f"another controller serves {folder}; `drlctl release --bundle` changes its policy")
     if bundle is None:
-        read_members(folder)
+        read_members(folder)  # raises if there is no site, because a new one needs a bundle
         prepare_site(folder, listen, http, hosts)
         return
     policy = ModelPolicy(load_bundle(bundle))
     model = policy.cost_model.model
     releases = ReleaseFolder(folder)
-    number = releases.coming()[0] or releases.find_present()
+    number = releases.coming()[0] or releases.find_present()  # the release on its way, else the one in use; 0 for none
     released = releases.read(number).release.policies if number else {}
     model_dirs = []
     if model not in released:
@@ -176,7 +176,7 @@ def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOption
             membership=known.membership if known is not None else members.make_membership(member, controller_key),
             options=(known.options if known is not None else NodeOptions()).override(options),
         )
-        make_node_config(folder / subfolder, machine)
+        make_node_config(folder / subfolder, machine)  # only a check: if it raises, the new member is not saved
     if machine != known:
         save_machine(folder / subfolder, machine)
     return machine

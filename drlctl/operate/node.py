@@ -53,25 +53,26 @@ def serve(
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
 
     `pages`: its status pages; None for none.  `on_outcome` gets each request's outcome.  `make_front`: serves the pages, and requests too.
+    `configurator`: on a site, it makes the node's configuration from the description in each release.
     """
     fallback = _make_fallback(config)
     policies = PolicyLoader(config) if config.tier == "device" else None
-    if pages is None and not is_supervised():
+    if pages is None and not is_supervised():  # neither a page nor systemd asks for the node's health
         return run_node(config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator)
     from drlctl.monitoring.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
 
     health = NodeHealth()
-    http = ""
+    pages_address = ""
     on_ready = None
     with contextlib.ExitStack() as stack:
         if pages is not None and make_front is not None:
             front = stack.enter_context(contextlib.closing(make_front(pages, health)))
-            http = front.address
+            pages_address = front.address
             on_ready = partial(front.open, keys=Path(config.keys) if config.keys else None)
         elif pages is not None:
-            http = stack.enter_context(contextlib.closing(pages.serve(health))).address
+            pages_address = stack.enter_context(contextlib.closing(pages.serve(health))).address
         stack.enter_context(notify_systemd(health))
-        return run_node(config, fallback, health.update, http, on_outcome, policies, on_ready, configurator)
+        return run_node(config, fallback, health.update, pages_address, on_outcome, policies, on_ready, configurator)
 
 
 def _make_fallback(config: NodeConfig) -> Fallback | None:

@@ -6,6 +6,9 @@
     3. copy the new models, and measure what their cuts reveal if a privacy limit needs that
     4. choose a policy for each model
     5. sign and write the release, and write the order that the controller takes up
+
+An order tells the controller which release to bring into use, and in which mode: after a `trial`, `direct`, or `back` as a rollback.
+A move sends the devices of one edge to another edge.  The generalist is the pretrained agent that comes with drlctl.
 """
 
 from __future__ import annotations
@@ -132,11 +135,14 @@ def change_description(before: str, description: Scenario | None, settings: Sequ
 
 
 def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
-    """The release that the next one builds on: the last one ordered, unless that still needs a trial; then the one in use."""
+    """The release that the next one builds on: the last one ordered, unless that still needs a trial; then the one in use.
+
+    `may_replace`: whether the new release may end that trial.  If not, a pending trial raises InvalidRelease.
+    """
     present = folder.find_present()
     if not present:
         return Release(number=1, models=(), policies={})
-    coming, mode = folder.coming()
+    coming, mode = folder.coming()  # the release that is ordered or on trial; 0 for none
     if coming in (0, present):
         return folder.read(present).release
     if mode != "trial":
@@ -216,7 +222,7 @@ def _ensure_privacy(
     measured = {one.version: one for one in (*base.models, model) if one.model == model.model and is_measured(one)}
     if model.version in measured:
         return measured[model.version]
-    if not measured and scenario.workload.max_similarity in (0, 1):
+    if not measured and scenario.workload.max_similarity in (0, 1):  # nothing may leave the device, or everything
         return model
     with TemporaryDirectory(prefix="drlctl-") as name:
         try:

@@ -1,4 +1,8 @@
-"""The status of a running system as text that fits 80 columns."""
+"""The status of a running system as text that fits 80 columns.
+
+The status has the reports of the processes that were asked, which need not be all.  A node's `telemetry` describes the node itself, and
+then the nodes above that it reaches.  Its `links` likewise lead upwards.  So tiers that were not asked can be shown too.
+"""
 
 from __future__ import annotations
 
@@ -179,7 +183,7 @@ def _tabulate_links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
     for node in nodes:
         tiers = TIERS[TIERS.index(node.tier) :]
         for index, (link, lower, upper) in enumerate(zip(node.links, tiers, tiers[1:], strict=False)):
-            if index and lower in asked:
+            if index and lower in asked:  # that tier reports its link itself
                 break
             if has_map and lower == "device":
                 continue

@@ -5,6 +5,8 @@
     a class or agent (choosers)   decides in a process of its own, also during drift
 
 The fallback decides a request for which a policy fails, is late, or chooses what is not allowed.
+The fallback is a DriftWatch.  It compares the device's reports with the cost model, and decides by the queue price when it is called.
+An `Allowance` says which lossy choices the owner permits.
 """
 
 from __future__ import annotations
@@ -108,10 +110,11 @@ class RunningPolicy:
         watch = self.fallback
         if self._chooser is not None:
             return self._chooser.decide(observation, watch.speeds), "policy"
+        # `beyond` has the tiers, links and other parts whose drift is beyond the limit.
         if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
             return watch(observation), "drift"
         bundle = self._network.bundle
-        if bundle.manifest.cost_model is not watch.cost_model:
+        if bundle.manifest.cost_model is not watch.cost_model:  # the speeds or the allowed decisions have changed
             self._network = BundlePolicy(bundle.replace_cost_model(watch.cost_model))
         return self._network.decide(observation), "policy"
 
@@ -157,13 +160,13 @@ class PolicyLoader:
             raise InvalidBundle(f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}")
         policy.bundle.check_built(manifest)
         catalogue = _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
-        decisions = _keep_allowed(policy.cost_model, manifest, allowance)
+        all_decisions = _keep_allowed(policy.cost_model, manifest, allowance)  # may have more than the catalogue
         chooser: Chooser | ChooserProcess | None = None
         if find_rule(policy.chooser):
-            chooser = Chooser(policy.chooser, decisions, catalogue)
+            chooser = Chooser(policy.chooser, all_decisions, catalogue)
         elif policy.chooser:
             target = find_allowed(policy.chooser, self._config.allowed_policies)
-            chooser = ChooserProcess(target, decisions, catalogue, self._config.topology.decision_budget_s)
+            chooser = ChooserProcess(target, all_decisions, catalogue, self._config.topology.decision_budget_s)
         running = RunningPolicy(policy, max_drift, chooser)
         running.keep_to(manifest, allowance)
         return running

@@ -12,8 +12,8 @@ Each part is judged by its median of the last seconds.  While one is beyond the 
 bundle's network, with the measured speeds of the tiers.  It reads the links from each observation anyway.
 A tier that gets no requests cannot show that it has recovered.  So during drift, an occasional request goes there as a probe.
 
-A cost model that names its speeds follows those that the nodes report (envs/cost/speeds.py).  A tier then drifts only if it misses its
-reported speed.  If the policy was also trained for no particular links, like the generalist, latency never counts as drift.
+A cost model with `speeds` knows how fast its profiled machines were, and is scaled to the speeds that the nodes report.  A tier then drifts
+only if it misses its reported speed.  If the policy was also trained for no particular links, latency never counts as drift.
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ class _Samples:
         self._samples: deque[tuple[float, float, Times]] = deque(maxlen=MAX_SAMPLES)
         """(Measured over expected time, when it was added, both times).  The ratio is first, so that the median sorts by it."""
         self.beyond_since_s = math.inf
+        """Since when the median is beyond the limit; infinite while it is within."""
 
     def add(self, times: Times, at_s: float) -> None:
         times = Times(*(min(max(SHORTEST_S, value), MAX_AMOUNT) for value in times))
@@ -120,6 +121,7 @@ class DriftWatch:
             raise InvalidProfile("the cost model has no decision that runs everything on the device, which it needs if the edge is down")
         self._comparison = RequestComparer(cost_model)
         self._model = self._given = cost_model
+        """`_given` never changes.  `_model` is scaled to the reported `speeds`, and `rule` also applies `_factors` to it."""
         self._nodes: Sequence[NodeTelemetry] = ()
         self.speeds: dict[Tier, TierSpeed] = {}
         self._limit = limit
@@ -131,9 +133,11 @@ class DriftWatch:
         """Tier -> measured over expected time, by which `rule` slows its cost model.  All are 1 without drift."""
         self._now_s = 0.0
         self._slow_at_s = -math.inf
+        """When the links were last slow, or the edge was out of reach."""
         self._arrived_at_s: deque[float] = deque(maxlen=NUM_ARRIVALS)
         self._num_since_probe = 0
         self._used_at_s: dict[Part, float] = {}
+        """When each part last had a compared request or a probe."""
         self._has_answered: dict[Part, bool] = {}
         """Whether each part answered its last request.  If not, it may be far slower than it was measured."""
         self._began_at_s: dict[Part, float] = {}
@@ -181,17 +185,19 @@ class DriftWatch:
         origins = report.origins_by_id
         self._now_s = at_s
         is_link_slow = self._is_link_slow(report, at_s)
+        # `report.nodes` has the device and the tiers that it reaches.  Only the links between those count.
         reached = report.links[: max(0, len(report.nodes) - 1)]
         for part, link, trained, num_bytes in zip(LINKS, reached, self._model.link_ranges, self._payload_bytes, strict=False):
             if link.age_s < LINK_AGE_S:
                 self._samples[part].add(compare_link_times(link, trained, num_bytes, self._model.deadline_s), at_s)
         self._read_load(report, at_s)
         compared: Iterable[Ended] = report.ended
-        if self._model.speeds is not None:  # the nodes report changes anyway, and a comparison takes half as long as a decision
+        # A comparison takes half as long as a decision.  If the nodes report their speeds anyway, one request per decision is enough.
+        if self._model.speeds is not None:
             compared = {ended.decision: ended for ended in compared if ended.status in ("ok", "deadline")}.values()
         for ended in compared:
-            is_own = ended.request_id in origins and self._model.fits_version(origins[ended.request_id].observation.version)
-            if is_own and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
+            fits_version = ended.request_id in origins and self._model.fits_version(origins[ended.request_id].observation.version)
+            if fits_version and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
                 for part, times in self._comparison.compare_times(origins[ended.request_id].observation, ended).items():
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s

@@ -3,6 +3,9 @@
 `publish` (operate/publishing.py) calls `make_general_policy` for a model without a policy.  It calls `follow_description` to adapt
 a released policy to a new description or version, and `follow_prices` to give a supplied policy the site's weights.
 The generalist's bundle has the model's reference times.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
+
+A reference profile has those times, which the host that built the model has measured.  An Allowance says which lossy choices may be used.
+Its `watched_share` is the limit on changed answers that a device's audits watch; 0 if no answer may change, or all may.
 """
 
 from __future__ import annotations
@@ -87,7 +90,7 @@ def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario
     """
     general = make_general_policy(profile, scenario, policy.chooser)
     trained = policy.bundle.manifest
-    if not trained.provenance.timesteps:
+    if not trained.provenance.timesteps:  # nobody has trained it for this model, so there is nothing to keep
         return general
     tell(f"the trained policy for {profile.model} follows this change; `drlctl train --site` may find a better one now")
     fresh = general.bundle.manifest
@@ -122,7 +125,8 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with all decisions that the scenario allows, or that a device's audits may allow."""
     within = restrict_to_profile(scenario, profile)
     built = build_cost_model(profile, within, list_allowed_decisions(profile, within, within.allowance.add_unrefuted(profile)))
-    every = replace(built, link_ranges=(), shortest_gap_s=0.0)
+    every = replace(built, link_ranges=(), shortest_gap_s=0.0)  # without ranges of a training, no link or load counts as drift
+    # A decision is useful unless its answers are always wrong.  The warnings name the settings that no useful decision follows.
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
     for name in scenario.workload.allow_lossy:
         if not any(name in find_techniques(profile, decision) for decision in useful):

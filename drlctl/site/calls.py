@@ -1,4 +1,8 @@
-"""The thread of a device that answers calls from the controller's host.  relay.py brings them, and player.py does what they ask for."""
+"""The thread with which a device runs episodes, and tells its status, for a command on the controller's host.
+
+The command sends an order, such as to load or to play an episode.  A call is one message with a part of the encoded order.
+The controller passes calls on (relay.py).  An `EpisodePlayer` (player.py) joins the parts, and carries the order out.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class CallAnswerer:
         """The call that the thread works on, or has answered last."""
         self._last_answer: list[Frame] = []
         self._players: dict[int, EpisodePlayer] = {}
-        """Caller -> its episode player.  Only the latest caller has one."""
+        """The id of a command (`DeviceCall.caller`) -> its episode player.  Only the latest command has one."""
 
     def take(self, call: DeviceCall, tensors: Sequence[np.ndarray]) -> None:
         """Queue a call.  If it comes twice, it is carried out once and answered twice."""
@@ -70,5 +74,6 @@ class CallAnswerer:
         return self._last_answer
 
     def _check_wanted(self, _num_ended: int) -> None:
+        """End the running episode if another call has arrived, or after `close`.  The player calls this while it plays."""
         if self._newest != self._present:
             raise SystemFailure("the episode was ended early")

@@ -45,10 +45,11 @@ LABORATORY_KEYS = (
 )
 """Patterns of the keys that make up requests, machines and data for an experiment.  A site has its real ones."""
 CODE_AND_FOLDER_KEYS = ("fit.network*", "fit.facts*", "fit.folder")
+"""Patterns of the keys that a site refuses, because they choose code or a folder for a training job."""
 
 
 def read_description(site: Path) -> str:
-    """The text of the description that the owner has ordered last, unless that release was withdrawn.  Raises InvalidRelease."""
+    """The description of the release that is being rolled out, or else of the one in use.  Raises InvalidRelease."""
     folder = ReleaseFolder(site)
     number = folder.coming()[0] or folder.find_present()
     if not number:
@@ -96,6 +97,7 @@ def apply_settings(text: str, settings: Sequence[str]) -> str:
         else:
             tables = merge_tables(tables, move_old_keys(parse_setting(setting)))
     short = _shorten(_decode(tables))
+    # Keys of [fit] stay even with their default values, for the reason that `list_fit_settings` gives.
     if tables.get("fit"):
         short["fit"] = tables["fit"]
     return tomli_w.dumps(short)
@@ -140,6 +142,7 @@ def check_no_files(before: str, after: str) -> None:
     """Raise InvalidConfig if a change names a file or code.  `fit.data.source` may be a name, which each device resolves itself."""
     scenario = parse_description(after)
     files = set(list_named_files(scenario)) - set(list_named_files(parse_description(before)))
+    # Without these characters the source is a name, not a path.
     if not set(scenario.fit.data.source) & set("/\\:."):
         files.discard(scenario.fit.data.source)
     if named := [*files, *select_keys(list_changes(before, after), CODE_AND_FOLDER_KEYS)]:
@@ -167,6 +170,7 @@ def _shorten(scenario: Scenario) -> Tables:
     for key, implied in (("radio", "radio_power"), ("devices", "num_devices"), ("edges", "num_edges")):
         if key in topology:
             topology.pop(implied, None)
+    # An empty [job] stays, because its presence switches the job on.
     return BASE | {key: value for key, value in tables.items() if value != {} or key == "job"}
 
 

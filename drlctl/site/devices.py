@@ -1,6 +1,8 @@
 """The devices of a site as live systems, for commands on the controller's host.  drlctl/site/player.py is the other end.
 
-`drlctl evaluate --site` uses this module to run episodes on real devices.  An order takes this way, and its answer comes back on it:
+`drlctl evaluate --site` uses this module to run episodes on real devices.  An order asks a device for its status, or to load an
+episode, play it whole, or take one step of it.  A call is the message that carries an order, or a part of a large one.
+An order takes this way, and its answer comes back on it:
     SiteDevice > DeviceLine > the controller (relay.py) > the device (follower.py, calls.py) > EpisodePlayer (player.py)
 """
 
@@ -54,6 +56,7 @@ class DeviceLine:
         self._session = Session(self._context, address)
         self._ids = make_session_ids()
         self._caller = next(self._ids)
+        """A random number in all calls of this line, which tells them from those of other commands."""
 
     def call(self, order: DeviceOrder, kind: Any = None, timeout_s: float = PATIENCE_S) -> Any:
         """Send an order, and return the answer, which has the type `kind`.  Raises SystemFailure with the device's name."""
@@ -83,9 +86,11 @@ def ask_status(site: Path, name: str) -> StatusReport:
 
 
 class SiteDevice:
-    """A `DistantSystem` on the device `name`, which has the requests of device number `index` in the scenario.
+    """Runs episodes on the device `name`, with the requests of device number `index` in the scenario.  It is a `DistantSystem`.
 
-    The requests carry the examples in `model_dir`.  Heuristics choose among `candidates`.  `waits`: as in LiveSystem.
+    With `delegate`, the device runs the policy itself.  With `reset` and `execute`, the caller decides each request from this host.
+    The requests carry the examples in `model_dir`.  Heuristics choose among `candidates`.
+    `waits`: whether the workload waits for a late decision.
     """
 
     def __init__(
@@ -136,7 +141,7 @@ class SiteDevice:
             order = replace(order, policy=policy.decision)
         elif isinstance(policy, BundlePolicy):
             order = replace(order, policy=policy.bundle.files)
-        elif isinstance(policy, QueuePrice):
+        elif isinstance(policy, QueuePrice):  # None stands for the queue price, with the factors of `catalogue`
             order = replace(order, policy=None, catalogue=policy.cost_model)
         else:
             order = replace(order, policy=name_chooser(policy.name))
@@ -159,7 +164,7 @@ class SiteDevice:
         """Let the devices forget their episodes.  Further calls do nothing."""
         for device in self.other_devices:
             device.close()
-        if self._loaded_seed is not None:
+        if self._loaded_seed is not None:  # the order None makes the device forget its episode
             self._loaded_seed = None
             with contextlib.suppress(SystemFailure):  # a device that is not reached forgets it at its next call
                 self._line.call(None, None, BRIEF_S)

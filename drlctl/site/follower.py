@@ -1,7 +1,7 @@
 """The membership of a machine whose node runs, and the thread that follows it.
 
 `run_machine` (operate/joined_node.py) starts a Follower beside the node.  Its thread keeps a connection to the controller, and repeats:
-    1. send the answers to calls (calls.py), and take new calls
+    1. answer calls, and take new ones: with a call, a command on the controller's host asks a device to play an episode, or for its status
     2. put a new membership into effect, which changes the keys that the node trusts and its servers above
     3. if the controller is lost, look for it at its other hosts
     4. save what has changed in machine.json
@@ -157,14 +157,18 @@ class Follower:
         self._waker.clear()
         while self._calls.answers:
             dealer.send(self._calls.answers.popleft())
-        dealer.look(math.inf, time.perf_counter())
+        dealer.look(math.inf, time.perf_counter())  # counts the traffic and fits TCP's time limit; silence never ends the connection
+        # `exchange` also hands the calls that have arrived to `_calls`.
         if (membership := exchange(dealer, partial(make_query, self._member.machine), self._calls.take)) is not None:
             self._member.follow(membership)
         if self._may_search:
             self._search(dealer.is_open, time.monotonic())
 
     def _search(self, is_connected: bool, at_s: float) -> None:
-        """While the controller is lost, try all its hosts for a moment, after longer and longer pauses."""
+        """While the controller is lost, try all its hosts for a moment, after longer and longer pauses.
+
+        One call opens the connections, and a later one looks which has succeeded.  `_search_at_s` is the time of whichever comes next.
+        """
         if not is_connected and at_s < self._search_at_s:
             return
         if not is_connected and len(self._dealers) == 1:  # the pause is over: open connections to all hosts

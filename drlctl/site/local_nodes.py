@@ -1,4 +1,8 @@
-"""The one way in which clients and `drlctl status` find the nodes of this host."""
+"""The one way in which clients and `drlctl status` find the nodes of this host.
+
+A host has nodes in two places: in the folder of a site whose controller is here, and in the folder of a machine that has joined a site.
+Each node's folder holds a `Machine` and its keys.  The folder is occupied while the node's process runs.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ def find_processes() -> tuple[dict[str, str], str]:
     site = find_site_dir()
     machines = list_machines()
     joined = machines.get(get_machine_dir())
+    # The site that `drlctl init` has made here counts, unless its controller is stopped and this host has joined another site.
     if has_members(site) and (is_served(site) or joined is None or joined.controller_key == _read_key(site)):
         members = read_members(site)
         keys = site / "keys"
@@ -55,7 +60,7 @@ def find_processes() -> tuple[dict[str, str], str]:
     nodes = {
         machines[folder].membership.name: format_node_address(folder, machines[folder])
         for folder in folders
-        if not machines[folder].is_person
+        if not machines[folder].is_person  # a client or a trainer runs no node
     }
     return nodes | {"controller": controller}, str(keys)
 

@@ -43,6 +43,7 @@ ROLES_OF_PEERS: dict[tuple[str, str], tuple[Role, ...]] = {
 }
 """(Tier of a machine, tier of a peer) -> the roles that the peer has on that machine."""
 ROLES_ON_DIRECT_ROUTE: dict[tuple[str, str], tuple[Role, ...]] = {("device", "cloud"): ("edge",), ("cloud", "device"): ("peer",)}
+"""The further roles if devices may send requests straight to the cloud, which then acts as one of their edges."""
 ROLES_OF_PEOPLE: dict[str, tuple[Role, ...]] = {"client": ("client",), "trainer": ("client", "trainer")}
 """Kind of a person -> the roles of its key on every machine."""
 HOW_TO_INVITE = "`drlctl token new` on the controller's host makes another"
@@ -98,7 +99,7 @@ class Members(msgspec.Struct, kw_only=True):
     All are even.  A removed machine reports an odd number (`RunningMember.leave`).
     """
     removed_after: int = -1
-    """The number of the last change before the last removal."""
+    """The number of the last change before the last removal.  A machine that reports a later change has heard of that removal."""
     ahead: dict[str, int] = {}
     """Name of a machine that knows a change which the site has lost -> the number of that change."""
     given_up: list[int] = []
@@ -190,6 +191,7 @@ class Members(msgspec.Struct, kw_only=True):
 
     def has_lost(self, number: int) -> bool:
         """Whether a machine with this number knows a change that the site does not."""
+        # A number up to the oldest one that the site remembers cannot be checked, and counts as known.
         is_older = number <= next(iter(self.changes), 0)
         return not (is_older or self.has_made(number) or number in self.given_up)
 
@@ -276,12 +278,13 @@ def edit_members(folder: Path) -> Iterator[Members]:
     path = folder / MEMBERS_NAME
     with hold_lock(folder / ".members.lock"):
         before = read_members(folder)
-        members = read_members(folder)
+        members = read_members(folder)  # a second copy for the caller to edit, so that a comparison shows the changes
         yield members
         # A change of `ahead` alone gets no number.  Otherwise any device could make all others write a new membership to their disks.
         if replace(members, ahead=before.ahead) != before:
             members.changes = [*members.changes[-MAX_CHANGES:], members.number + 2 * (1 + secrets.randbelow(1 << 24))]
         if members != before:
+            # `describe_disk` is empty for a healthy disk.  The spare copy may go only if the main file is intact.
             if members.removed != before.removed and describe_disk(folder, "") and path.read_bytes() == encode_json(before):
                 get_spare_path(path).unlink(missing_ok=True)  # on a full disk, this makes room to save a removal
             write_json(path, members)

@@ -3,6 +3,9 @@
 The inputs arrive before the episode, and the results leave after it.  In between, the device's link carries only what the policy sends,
 and requests keep arriving during an outage.  The node checks each decision against the site's limits, and reports none of these requests.
 
+An order is one instruction of that command, such as `drlctl evaluate --site`.  It arrives in one or more DeviceCall messages, each with
+a part of its bytes.  `EpisodePlayer` joins the parts, carries the order out, and answers it:
+
     order           answer
     StatusQuery     StatusReport of the node
     LoadEpisode     None
@@ -73,12 +76,13 @@ class PlayEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     decisions: CostModel
     """The cost model of all allowed decisions."""
     catalogue: CostModel
+    """The cost model of the candidates among which a learned policy chooses."""
     device: int
     """Index of the device in the episode."""
 
 
 class StepEpisode(msgspec.Struct, frozen=True, tag=True):
-    """One call of a `System`."""
+    """One step of the loaded episode, for an agent that decides on the controller's host: `reset` or `execute` of the live system."""
 
     action: int | Decision
     """A seed starts the loaded episode, and a decision goes on with it."""
@@ -186,7 +190,7 @@ class EpisodePlayer:
                 policy = rule(decisions, catalogue)
             case str(name) if name in self._allowed:
                 policy = _AllowedPolicy(name, ChooserProcess(self._allowed[name], decisions, catalogue, PATIENCE_S))
-            case str():
+            case str():  # a class or an agent that the operator has not allowed
                 return None
             case Decision() as decision:
                 policy = Static("fixed", decision)

@@ -3,6 +3,7 @@
 The daemon passes each query to `answer`.  Once a second it calls `follow`, and sends the memberships that `take_changes` returns.
 Commands such as `drlctl remove` only edit members.json, and the registry notices that the file has changed.
 
+Each change of the site has a number, and a machine confirms a change by reporting that number.
 A machine whose membership has a number that the site does not know is "ahead": the controller was restored from a backup.
 Such a machine gets neither peers nor releases until the owner gives up the lost changes.
 """
@@ -69,7 +70,7 @@ class Registry:
         self._folder = folder
         self._key = Keyring(folder / "keys").own.public
         self._followers: dict[str, tuple[bytes, MembershipQuery, str]] = {}
-        """Key of a machine -> its latest connection, the question on it, and the host from which that came."""
+        """The running nodes, which are sent each change: key -> its latest connection, the query on it, and the host that sent it."""
         self._due: set[str] = set()
         """The keys of the machines that have yet to be sent their new membership."""
         self._confirmed: dict[str, int] = {}
@@ -98,11 +99,11 @@ class Registry:
                 return replace(membership, machines=tuple(self.members.machines), description=read_description(self._folder))
         except (DrlctlError, OSError) as exc:
             return Refused(request_id=query.request_id, message=str(exc))
-        if query.number is None or machine.tier not in TIERS:
+        if query.number is None or machine.tier not in TIERS:  # a command or a person asks, and wants only this one answer
             return membership
         self._followers[machine.key] = peer, query, source
         if self._find_place(machine) != machine.place:
-            self._state = None
+            self._state = None  # the next `refresh` saves the server's new address
         self.confirm(machine.key, query.number)
         if self.is_ahead(machine.key):
             return None
@@ -227,10 +228,13 @@ class Registry:
             self._changed_at_s = time.monotonic()
         self.members = members
         self._servers = replace(members, machines=[machine for machine in members.machines if machine.tier != "device"])
+        """`members` without the devices."""
         self._by_key = {member.key: member for member in members.everybody}
         self._hosts = members.public_hosts
+        # The keys that may connect are in allowed.json.  If that file differs, as when it could not be saved, a list in memory replaces it.
+        # Otherwise the list is empty, and the file applies.  So the key of a new token works as soon as a command writes it there.
         holders = members.list_holders()
-        with suppress(OSError):  # with the file, a new token works at once
+        with suppress(OSError):
             if (self._folder / "keys" / "allowed.json").read_bytes() == encode_json(holders):
                 holders = []
         hold_allowed(self._folder / "keys", tuple(holders))
@@ -240,11 +244,11 @@ class Registry:
         if machine.key not in self._followers or machine.tier == "device":
             return machine.place
         _, query, source = self._followers[machine.key]
-        if query.place is None or query.is_exact:
+        if query.place is None or query.is_exact:  # exact: the server's operator has named its host
             return query.place or machine.place
         if source:
             return add_source_host(query.place, source)
-        return Place(port=query.place.port)
+        return Place(port=query.place.port)  # a place without hosts means the controller's host
 
     def _make_membership(self, machine: Member) -> Membership:
         members = self._servers if machine.tier == "device" else self.members  # a device hears of no other device

@@ -1,5 +1,6 @@
 """The part of the controller that passes calls from its own host to devices, and their answers back.
 
+With a call, a command asks a device for its status, or to load or play an episode.  A call is open until the device has answered.
 A device may listen only on its loopback, or be behind NAT.  So calls take the connection on which the device follows its membership.
 """
 
@@ -17,6 +18,7 @@ from drlctl.runtime.transport.sockets import Router
 
 class _OpenCall(NamedTuple):
     caller: bytes
+    """The id of the connection on which the command waits."""
     request_id: int
     frames: Sequence[Frame]
 
@@ -26,6 +28,7 @@ class Relay:
 
     def __init__(self) -> None:
         self._connections: dict[str, bytes] = {}
+        """Name of a device -> the id of its connection at the controller's socket."""
         self._open: dict[str, _OpenCall] = {}
 
     def connect(self, router: Router, device: str, connection: bytes) -> None:
@@ -35,7 +38,7 @@ class Relay:
             router.send(connection, self._open[device].frames)
 
     def forward(self, router: Router, sender: Holder, peer: bytes, message: DeviceCall | DeviceAnswer, frames: Sequence[Frame]) -> None:
-        """Pass on the `frames` of a message that came on the connection `peer`."""
+        """Pass on the `frames` of a message that came on the connection `peer`.  `sender`: the holder of that connection's key."""
         if isinstance(message, DeviceAnswer):
             waiting = self._open.get(sender.name)
             if waiting is not None and waiting.request_id == message.request_id:

@@ -1,5 +1,8 @@
 """The releases in a site's folder, the operator's last order, and the controller's progress with that order.
 
+An order tells the controller which release to bring into use.  The release in use is called the present one.
+The three kinds of JSON files each have a spare copy, which is read if the file is damaged.
+
 releases/NUMBER.json     a signed release
 releases/order.json      the operator's last order; commands write it
 releases/rollout.json    the release in use, the candidate and its trial; the controller writes it
@@ -52,6 +55,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True):
     id: int
     """Counts the orders."""
     number: int
+    """The number of the release."""
     mode: RolloutMode
 
 
@@ -67,8 +71,9 @@ class RolloutState(msgspec.Struct, frozen=True, kw_only=True):
     trial: msgspec.Raw = msgspec.Raw(b"null")
     """The candidate's TrialState."""
     view: RolloutView = RolloutView()
+    """The numbers of the present release and the candidate (0 for none), what the nodes run, and a sentence of news."""
     has_failed: bool = False
-    """Whether the view's news are a problem."""
+    """Whether `view.news` reports a failure."""
 
 
 class ReleaseFolder:
@@ -260,6 +265,7 @@ def order_rollback(site: Path) -> tuple[Release, Order]:
         state = folder.state()
         coming, mode = folder.coming()
         if (coming or state.has_failed) and state.view.present:
+            # A rollback that is under way is ordered again.  Otherwise, ordering the present release withdraws the candidate.
             number = coming if mode == "back" else state.view.present
         elif state.earlier:
             number = state.earlier[-1]

@@ -46,14 +46,15 @@ def make_live(
         return OffloadEnv(launch_live(scenario, profile=profile, split=split, waits=waits), cost_model, **options)
     if scenario or profile or split != "test":
         raise InvalidInput("a site has its own description and measurements; leave out `scenario`, `profile` and `split`")
-    found = fit_site_world(find_site_dir() if site is True else Path(site), model, only_connected=True)
-    names = [one.name for one in found.devices]
+    measured = fit_site_world(find_site_dir() if site is True else Path(site), model, only_connected=True)
+    names = [one.name for one in measured.devices]
     if device and device not in names:
         raise InvalidInput(describe_unknown_name("connected device with requests", device, names))
     index = names.index(device) if device else 0
-    world = Pair(found.pair.scenario, found.live_profile)
-    decisions = found.keep_allowed(found.policy.bundle)
-    speeds = read_reported_speeds(ask_status(found.folder, names[index]).telemetry, world.profile.model_version)
+    # The environment sends the model's examples, and not an application's inputs.  `live_profile` is the site's profile for those.
+    world = Pair(measured.pair.scenario, measured.live_profile)
+    decisions = measured.keep_allowed(measured.policy.bundle)  # those within the site's limits on privacy and lossy choices
+    speeds = read_reported_speeds(ask_status(measured.folder, names[index]).telemetry, world.profile.model_version)
     cost_model = fit_to_speeds(build_cost_model(world.profile, world.scenario, decisions), speeds)
-    system = SiteDevice(found.folder, names[index], world, found.model_dir, decisions, index=index, waits=waits)
+    system = SiteDevice(measured.folder, names[index], world, measured.model_dir, decisions, index=index, waits=waits)
     return OffloadEnv(system, cost_model, **options)

@@ -1,6 +1,7 @@
-"""Train and evaluate the part of a site's policy that decides tau.
+"""Train and evaluate the part of a site's policy that decides tau, the local steps per round of a training job.
 
 A site mostly serves without a job.  So its network for requests learns without one, and the network for tau is added afterwards.
+A policy's bundle decides tau if its cost model has a `job`.
 `drlctl train --site` calls `train_tau`, and `drlctl evaluate --site` calls `compare_taus`.  Both simulate the site beside the model's
 last training job (jobs/job_world.py).
 """
@@ -48,10 +49,10 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
     """
     from drlctl.agents.training.train import NUM_HELD_OUT, train  # imports torch
 
-    source = site.policy.bundle
+    tau_bundle = site.policy.bundle
     if (world := _find_world(site, Pair(training.scenario, training.profile), site.job, progress, may_measure=True)) is not None:
         scenario, profile = keep_world(world, out / TAU_NAME)
-        source = train(
+        tau_bundle = train(
             scenario,
             profile,
             seed=training.seed,
@@ -63,13 +64,13 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
             num_held_out=min(NUM_HELD_OUT, math.ceil(HELD_OUT_REQUESTS / scenario.num_requests)),
             learns_requests=False,
         ).bundle
-    if (job := source.manifest.cost_model.job) is None:
+    if (job := tau_bundle.manifest.cost_model.job) is None:
         return
     note(f"the policy also decides tau, and begins with the best fixed one, {job.tau}")
-    if source.is_rule:
+    if tau_bundle.is_rule:
         note("it keeps that tau, because no network clearly cost less")
     for one in results:
-        save_bundle(load_bundle(Path(one.bundle)).take_tau_network(source), Path(one.bundle))
+        save_bundle(load_bundle(Path(one.bundle)).take_tau_network(tau_bundle), Path(one.bundle))
 
 
 def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, progress: Progress) -> RunFolder | None:
@@ -79,6 +80,7 @@ def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: s
     site = plan.site
     if job is None or (world := _find_world(site, site.pair, replace(site.job, taus=job.taus), progress, may_measure=False)) is None:
         return None
+    # Evaluate a copy of the bundle that has the weights of the cost of the job's world.
     save_bundle(bundle.replace_cost_model(replace(bundle.manifest.cost_model, objective=world.scenario.objective)), site.scratch / TAU_NAME)
     rivals = [f"{LEARNED}, {rule}" for rule in TUNED_TAUS if rule != "adaptive tau" or can_adapt_tau(world.scenario.fit)]
     folder, _ = evaluate_simulated(
@@ -97,6 +99,7 @@ def compare_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: s
 
 
 def _find_world(site: MeasuredSite, world: Pair, config: JobConfig, progress: Progress, *, may_measure: bool) -> Pair | None:
+    """The site's world with the model's last job beside the requests; None if there is no job that can be simulated."""
     try:
         return build_job_world(site.folder, world, config, progress, may_measure=may_measure)
     except InvalidInput as exc:

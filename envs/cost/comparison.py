@@ -1,6 +1,7 @@
 """Compares ended requests with their predicted times, and computes their cost.
 
 A device uses the times to notice drift (drlctl/policy/drift.py), and the calibration uses them to correct the speeds of a profile.
+A `Part` is what is compared: the whole latency, or the computing time of one tier.
 """
 
 from __future__ import annotations
@@ -55,10 +56,11 @@ class RequestComparer:
     def _map_direct_route(self, observation: Observation, decision: Decision | None) -> Decision | None:
         """For a request that went straight to the cloud, the decision as the policy saw it: with the cloud as its edge.  Else None."""
         ends = self.cost_model.exit_ends
+        # On that route, the observation has the cloud in the place of the edge, and no reachable node in the place of the cloud.
         if decision is None or observation.nodes[2].reachable or not 0 <= decision.exit < len(ends):
             return None
         p, q = decision.cuts
-        if p == q < ends[decision.exit]:
+        if p == q < ends[decision.exit]:  # the edge has no stages, and the cloud has some
             return replace(decision, cuts=(p, ends[decision.exit]))
         return None
 
@@ -69,14 +71,15 @@ class RequestComparer:
         model = predictor.cost_model
         path = _find_exit_path(predictor.cost_model, ended)
         latency_s = float(predictor.run_exit_paths(RawState.from_observation(observation)).latency_s[path, 0])
+        # The cost model assumes a picture file of mean size.  Correct its times for this request's input, and for each node's speed.
         if model.files is not None and observation.file_bytes:
             more_bytes = observation.file_bytes - model.files.mean_bytes
         else:
             more_bytes = 0.0
         expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
-        if observation.tensor_bytes:
-            expected = [own_s - float(model.decoding_s[f"{tier}_s"][path]) for tier, own_s in zip(TIERS, expected, strict=True)]
-        expected = [own_s * node.time_factor for own_s, node in zip(expected, observation.nodes, strict=True)]
+        if observation.tensor_bytes:  # the input came as tensors, so no tier has decoded a file
+            expected = [tier_s - float(model.decoding_s[f"{tier}_s"][path]) for tier, tier_s in zip(TIERS, expected, strict=True)]
+        expected = [tier_s * node.time_factor for tier_s, node in zip(expected, observation.nodes, strict=True)]
         # `whole` is the latency since the arrival.  The prediction starts at the observation, so add the time before that.
         whole = Times(latency_s + max(0.0, ended.deadline_s - observation.deadline_s), ended.latency_s)
         measured = list(ended.busy_s)
@@ -85,11 +88,11 @@ class RequestComparer:
                 return {}
             whole = Times(whole.expected_s, ended.deadline_s)
             # The tiers share the unexplained time in proportion to their expected times.
-            measured = [own_s * (1 + (whole.measured_s - whole.expected_s) / sum(expected)) for own_s in expected]
+            measured = [tier_s * (1 + (whole.measured_s - whole.expected_s) / sum(expected)) for tier_s in expected]
         else:
             speedups = [model.cores(tier).speedup for tier in TIERS]
             # Clip each measured time to the range from the multi-threaded time to the single-threaded one.
-            nearest = [min(max(took_s, own_s), own_s * most) for own_s, took_s, most in zip(expected, measured, speedups, strict=True)]
+            nearest = [min(max(took_s, tier_s), tier_s * most) for tier_s, took_s, most in zip(expected, measured, speedups, strict=True)]
             unexplained_s = max(0.0, whole.measured_s - whole.expected_s)
             whole = Times(whole.expected_s + min(sum(nearest) - sum(expected), unexplained_s), whole.measured_s)
             expected = nearest

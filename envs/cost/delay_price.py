@@ -6,6 +6,7 @@ So the price of a second grows only with the root of the price of a miss, and wi
 The device is the last resort of every request.  So its price grows with the full price of a miss as its backlog nears the deadline.
 But that price has an upper limit, so that an overloaded device still computes requests that would otherwise be missed.
 
+In shapes, D is the number of decisions and N that of requests.
 The constants were fitted to the cost of the queue price in 110 simulated worlds, 25 of them on measured uplinks.
 
 `Predictor.add_prices` adds this price to the predicted cost.  The rule "queue price" and the learned policy both use the sum.
@@ -34,12 +35,17 @@ OF_SAVING = 0.45
 """Highest price of the device's time, as a share of the cost that its best decision saves in that time against a miss."""
 SHORTEST_S = 1e-3
 _BACKLOGS = [INPUT[name] for name in ("device_backlog_s", "uplink_queue", "edge_left")]
+"""The rows of `Inputs` with the backlogs of device, uplink and edge, in seconds."""
 
 
 def price_delay(
     objective: Objective, per_miss: float | FloatArray, deadline_s: FloatArray, num_arriving: float | FloatArray = 0.0
 ) -> FloatArray:
-    """[N] the price of a second that another request waits.  `per_miss`: the weights of a miss and an error, with the price of a goal."""
+    """[N] the price of a second that another request waits.
+
+    `per_miss`: the sum of the weights of a miss and an error, and of a goal's price.
+    `num_arriving`: the number of requests that arrive while the present backlog lasts.
+    """
     deadline_s = np.maximum(deadline_s, SHORTEST_S)
     slow_and_wrong = objective.latency_per_s * deadline_s + (objective.error + LEAST_WORSE_ANSWER * per_miss)
     of_worse_answer = OF_WORSE_ANSWER * np.sqrt(per_miss * slow_and_wrong) / deadline_s
@@ -54,6 +60,7 @@ class DelayPrice:
         self._objective = objective = cost_model.objective
         self._device_s = cost_model.mean("device_s").astype(dtype)[:, None]
         self._load_factor = cost_model.cores("device").load_factor
+        """Seconds by which the device's backlog grows with each second of a request's work."""
         self._local_s = np.maximum(self._device_s[is_local], SHORTEST_S**2)
         # What an answer saves against a miss.  `price_imposed` derives the upper limit of the device's price from it.
         saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean("expected_error")
@@ -69,10 +76,10 @@ class DelayPrice:
         backlogs_s = state.rows[_BACKLOGS]
         num_arriving = np.minimum(backlogs_s / state["mean_gap_s"], MOST_ARRIVALS)
         per_s = factors * price_delay(self._objective, per_miss, deadline_s, num_arriving)
-        # [D, N] the device's backlog with this request's work, as a share of the deadline.
+        # [D, N] the device's backlog with this request's work, as a share of the deadline.  "device_time" is the device's time factor.
         fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state["device_time"])) / deadline_s, 1.0)
         of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
-        if len(self._local_s):
+        if len(self._local_s):  # the upper limit, which exists only if some decision stays on the device
             saved_per_s = ((self._saved + goal_price) / self._local_s).max(axis=0)
             np.minimum(of_device, self._device_s * (OF_SAVING * saved_per_s), out=of_device)
         prices: FloatArray = of_device + imposed_s[1] * per_s[1] + imposed_s[2] * per_s[2]

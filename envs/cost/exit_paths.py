@@ -82,8 +82,8 @@ def list_decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> list[
 
 
 def compute_late_error(profile: Profile, decision: Decision, exit: int, split: str) -> float:
-    """The error rate of a task's first model among the examples that a decision takes to `exit`."""
-    right = find_right_answers(profile, decision, 0, split)
+    """The error rate of a task's first model among the examples that a decision takes to `exit`.  It answers if a cascade is late."""
+    right = find_right_answers(profile, decision, 0, split)  # in a task, exit 0 is the first model
     if decision.early_exit:
         leaves = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit) == exit
     else:
@@ -101,6 +101,7 @@ def _build_exit_path(profile: Profile, decision: Decision, exit: int, split: str
     for head in range(exit + 1) if decision.early_exit else [exit]:
         tier = _find_head_tier(bounds, profile.exit_ends[head])
         seconds[tier] += variant.head_s[TIERS[tier]][head]
+    # A backend computes only whole models, so a part of the model has a further time factor.  Codecs do not have it.
     for tier, codec_s in enumerate(_estimate_codec_s(profile, decision, p, q, end, split)):
         seconds[tier] *= profile.find_parts_factor(TIERS[tier], decision.variant, bounds[tier + 1] - bounds[tier], decision.early_exit)
         seconds[tier] += codec_s

@@ -11,6 +11,10 @@ Between two reports, other devices add work that this one does not know of.  So 
 A crowd is a large number of requests from other devices.  In a crowd, a decision pays more for the edge's queue, and keeps a wider margin.
 The risk of a miss is highest when a crowd starts at once, so a device's first requests pay most for that risk.
 
+Arrays have a column for each of N observations (`RawState`).  `factors` has five rows, the fields of FleetFactors: the factors of edge,
+wan and cloud, the margin, and the extra margin of the first requests.  A margin is a share of the deadline that a request should leave
+unused.  `RawState.contention` has the other devices' jobs, their number, and this device's requests so far; None stands for no others.
+
 Source: marginal cost pricing, as in Mendelson, "Pricing computer services: queueing effects", Communications of the ACM 1985.
 """
 
@@ -48,8 +52,7 @@ def estimate_crowd(raw: RawState, deadline_s: float) -> FloatArray:
 
 
 def compute_margin(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
-    """[N] the safety margin as a share of the deadline; 0 without other devices.  `factors` holds the fields of FleetFactors."""
-    # Rows 3 and 4 of `factors` are `margin` and `first_margin`.
+    """[N] the safety margin as a share of the deadline; 0 without other devices.  `crowd` is from `estimate_crowd`."""
     first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
     margin: FloatArray = ((factors[3] + CROWD_MARGIN * crowd**2 + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
     return margin
@@ -62,6 +65,7 @@ class FleetPrice:
         self._cost_model = cost_model
         edge_s, cloud_s = (cost_model.mean(f"{tier}_s") * cost_model.cores(tier).load_factor for tier in ("edge", "cloud"))
         self._demands = np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s]).astype(dtype)
+        """[D, 3] what each decision occupies: seconds of the edge, bytes on the wan, and seconds of the cloud."""
         self._sends = cost_model.mean("uplink_bytes")[:, None] > 0
         self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
         """[5, 1] the cost model's fleet factors, or the default ones."""
@@ -76,12 +80,12 @@ class FleetPrice:
         jobs *= factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
         if (machines := compute_machine_factors(self._cost_model, raw)) is not None:
-            jobs[0] *= machines[2]  # the edge's load factor
+            jobs[0] *= machines[2]  # an edge that is slower or has fewer cores than the usual one is occupied for longer
         lost_s: FloatArray = self._demands @ jobs.astype(self._demands.dtype)
         return lost_s
 
     def estimate_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray) -> FloatArray:
-        """[D, N] the probability of a miss that is not predicted.  `margin` [N] is a share of the deadline.
+        """[D, N] the probability of a miss that an offloaded request has beyond the predicted one, `miss`.  `margin` is [N].
 
         It is a half at the deadline, and falls by a factor of e with each margin before it.
         """

@@ -101,7 +101,7 @@ class Inputs:
         self._times = self._slice_rows("edge_time", "device_time")
         self._squared = self._slice_rows("squared_edge", "squared_device")
         self.has_machines = False
-        """Whether the states describe machines that differ from the cost model's."""
+        """Whether the states of the last `fill` describe machines that differ from the cost model's."""
         self._raw = self._slice_rows(RAW_FIELDS[0], RAW_FIELDS[-1])
         self._backlogs = self._slice_rows("cloud_backlog_s", "edge_backlog_s")
         self._busy = self._slice_rows("cloud_busy", "device_busy")
@@ -128,6 +128,7 @@ class Inputs:
         """Compute the rows from N raw states, `RawState.matrix` [fields, N]. `factors`: the result of `compute_machine_factors`."""
         np.minimum(matrix, self._high, out=self._raw)
         np.maximum(self._raw, self._low, out=self._raw)
+        # `cloud_left` and `edge_left` are copies of the backlogs, which lie next to the device's backlog.
         np.copyto(self._left, self._backlogs)
         np.sign(self._three_backlogs, out=self._busy)
         np.reciprocal(self._rates, out=self._paces)
@@ -144,7 +145,7 @@ class Inputs:
             self._busy[1:] *= self._times
             self._arrivals_edge_then_device *= factors[2:]
             self._squared *= factors[2:] ** 2
-        elif self.has_machines:
+        elif self.has_machines:  # the last call has left its time factors here
             self._times[:] = 1.0
         self.has_machines = factors is not None
 
@@ -166,7 +167,7 @@ def compute_machine_factors(cost_model: CostModel, raw: RawState) -> FloatArray 
         return None
     times = np.clip(raw.machines[:2], 1 / MAX_COUNT, MAX_COUNT)
     usual = np.array([[cost_model.cores("edge").number], [cost_model.cores("device").number]])
-    cores = raw.machines[2:]
+    cores = raw.machines[2:]  # of edge and device; 0 stands for the usual number
     return np.concatenate([times, times * usual / np.where(cores > 0, cores, usual)])
 
 
@@ -229,6 +230,7 @@ def build_tensor_terms(cost_model: CostModel) -> FloatArray:
     nothing = np.zeros(cost_model.num_exit_paths)
     undecoded = {name: tuple(np.maximum(0.0, getattr(cost_model, name) - part).tolist()) for name, part in cost_model.decoding_s.items()}
     constant = build_linear_terms(msgspec.structs.replace(cost_model, **undecoded)) - build_linear_terms(cost_model)
+    # `build_file_terms` counts decoding and sending for each byte.  The coefficient of b takes back the decoding.
     square = np.zeros_like(constant)
     square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_pace")] = change["uplink_bytes"] ** 2 / 2
     return np.stack([constant, -build_file_terms(cost_model, change | {"uplink_bytes": nothing, "wan_bytes": nothing}), square])
@@ -249,8 +251,9 @@ def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: 
 
     `fixed`: factor of all times that do not depend on `column`.  It is 1 for the terms themselves, and 0 for their change per byte.
     """
+    # Both are flags of the resources that an exit path uses.  Only `uses` includes the factor `fixed`.
     uses = {name: fixed * flags for name, flags in find_uses(model).items()}
-    used = {name: flags > 0 for name, flags in find_uses(model).items()}
+    is_used = {name: flags > 0 for name, flags in find_uses(model).items()}
     one = row["one"]
     overheads = model.overheads
     computing = {tier: column[f"{tier}_s"] * _compute_time_factor(model, tier, row) for tier in TIERS}
@@ -262,10 +265,10 @@ def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: 
 
     return {
         "device_late": uses["device"] * row["device_backlog_s"],
-        "uplink_late": used["uplink"] * (fixed * row["uplink_queue"] - at_uplink),
-        "edge_late": used["edge"] * (fixed * row["edge_left"] - at_edge),
-        "wan_late": used["wan"] * (fixed * row["wan_queue"] - at_wan),
-        "cloud_late": used["wan"] * (fixed * row["cloud_left"] - at_cloud),
+        "uplink_late": is_used["uplink"] * (fixed * row["uplink_queue"] - at_uplink),
+        "edge_late": is_used["edge"] * (fixed * row["edge_left"] - at_edge),
+        "wan_late": is_used["wan"] * (fixed * row["wan_queue"] - at_wan),
+        "cloud_late": is_used["wan"] * (fixed * row["cloud_left"] - at_cloud),
         "latency_s": fixed * overheads.base_s * one + at_cloud + computing["cloud"] + (uplink_back + wan_back),
     }
 

@@ -10,6 +10,7 @@ model.  A decision with cuts (p, q) whose exit is after `end` stages
     runs stages [q, end) in the cloud         if q < end
 
 The exit's head runs with the last stage.  A decision with early exit has several exit paths (envs/cost/exit_paths.py).
+The FACTS of an exit path are its compute times, bytes, error, leakage and memory: the fields `device_s` to `memory_bytes` of CostModel.
 """
 
 from __future__ import annotations
@@ -346,6 +347,7 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
         for p in range(end + 1)
         for q in range(p, end + 1)
         if all(profile.variants[variant].can_run((p, q), stop) for stop in (profile.exit_ends[: exit + 1] if early else (end,)))
+        # `models` is set for a task
         if not profile.models or (p <= 1 and (early or {p, q} <= {0, end}))
         for codec in (_list_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
     )
@@ -382,6 +384,7 @@ def build_cost_model(
     exit_paths = [(index, *exit_path) for index, decision in enumerate(chosen) for exit_path in list_exit_paths(profile, decision, split)]
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
     per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, map(tuple, columns), strict=True))
+    # Changes within `goals.changed_answers` are free, so every exit path gets the error of the full model.
     if scenario.allowance.watched_share and not scenario.workload.allow_lossy:
         per_exit_path["expected_error"] = (1 - profile.variants[profile.full_variant].accuracy[split][-1],) * len(exit_paths)
     topology = scenario.topology

@@ -27,7 +27,7 @@ The cost is the price (envs/objective.py) of the expected quantities.  A request
 The prices of the device's goals are added to the weights, so that every policy that uses predicted costs follows them.
 A late cascade also ends at its deadline.  It returns the answer of its first model, if the device has computed that answer in time.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
-A request that uses the radio also pays for the promotion and the part of the tail that it adds (runtime/energy/radio.py).  Later
+A request that uses the radio also pays for waking it (the promotion), and for the time that it stays awake longer (the tail).  Later
 requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
 nothing if heartbeats keep the radio awake anyway.
 
@@ -130,7 +130,8 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
 
 
 ROWS = (*LINEAR, "wait_s", *CHARGES, "cost")
-"""Rows of a Timeline."""
+"""Rows of a Timeline.  LINEAR has late(k) of the five queues as `*_late`, `latency_s`, the sending times `uplink_s` and `wan_s`, and
+`*_imposed`, the delays that the request causes later ones at device, uplink and edge."""
 _AT = {name: index for index, name in enumerate(ROWS)}
 
 
@@ -179,10 +180,12 @@ class Predictor:
         self._dtype = np.dtype(dtype)
         self._spare_rows = spare_rows
         self._mixture = cost_model.mixture.astype(dtype) if cost_model.num_exit_paths > cost_model.num_decisions else None
+        """[D, V] the probability of each exit path under each decision; None if each decision has only one."""
         exit_path_spare_rows = spare_rows if self._mixture is None else 0
         self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype, exit_path_spare_rows))
         self._linear = build_linear_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
         self._files = _FileEffects(cost_model, dtype) if cost_model.files is not None else None
+        """None if inputs are tensors of one size."""
         expected = build_expected_quantities(cost_model)
         self._quantities = np.stack(expected, axis=1).astype(dtype)
         """[V, QUANTITIES, CHARGES]"""
@@ -196,6 +199,7 @@ class Predictor:
         self._plain = np.array([_find_plain(cost_model, decision) for decision in cost_model.decisions])
         objective = cost_model.objective
         self._miss_prices = (objective.miss + objective.error * (1 - cost_model.mean("expected_error"))).astype(dtype)[:, None]
+        """[D, 1] what a miss adds to the cost: its own weight, and that of the right answer which is lost."""
         self.price_of_miss = price_miss(objective, cost_model.deadline_s)
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
@@ -203,6 +207,7 @@ class Predictor:
         self._delays = DelayPrice(cost_model, self._without_uplink[:, 0], dtype)
         states = cost_model.radio_power.radio_states
         self._radio = states if states.has_memory and not (cost_model.joules or cost_model.heartbeats_keep_radio_awake) else None
+        """None if waking costs a request nothing: the radio has no such states, a table gives the energy, or heartbeats keep it awake."""
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
         self._computing_joules = cost_model.compute_power.compute_above_idle_joules(1.0) * device_s[:, :, None]
         """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for each further byte."""
@@ -265,7 +270,7 @@ class Predictor:
             np.multiply(self.uses["uplink"], joules, out=timeline.waking)
         elif had_machines:
             timeline.waking[:] = 0.0  # the buffer still has the joules of the last call
-        if timeline.inputs.has_machines:
+        if timeline.inputs.has_machines:  # the device may be faster or slower than the cost model's, by the factor `device_time`
             mean_joules, per_byte = self._computing_joules
             if timeline.more_bytes is None:
                 joules = mean_joules
@@ -301,7 +306,11 @@ class Predictor:
         return self.add_prices(timeline, factors)[1]
 
     def add_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
-        """[D, N] each: the cost of a Timeline plus the prices of a fleet (envs/cost/fleet_price.py), and `compute_queue_cost`."""
+        """[D, N] each: the cost of a Timeline plus the prices of a fleet, and that sum plus the price of later requests' waiting.
+
+        With contention, a decision pays for the time that other devices lose, and for the risk that their work makes it miss.
+        The first 3 rows of `factors` are the queue factors, and any further rows the fleet factors.
+        """
         raw = timeline.contended
         state = timeline.inputs
         goal_price = timeline.goal_prices[0]

@@ -1,6 +1,9 @@
 """Fits cost models and profiles to the speeds that the nodes report.
 
 The fit depends only on the cost model and on the reports.  So a device and its controller get the same result.
+
+A `Speed` holds slowdowns: times on a node, divided by the reference times on the host that built the model.  It has them for the stages
+of each variant, and one for decoding picture files.  The fit multiplies each time by the reported slowdown over the one assumed so far.
 """
 
 from __future__ import annotations
@@ -89,12 +92,13 @@ def _fit_to_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostMode
     index = TIERS.index(tier)
     before, now = model.speeds[index], reported.speed
     decoding = now.decoding / before.decoding
+    # [4, V] for the V exit paths: 0, the cuts p and q, and the end.  Tier i runs the stages from row i to row i + 1, and none past the end.
     bounds = np.minimum([0 * model.exit_path_ends, *model.exit_path_cuts, model.exit_path_ends], model.exit_path_ends)
     starts, stops = bounds[index : index + 2]
     factors = np.where(
         starts < stops, _average_slowdowns(model, now, starts, stops) / _average_slowdowns(model, before, starts, stops), decoding
     )
-    decoding_s = model.decoding_s[f"{tier}_s"]
+    decoding_s = model.decoding_s[f"{tier}_s"]  # the part of the tier's time that decodes the picture file
     times_s = decoding * decoding_s + factors * np.maximum(0.0, getattr(model, f"{tier}_s") - decoding_s)
     return replace(
         model,
@@ -110,15 +114,18 @@ def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops
     decisions = [model.decisions[owner] for owner in model.exit_path_decision]
     slowdowns = np.array([speed.get_slowdown(decision.variant) for decision in decisions])
     num_stages = model.exit_ends[-1]
-    ends = np.array([*range(1, num_stages + 1), *model.exit_ends])
+    ends = np.array([*range(1, num_stages + 1), *model.exit_ends])  # the cut after each stage, and then the cut at each exit's head
     is_run = (starts[:, None] < ends) & (ends <= stops[:, None])  # [V, stages + exits]
+    # With early exit a request runs every head that it passes, and otherwise only that of its own exit.
     is_run[:, num_stages:] &= [
         [decision.early_exit or exit == decision.exit for exit in range(len(model.exit_ends))] for decision in decisions
     ]
+    # Where the reference times are known, a mean weighted by them replaces the slowdown of the whole variant.
     for variant, reference_s in model.reference_s:
         weights_s = is_run * reference_s
-        own = weights_s.any(axis=1) & np.array([decision.variant == variant for decision in decisions])
-        slowdowns[own] = weights_s[own] @ list_slowdowns(speed, variant, model.exit_ends) / weights_s[own].sum(axis=1)
+        is_known = weights_s.any(axis=1) & np.array([decision.variant == variant for decision in decisions])
+        slowdowns[is_known] = weights_s[is_known] @ list_slowdowns(speed, variant, model.exit_ends) / weights_s[is_known].sum(axis=1)
+    # A backend computes only the whole model, so parts of it have a further slowdown.
     for index, decision in enumerate(decisions):
         slowdowns[index] *= speed.find_parts_factor(
             decision.variant, stops[index] - starts[index] == num_stages and not decision.early_exit

@@ -6,10 +6,11 @@ a missed request at the present prices, so no feature depends on the unit of cos
 
 The predicted cost of a decision does not include its effect on later requests.  So the candidates also have the time that they occupy
 on the device, the uplink and the edge, the delay that this imposes on later requests, and the queue price, which contains both.
+A candidate's prior cost is its queue price above the best one's.  Its slack is the time between its predicted answer and the deadline.
 
 `Encoder._encode` takes these steps:
 
-1. The predictor fills a `Timeline` (envs/cost/predictor.py) with its input rows and its predictions.
+1. The predictor fills a `Timeline` (envs/cost/predictor.py): named input rows [N], and a named row [K, N] for each predicted quantity.
 2. A matrix product turns the input rows into the state.  The prices and the number of other devices are set separately.
 3. The predictor gives the mask.  `_complete` scales the costs, and writes prior cost and slack into two spare rows of the Timeline.
 4. A second matrix product turns the Timeline's rows into the candidates.  The two loads are computed last.
@@ -111,6 +112,7 @@ PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 
 _COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in ("device", "edge")}
 _LOADING_INDEX = [[field.name for field in CANDIDATE_FIELDS].index(name) for name in ("device_s", "uplink_s")]
+"""The fields from which the two loads, the last candidate fields, are computed."""
 
 SCHEMA = "4"
 """Version of the features.  Raise it if the value of any feature changes: policies of a later version are not loaded."""
@@ -138,11 +140,11 @@ class Features(NamedTuple):
     candidates: Float32Array
     """[N, K, F]"""
     mask: BoolArray
-    """[N, K] whether the candidate is allowed, and is neither a detour nor hopeless (`Predictor.find_sensible`)."""
+    """[N, K] whether the candidate is allowed, and is neither far too late nor worse than plain offloading (`Predictor.find_sensible`)."""
     taus: Float32Array | None = None
-    """[N, T, G] features of each tau; None without a training job."""
+    """[N, number of taus, len(TAU_FIELDS)] features of each tau; None without a training job."""
     tau_mask: BoolArray | None = None
-    """[N, T] the valid taus: all of them, or only the first round's if no tau is due."""
+    """[N, number of taus] the valid taus: all of them, or only the first round's if no tau is due."""
 
     def as_dict(self) -> dict[str, npt.NDArray[Any]]:
         """The arrays under the names of the observation space.  Masks are int8 there."""
@@ -162,6 +164,7 @@ _SPARE_ROWS = len(_BASIS) - len(ROWS) + ROWS.index("latency_s")
 _FIRST = ROWS.index("latency_s")
 _TIMES = slice(_FIRST, ROWS.index("wait_s") + 1)
 _COSTS_AND_SLACK = slice(ROWS.index("cost"), ROWS.index("cost") + 3)
+"""`cost` is the last of ROWS, and the two spare rows for prior cost and slack follow it."""
 _BLOCK = 6144
 """Number of (state, candidate) pairs that are encoded at once, to stay in the processor's cache."""
 _MASKED_COST = np.float32(1e20)
@@ -309,7 +312,7 @@ class Encoder:
         np.copyto(timeline.cost, _MASKED_COST, where=~sensible)
         self._complete(timeline, limits)
         np.matmul(timeline.rows[_FIRST:].transpose(1, 2, 0), self._candidate_matrix, out=candidates.transpose(1, 0, 2))
-        if timeline.inputs.has_machines:
+        if timeline.inputs.has_machines:  # device or edge may be faster or slower than the usual machine
             for tier, column in _COMPUTING_INDEX.items():
                 np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
         num_arrivals = self.cost_model.deadline_s / timeline.inputs["mean_gap_s"]
@@ -319,8 +322,8 @@ class Encoder:
         """The state fields `latency_price` to `joule_price`, [N, 4].  `goal_prices` [3, N] are those of a miss, a byte and a joule."""
         objective = self.cost_model.objective
         weights = [[objective.latency_per_s], [objective.error], [objective.uplink_per_byte], [objective.energy_per_joule]]
-        prices = weights + np.zeros_like(goal_prices[0])
-        prices[2:] += goal_prices[1:]
+        prices = weights + np.zeros_like(goal_prices[0])  # [4, N]: the weights, repeated for each observation
+        prices[2:] += goal_prices[1:]  # goals raise the prices of a byte and a joule
         shares: FloatArray = prices * self._amounts / (self._predictor.price_of_miss + goal_prices[0])
         return np.sqrt(np.minimum(shares, 1.0)).T
 

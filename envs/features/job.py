@@ -1,10 +1,12 @@
 """Features of the training job beside the requests: further state features, and one candidate for each tau.
 
-A tau is due when a round has begun, and again when the last one is a second old.  At other requests the mask allows only the tau of the
-first round, and the action has no effect.
+The agent chooses a tau when a round has begun, and again when its last choice is a second old.  A tau is then due.  At other requests
+the mask allows only the tau of the first round, and the action has no effect.
 
-`prior_cost` has the index of a decision's prior cost, because the same network scores decisions and taus.  So an untrained policy
-prefers the tau of the first round.  T is the workload's deadline.
+A prior cost is the feature by which an untrained network ranks its candidates.  That of a tau grows with its distance from the tau of
+the first round, so an untrained policy prefers that one.
+
+A `Field` has a name, a meaning, a unit by which the value is divided, and a range.  In the meanings, T is the workload's deadline.
 """
 
 from __future__ import annotations
@@ -59,7 +61,10 @@ class JobEncoder:
         self._prior_cost = PRIOR_COST * np.abs(np.log(taus / traits.tau))
 
     def encode(self, raw: RawState) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
-        """(further state features [N, J], taus [N, T, G], tau mask [N, T]).  States without a job count as before its first round."""
+        """The features of N states: JOB_FIELDS [N, fields], TAU_FIELDS [N, taus, fields], and the mask [N, taus].
+
+        States without a job count as before its first round.
+        """
         num = raw.matrix.shape[1]
         job = raw.job if raw.job is not None else self._make_initial_job(num)
         mask = np.repeat(job[JOB_ROW["tau_due"]][:, None] > 0, len(self._traits.taus), axis=1)
@@ -95,6 +100,7 @@ class JobEncoder:
         num_taus = len(self._traits.taus)
         send_s = self._traits.up_bytes / np.maximum(raw.uplink_rate_bytes_per_s, 1.0)
         taus = np.empty((num, num_taus, len(TAU_FIELDS)))
+        # The last index is the position in TAU_FIELDS.
         taus[:, :, 0] = self._prior_cost
         taus[:, :, 1] = self._log_taus / 2
         taus[:, :, 6] = 1.0

@@ -1,8 +1,8 @@
 """The live system, which sends the requests of an episode to real nodes at their arrival times.
 
-A thread sends requests and receives outcomes while the agent computes.  The device sends an observation to this system, or to a daemon,
-for each decision.  If it gets no decision within `topology.decision_budget_s`, the device's fallback policy decides.
-That request counts, unless the workload waits for the agent (episode.py).
+A thread sends requests and receives outcomes while the agent computes.  After `reset`, the device sends an observation for each decision,
+and `execute` answers it.  In `play`, the device's own policy decides.  If a decision takes longer than `topology.decision_budget_s`,
+the device's fallback decides, and the request counts.  But with `waits`, the workload pauses and sends that request again (episode.py).
 
 Only the thread uses the sockets to the device and the edge that this system keeps open.  The caller's methods put orders into `_orders`,
 and wake the thread.  They then wait on the condition `_changed`, whose lock guards the episode and the ended requests.
@@ -102,7 +102,7 @@ class LiveSystem:
         self._nodes = nodes
         self._wants_objects = manifest.is_detector
         kind = KINDS[BOXES] if manifest.is_detector else make_answer_kind(manifest)
-        self._judged = kind if manifest.answer != CLASS and examples.has_labels else None
+        self._judged_kind = kind if manifest.answer != CLASS and examples.has_labels else None
         """The kind of answer, if judging it needs the output tensors; None for classes and for examples without labels."""
         self._version = manifest.version
         self._background = make_background_decision(scenario.background, manifest.model, manifest.exit_ends)
@@ -111,8 +111,10 @@ class LiveSystem:
         self._orders: deque[Decided | _EpisodeOrder] = deque()
         self._episode: LiveEpisode | None = None
         self._started_seed: int | None = None
+        """The seed of the current episode, once it has started on the nodes."""
         self._error: Exception | None = None
         self._number = secrets.randbits(EPISODE_BITS)  # random, because a device may still have ids of an earlier system
+        """The number of the latest episode, which is a part of its requests' ids."""
         self._closing = False
         with ExitStack() as stack:
             self._context = stack.enter_context(Context(keys))
@@ -213,6 +215,7 @@ class LiveSystem:
                     last_s = time.perf_counter()
                     seen = episode.num_events
                 due_s = episode.find_next_at_s()
+                # Silence counts from the last event, but not before the next request is due.
                 quiet_s = time.perf_counter() - max(last_s, due_s if np.isfinite(due_s) else 0.0)
                 if quiet_s > patience_s:
                     raise SystemFailure(f"requests have no outcome, and the nodes have sent nothing for {quiet_s:.1f} s")
@@ -311,7 +314,7 @@ class LiveSystem:
                 stream=self.scenario.workload.inputs.stream,
                 max_similarity=self.scenario.workload.max_similarity,
                 fresh=self._is_guest or due.is_repeated,  # or else the answer to the withdrawn request would be reused
-                with_output=self._judged is not None,
+                with_output=self._judged_kind is not None,
                 wants_objects=self._wants_objects,
                 version=self._version,
             )
@@ -364,10 +367,10 @@ class LiveSystem:
         with self._changed:
             episode = self._episode
             if episode is not None and (index := episode.end_request(outcome.request_id, time.perf_counter())) is not None:
-                self._ended.append(self._label(outcome, answer, episode, index))
+                self._ended.append(self._complete_outcome(outcome, answer, episode, index))
                 self._changed.notify_all()
 
-    def _label(self, outcome: Outcome, answer: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
+    def _complete_outcome(self, outcome: Outcome, answer: Sequence[np.ndarray], episode: LiveEpisode, index: int) -> Outcome:
         """Add the latency on the client's clock, the correctness of the answer, and the profile's leakage."""
         latency_s = time.perf_counter() - episode.get_arrival_s(index)
         if self._is_guest:  # as the device measures it for applications
@@ -379,8 +382,8 @@ class LiveSystem:
         else:
             leakage = self._profile.find_leakage(outcome)
         label = self._examples.labels[episode.requests.example[index]]
-        if self._judged is not None:
-            right = self._judged.is_right(answer, label) if answer else None
+        if self._judged_kind is not None:
+            right = self._judged_kind.is_right(answer, label) if answer else None
         elif outcome.prediction is not None and label >= 0:  # the examples of a model without data have no labels
             right = bool(outcome.prediction == label)
         else:

@@ -1,6 +1,9 @@
 """Manifests for simulated nodes, made from a profile without the model's files.
 
 Every tier has its own manifest with the times that were profiled on it.  So simulated nodes need no slowdown.
+
+A profile may come from a table of published measurements.  A table may give a tier only "runs": times of several stages together.
+Such a tier can compute only those ranges of stages.
 """
 
 from __future__ import annotations
@@ -21,10 +24,10 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
 
     of_tier: dict[Tier, Manifest]
     profiled: dict[str, VariantProfile]
-    """Variant -> its measurements, for tiers that have only whole runs."""
+    """Variant -> its measurements, for tiers that have only runs."""
 
     def expected_s(self, decision: Decision, tier: Tier) -> float:
-        """Expected compute seconds on `tier`, from that tier's manifest.  Whole runs count without early exits.
+        """Expected compute seconds on `tier`, from that tier's manifest.  A run counts in full, without early exits.
 
         It is infinite if a table has no such measurement.
         """
@@ -70,7 +73,7 @@ def _build_picture_input(profile: Profile, tier: Tier) -> PictureInput | None:
 
 def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
     num_exits = len(profile.exit_ends)
-    taken = info.exit_taken.get(split, "")
+    taken = info.exit_taken.get(split, "")  # one digit for each example: the exit at which it leaves
     if taken:
         counts = np.bincount([int(exit) for exit in taken], minlength=num_exits)
     else:

@@ -1,4 +1,4 @@
-"""The difference between an arm and a reference on the same requests."""
+"""The difference between an arm and a reference on the same requests.  An arm is a policy, or one setting of a study."""
 
 from __future__ import annotations
 
@@ -80,6 +80,7 @@ def compute_difference(arm: Results, reference: Results, column: str = "cost") -
         return None
     own = arm.split_by_episode(column)
     other = reference.split_by_episode(column)
+    # The means of each training seed, so that the intervals include the differences between trainings.
     trainings = [arm.average_by_training(column), reference.average_by_training(column)]
     saving = estimate_saving(own, other, trainings)
     absolute = estimate_mean([left - right for left, right in zip(own, other, strict=True)], trainings)

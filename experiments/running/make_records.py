@@ -1,4 +1,8 @@
-"""Convert an episode to records: each outcome with its request, its cost and its predicted latency."""
+"""Convert an episode to records: each outcome with its request, its cost and its predicted latency.
+
+A `choice` is the decision that a policy took in this process, with its observation and its computing time.  A request has none if its
+device decided.  The outcome names the decision that was carried out, which is another one if the choice came too late.
+"""
 
 from __future__ import annotations
 
@@ -105,6 +109,7 @@ class Annotator:
         return self._sources.forecast(choice.observation, choice.decision)
 
     def _get_decision_s(self, outcome: Outcome, choice: TimedDecision | None) -> float | None:
+        """The time until the device had the decision.  Simulated: only the policy's computing time, which is `thinking_s`."""
         if self._system == "simulated":
             if choice is None:
                 return None

@@ -55,7 +55,7 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
     """Run each variant as far as the tier can, with one thread and with all.  Raises like `Engine.run`."""
     manifest = engine.manifest
     # Slowdowns by variant.  `single`: with one thread.  `alone`: with one thread or all, whichever is faster.
-    # `percents` and `in_stages` are the two results of `_compare_stages`.
+    # `in_stages`: when the stages run one by one.  `percents`: that of each stage, in percent of `in_stages`.
     single, alone = dict[str, float](), dict[str, float]()
     percents, in_stages = dict[str, tuple[int, ...]](), dict[str, float]()
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
@@ -67,7 +67,7 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
             fastest = threaded
         else:
             fastest = engine
-        if manifest.find_largest_segment(tier)[1] > 1:
+        if manifest.find_largest_segment(tier)[1] > 1:  # the tier runs more than one stage
             percents[variant], in_stages[variant] = _compare_stages(fastest, variant)
     full = manifest.full_variant
     is_on_cpu = engine.list_providers().get(full) == (CPU,)
@@ -77,8 +77,9 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
         speedup=min(single[full] / alone[full], MAX_SLOWDOWN),
         stage_percents=tuple(percents.items()),
     )
-    if (concurrency := engine.concurrency) is None:
+    if (concurrency := engine.concurrency) is None:  # no backend is in use
         return speed
+    # A backend computes only the whole model, and the node itself any part of it.  `parts_factor` says how much slower parts are.
     # If parts seemed faster than a backend that is still warming up, no request would ever correct its speed.
     parts_factor = limit_slowdown(max(1.0, in_stages.get(full, 0.0) / alone[full]))
     return replace(speed, speedup=concurrency.slowdown, parts_factor=parts_factor)
@@ -86,7 +87,7 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
 
 def check_speed(engine: Engine, measured: Speed, tier: Tier) -> Speed:
     """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
-    slowdown = _measure_slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)
+    slowdown = _measure_slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)  # no runs after the first
     # `measured.slowdown` is that of the best number of threads, and `speedup` converts it to one thread.  A backend needs no conversion.
     return _slow_down(measured, slowdown / (measured.slowdown * (1.0 if engine.concurrency else measured.speedup)))
 
@@ -179,6 +180,7 @@ class SpeedEstimate:
     def __init__(self) -> None:
         self._measured: Speed | None = None
         self._stages, self._decoding = _Recent(), _Recent()
+        """The timings of computing the network, and of decoding picture files."""
         self._reported: Speed | None = None
         self._reported_at_s = -math.inf
 
@@ -188,7 +190,10 @@ class SpeedEstimate:
         self._stages, self._decoding = _Recent(), _Recent()
 
     def add(self, variant: str, stages: Timing, decoding: Timing, at_s: float, *, is_alone: bool, is_whole: bool = True) -> None:
-        """Add the timings of one request.  A step that it skipped has the reference time 0.  `is_alone`: whether it had all threads."""
+        """Add the timings of one request.  A step that it skipped has the reference time 0.  `is_alone`: whether it had all threads.
+
+        `is_whole`: whether it ran all stages here, without early exit.
+        """
         speed = self._measured or Speed()
         slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole) * (1.0 if is_alone else speed.speedup)
         # The reference time is scaled by the measurement, so the ratio of the two times is the factor that corrects the measurement.

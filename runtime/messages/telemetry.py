@@ -219,7 +219,7 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     outstanding_bytes: NotNegative
     """Bytes of the device's update that are not acknowledged yet. They count in the uplink's outstanding bytes too."""
     tau_due: bool
-    """Whether a round has begun since the last decision that set tau. The next decision with a tau sets it for the coming round."""
+    """Whether a round has begun, or a second has passed, since the last decision that set tau. A new tau applies to the coming round."""
 
     def __post_init__(self) -> None:
         if self.num_steps > self.tau:

@@ -1,4 +1,7 @@
-"""The parts that a live node loads at its start: models, release, policy and trusted keys."""
+"""Collects the `Equipment` with which a live node's state machine starts: models, release, fallback and trusted keys.
+
+A node has its models either from its first release, or from the folders in its configuration.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +31,7 @@ def make_edge_trust(config: NodeConfig) -> Callable[[str], bool]:
 
 def _open_keyring(config: NodeConfig) -> Keyring | None:
     """The node's keyring; None if it uses no keys. A device can have keys for its edges even if it listens without keys."""
+    # An address may include the public key of its node, which `split_address` returns second.
     has_keys = config.keys or (config.tier == "device" and (config.finds_edges or any(split_address(one)[1] for one in config.above)))
     if has_keys:
         return Keyring(Path(config.keys or get_keys_dir()))
@@ -35,11 +39,16 @@ def _open_keyring(config: NodeConfig) -> Keyring | None:
 
 
 def build_equipment(config: NodeConfig, provision: Provision, fallback: Fallback | None, first: events.ReleaseLoaded | None) -> Equipment:
-    """Assemble the equipment of a live node. `first`: the release with which the node starts. Raises InvalidConfig."""
+    """Assemble the equipment of a live node. Raises InvalidConfig.
+
+    `first`: the release with which the node starts, if it has a controller. `provision`: the models in the node's memory.
+    They count only if no release brings any.
+    """
     batching = config.topology.tier(config.tier).batching
-    copied = first.models if first is not None else ()
-    models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version) for one in copied] or provision.models)
-    fractions = {one.key: one.fixed_fractions for one in copied}
+    released = first.models if first is not None else ()
+    models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version) for one in released] or provision.models)
+    # A fixed fraction is the share of a run's time that a batch takes only once.
+    fractions = {one.key: one.fixed_fractions for one in released}
     release = None
     if first is not None:
         release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to, first.limits)

@@ -2,6 +2,11 @@
 
 Requests pass through the pipeline (pipeline.py). Everything else is here: heartbeats, training and episodes.
 The owner of the machine, a device (device/machine.py) or a server (server.py), accepts requests and answers them.
+An event results in effects: instructions for the process, and news of requests for the owner, such as `Lost`.
+
+`peers` are the nodes above. `peers.above` is the home edge of a device, or the cloud of an edge, and `peers.up` is the connection to it.
+`peers.further` are a device's other edges in use. `peers.active` are all of these, and former edges that still hold requests.
+`down` keeps track of the nodes below. In a message from below, `event.peer` is the id of the sender's connection.
 """
 
 from __future__ import annotations
@@ -74,6 +79,7 @@ class NodeMachine:
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
         self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores, time_factor=identity.time_factor)
+        """The node's latest speeds and number of workers, in the form of telemetry."""
         self._providers: dict[str, tuple[str, ...]] = {}
         self.episodes = EpisodeStarts(peers, downstream)
         self.condition = Condition()
@@ -97,6 +103,7 @@ class NodeMachine:
                 self.scheduler.finished(event.rows[0].worker, event.at_s)
                 return [effect for row in event.rows for effect in self.pipeline.on_computed(row, event.at_s)]
             case events.ReleaseLoaded():
+                # A node with models of its own copies none, and keeps those that it has.
                 copied = {one.manifest.model: self._host(one, event.at_s) for one in event.models}
                 return [*self.releases.on_loaded(event, copied or self.releases.present.models)]
             case events.TrainerDone():
@@ -123,12 +130,13 @@ class NodeMachine:
     def _handle_from_below(self, event: Received) -> list[Instruction]:
         match message := event.message:
             case messages.Ping():
-                self.down.is_node(event.peer, event.at_s)
+                self.down.is_node(event.peer, event.at_s)  # registers the sender as a node
                 load = self.down.measure_others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
                 share = self.down.compute_others_share(event.peer, event.at_s)
                 pong = self.make_pong(message.sequence, event.at_s, load, share, self.down.count_others(event.peer, event.at_s))
                 return [self.down.send_control(event.peer, pong)]
             case messages.Leaving():
+                # While this node stops, the message confirms that it may. Otherwise the sender has left for another node.
                 (self.down.release if self.is_stopping else self.down.forget)(event.peer)
                 return []
             case StartEpisode():
@@ -189,7 +197,7 @@ class NodeMachine:
         peer.connection.note_message(event.at_s)
         match message:
             case messages.Pong():
-                if peer.on_pong(message, event.at_s):
+                if peer.on_pong(message, event.at_s):  # it answers a probe of the link, for which the start of an episode may wait
                     return [*self.episodes.answer()]
                 return []
             case messages.Ack():
@@ -240,7 +248,7 @@ class NodeMachine:
             return []
         holder = next((peer for peer in self.peers.further if event.request_id in peer.held), None)
         (self.peers.up if holder is None else holder.connection).forget(event.request_id)
-        if event.request_id >= 0 and extract_client(event.request_id) == NOBODY:
+        if event.request_id >= 0 and extract_client(event.request_id) == NOBODY:  # no client's request, so perhaps a training transfer
             return [*self.training.on_undelivered(event.request_id, event.at_s)]
         for peer in self.peers.active:
             if (task := peer.release(event.request_id)) is not None:
@@ -276,7 +284,7 @@ class NodeMachine:
             elif not peer.held:
                 out += peer.connection.release()
             out += peer.connection.take_notes()
-        if tick.memory_bytes:  # once a second
+        if tick.memory_bytes:  # only one Tick in a second has it, so it also triggers the slow chores
             out += self._notes.check(self.counters, tick.at_s)
             out += self.releases.advance(tick.at_s)
             out += self._drop_unused(tick.at_s)
@@ -323,7 +331,7 @@ class NodeMachine:
     def make_pong(
         self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0, num_others: int = 0
     ) -> messages.Pong:
-        """The answer to the ping with this number."""
+        """The answer to the ping with this number. The last three arguments describe how others than the ping's sender use this node."""
         up = self.peers.up
         links = up.list_link_views(at_s) if up is not None else ()
         shares = (others_share, *up.others_shares[:1]) if up is not None else (others_share,)

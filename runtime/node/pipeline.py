@@ -1,10 +1,11 @@
-"""The pipeline through which a task passes on a node, in the order of the methods below. It is the same on device, edge and cloud.
+"""The steps of a task (one request on one node), in the order of the methods below. They are the same on device, edge and cloud.
 
     accept --> [inspect --> cache] --> queue --> compute --+--> Finished       if the exit is in this node's stages
                                                            +--> node above --> Finished, or Lost
     or, at any time, Failed (deadline, overload, peer_lost, bad_input, internal)
 
-The pipeline answers nobody. It returns Finished, Failed or Lost, and the owner of the node acts (server.py, device/machine.py).
+The pipeline answers nobody. It returns effects to its owner, the node's state machine (server.py, device/machine.py).
+An effect is an instruction, or Finished, Failed or Lost. A Lost task stays in `tasks` until the owner tries another way or ends it.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ class Pipeline:
     tasks: dict[int, Task] = field(default_factory=dict)
     """By local id: peer, the peer's client and request id, combined into one number (runtime/messages/common.py)."""
     _deadlines: list[tuple[float, int]] = field(default_factory=list)
+    """A heap of deadlines and local ids. Entries of ended tasks stay in it until they reach the top."""
     usage: TenantUsage = field(init=False)
     """Each tenant's number of requests and bytes of input in `tasks`."""
 
@@ -212,7 +214,7 @@ class Pipeline:
         is_lost = failure.status == "peer_lost"
         if is_lost or failure.status == "internal":
             peer.breakers.note_failure(task.last_server, at_s, is_lost=is_lost)
-        if failure.status != "bad_input" or task.state == "overdue":
+        if failure.status != "bad_input" or task.state == "overdue":  # overdue: the device's backup may still answer
             return [Lost(task, failure.message, failure.status)]
         return self.fail(task, failure.status, failure.message)
 
@@ -247,7 +249,10 @@ class Pipeline:
         return Lost(task, f"{self.identity.tier}: {why.message}", why.status)
 
     def fail(self, task: Task, status: Status, message: str) -> list[Effect]:
-        """End a task without a result. It is only Lost if it has an unsure answer, or if a peer may still answer it."""
+        """End a task without a result. But it is Lost, and does not fail, if it can still get an answer.
+
+        That is so if a peer holds the other attempt of a hedged request, or if `task.unsure` has the answer of a cascade's small model.
+        """
         is_held = any((held := peer.held.get(task.request_id)) is not None and held is not task for peer in self.peers.active)
         if is_held or task.unsure is not None:
             return [Lost(task, message)]
@@ -262,7 +267,7 @@ class Pipeline:
 
 
 def _insert_edge_span(spans: tuple[Span, ...]) -> tuple[Span, ...]:
-    """Put the span of an edge that takes no time before the cloud's span, for a result that came straight from the cloud."""
+    """For a result straight from the cloud: put an edge that takes no time before it. A span has a request's durations on one node."""
     if spans:
         return (Span(dwell_s=spans[0].dwell_s, upstream_s=spans[0].dwell_s), spans[0])
     return ()

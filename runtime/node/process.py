@@ -110,9 +110,13 @@ class NodeLoop:
         self._quick: deque[events.Run | events.RunBatch] = deque()
         """Jobs that the poll loop computes itself."""
         self._announced: tuple[str, ...] = ()
+        """Addresses of the edges that `_browser` has discovered on the local network."""
         self._in_keyring: tuple[str, ...] = ()
+        """Addresses of the edges that the keyring lists."""
         self._stop_at_s = math.inf
+        """The latest time of the exit; infinite until the node begins to stop."""
         self._num_stops = 0
+        """Number of requests to stop. See `stop`."""
         self._next_second_s = self._next_speeds_s = self._next_save_s = 0.0
         self._links = EmulatedLinks(config)
         with ExitStack() as stack:
@@ -120,19 +124,21 @@ class NodeLoop:
             self._waker = stack.enter_context(closing(Waker()))
             wake = self._waker.wake
             self.local = stack.enter_context(closing(LocalLink(wake)))
+            """Takes requests from other threads of this process, without a socket."""
             self._browser = stack.enter_context(closing(Browser(make_edge_trust(config), wake))) if config.discover else None
             self._keyring = Keyring(Path(config.keys or get_keys_dir())) if config.edges_in_keyring else None
-            provision = Provision(config)
+            provision = Provision(config)  # loads the models into engines, and has the store for the files of releases
             self._engines = provision.engines
             self._releases = ReleaseLoader(config, context, provision, policies, wake, configurator)
             stack.push(self._record_stop)
             stack.callback(self._releases.close)
             equipment = build_equipment(config, provision, fallback, self._releases.first())
-            if self._releases.power is not None:
+            if self._releases.power is not None:  # a measured power replaces the configured one
                 config = msgspec.structs.replace(
                     config, topology=msgspec.structs.replace(config.topology, compute_power=self._releases.power)
                 )
             self._ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
+            """A device's accounts for its goals, and its audit results. The state machine changes them, and this loop saves them."""
             self.machine = build_machine(config, msgspec.structs.replace(equipment, ledger=self._ledger))
             self._start_saver(stack)
             self._permissions = Permissions(config.tier, context.keyring)
@@ -153,7 +159,7 @@ class NodeLoop:
         wake = self._waker.wake
         identity = self.machine.node.identity
         if identity.slowdown > 1 or identity.time_factor != 1:
-            emulated = identity.slowdown / identity.time_factor
+            emulated = identity.slowdown / identity.time_factor  # the slowdown of the tier's usual machine
         else:
             emulated = None
         niceness = DEVICE_NICENESS if config.tier == "device" and emulated is None else 0
@@ -206,6 +212,7 @@ class NodeLoop:
         return {name: self._engines[hosted.key] for name, hosted in self.machine.node.models.in_use.items()}
 
     def _read_condition(self) -> Condition:
+        """The node's faults, and the number of the membership that it has applied, for its reports."""
         if self._configurator is None:
             condition = Condition()
         else:

@@ -25,7 +25,7 @@ from drlctl.runtime.transport.sockets import Context
 
 
 class Provision:
-    """The engines of a node, and the store for the files of its releases.
+    """Provides a node with its models: it fetches their files into `store`, and loads each model into an Engine, which computes it.
 
     It loads the models of the configuration's folders at once. Raises UnknownModel for a folder that is missing or damaged.
     """
@@ -43,13 +43,16 @@ class Provision:
     def prepare(self, session: Session | None, manifest: Manifest) -> tuple[ModelCopied, Engine]:
         """Fetch a version of a model and load it, unless the node has it. The caller adds its engine under `ModelCopied.key`.
 
-        A server that starts again has no session, and loads only the full model. Its SpeedMeter loads the other segments later.
+        `session` leads to the controller. It is None when a node starts again with the release on its disk.
+        An edge or cloud is then "hurried", unless the site emulates something: it loads only the full model, so that it serves sooner.
+        Its SpeedMeter loads the other segments later. The returned event tells the node that it has the model.
         Raises the errors of `fetch_file` and of Engine.
         """
         config = self._config
         is_hurried = session is None and config.tier != "device" and not config.topology.describe_emulation()
         for file in list_files(manifest, config.tier):
-            if not is_hurried or file != manifest.variants[manifest.full_variant].weights:  # the engine verifies those next
+            # `fetch_file` also verifies a stored file. A hurried node skips the full model's weights, which the engine verifies next.
+            if not is_hurried or file != manifest.variants[manifest.full_variant].weights:
                 fetch_file(session, file, self.store)
         key = f"{manifest.model}@{manifest.version}"
         if (engine := self.engines.get(key)) is not None:
@@ -57,6 +60,7 @@ class Provision:
         engine = self._load(StoredModel(manifest, self.store), is_hurried=is_hurried)
         if manifest.pictures is not None:
             load_formats()
+        # For each variant, the share of its time that a batch pays only once.
         fractions = find_fixed_fractions(engine, self._machine.batching, self._config.tier)
         return ModelCopied(key=key, manifest=manifest, fixed_fractions=fractions), engine
 

@@ -2,6 +2,8 @@
 
 A process that the kernel kills cannot write anything. So the node counts a death before it loads a new release. It removes that
 count when it has run with the release for a while (the probation), or when it shuts down cleanly.
+
+The node calls `begin_probation` before a loading, `end_loading` after it, `keep` when it uses the release, and `update` when that is due.
 """
 
 from __future__ import annotations
@@ -37,8 +39,10 @@ class ReleaseRecord:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._content = _Content()
-        self._watched = ""
+        self._on_probation = ""
+        """The hash of the release on probation; empty for none. One of its deaths is only counted in advance."""
         self._passes_at_s = math.inf
+        """When the probation ends; infinite until `end_loading`."""
         self.is_saved = True
         try:
             self._content = read_with_spare(path, _Content, "a record of releases", InvalidRelease, "") or self._content
@@ -58,12 +62,12 @@ class ReleaseRecord:
     def begin_probation(self, ref: ReleaseRef) -> None:
         """Count a death before the node loads or uses a release. The first release is exempt, as the node cannot serve without it."""
         deaths = self._content.deaths
-        if ref.sha256 == self._watched:
+        if ref.sha256 == self._on_probation:  # its death is counted already, so only the clock starts again
             self._passes_at_s = math.inf
-        elif self.last is not None and (ref not in self._content.used or ref.sha256 in deaths):
+        elif self.last is not None and (ref not in self._content.used or ref.sha256 in deaths):  # it has not passed a probation
             self._end_probation()
             deaths[ref.sha256] = deaths.get(ref.sha256, 0) + 1
-            self._watched = ref.sha256
+            self._on_probation = ref.sha256
             self._save()
 
     def end_loading(self, at_s: float) -> None:
@@ -77,25 +81,25 @@ class ReleaseRecord:
     def update(self, at_s: float) -> None:
         """End a probation that the node has survived, and write what the disk has refused before."""
         if at_s >= self._passes_at_s:
-            if self._watched:  # the machine may have been mended, so a rollback may try the others again
+            if self._on_probation:  # the machine may have been mended, so a rollback may try the others again
                 self._content.deaths.clear()
             self._end_probation()
         self._save()
 
     def _end_probation(self) -> None:
-        self._content.deaths.pop(self._watched, None)
-        self._watched = ""
+        self._content.deaths.pop(self._on_probation, None)
+        self._on_probation = ""
         self._passes_at_s = math.inf
 
     def keep(self, ref: ReleaseRef) -> None:
-        """Record that the node uses this release, so that it starts with it next time."""
+        """Record that the node uses this release, so that it starts with it next time. The release before it stays as a reserve."""
         self._content.used = list(dict.fromkeys([ref, self.last or ref, *self._content.used]))[:2]
         self._save()
 
     def stop(self) -> None:
         """Take back the counted death at a clean shutdown. The probation continues at the next start, which may have new settings."""
-        if self._watched:
-            self._content.deaths[self._watched] -= 1
+        if self._on_probation:
+            self._content.deaths[self._on_probation] -= 1
             self._save()
 
     def _save(self) -> None:
@@ -109,4 +113,5 @@ class ReleaseRecord:
             self.is_saved = True
 
     def _kills(self, ref: ReleaseRef) -> bool:
-        return ref.sha256 != self._watched and self._content.deaths.get(ref.sha256, 0) >= MAX_DEATHS
+        """Whether the release is refused. The one on probation is not, because this process still runs with it."""
+        return ref.sha256 != self._on_probation and self._content.deaths.get(ref.sha256, 0) >= MAX_DEATHS

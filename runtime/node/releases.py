@@ -3,6 +3,7 @@
     Rollout --> LoadRelease --> ReleaseLoaded --> in use --> KeepRelease
                                                   no longer named or needed --> DropModel (machine.py)
 
+The controller sends a `Rollout`, which names the release that the node should use (`present`), and perhaps a candidate.
 The release in use serves until the next one is ready, so a change loses no request. A release that cannot be loaded changes nothing.
 If a release changes the node's configuration, the node starts again, and only then reports that it uses the release.
 """
@@ -44,9 +45,11 @@ class _Wanted:
     """A release of the controller's rollout, on its way to being ready."""
 
     held: HeldRelease | None = None
+    """None until it is loaded."""
     needs_restart: bool = False
     error: str = ""
     load_at_s: float = 0.0
+    """Earliest time of the next attempt to load it."""
     pause_s: float = RETRY_S
 
 
@@ -55,6 +58,7 @@ class Releases:
 
     def __init__(self, present: HeldRelease, use: Callable[[Collection[HostedModel]], None]) -> None:
         self.present = present
+        """The release in use. It lags behind `rollout.present` until that one is ready."""
         self.rollout = Rollout(present=present.ref)
         self.is_connected = False
         """Whether the controller has answered on the present connection."""
@@ -63,7 +67,9 @@ class Releases:
         self._use = use
         self._wanted = {present.ref: _Wanted(present)} if present.ref is not None else {}
         self._is_cancelled = False
+        """Whether the node has asked to cancel the load of `loading`."""
         self._former: HeldRelease | None = None
+        """The release that was last replaced, or dropped from a trial. It stays ready for HANDOVER_S."""
         self._former_until_s = -math.inf
 
     @property
@@ -97,12 +103,13 @@ class Releases:
         self.is_connected = True
         if was_connected and rollout == self.rollout:
             return []
+        # Only a device in a trial has a `turn`. If that trial is over, clients may still name the versions of its candidate.
         if self.rollout.turn is not None and (tried := self.candidate) is not None and tried.ref != rollout.candidate:
             self._retire(tried, at_s)
         self.rollout = rollout
         known = {release.ref: _Wanted(release) for release in self.held} | self._wanted
         self._wanted = {ref: known.get(ref) or _Wanted() for ref in (rollout.present, rollout.candidate) if ref is not None}
-        for wanted in self._wanted.values() if not was_connected else ():
+        for wanted in self._wanted.values() if not was_connected else ():  # a new connection ends the pauses between attempts
             wanted.load_at_s = at_s
         if self.loading is None or self.loading in self._wanted or self._is_cancelled:
             return self.advance(at_s)
@@ -142,7 +149,7 @@ class Releases:
         if ref is None or ref == self.present.ref or (release := self._wanted[ref].held) is None:
             return []
         if self._wanted[ref].needs_restart:
-            self._wanted[ref] = _Wanted(load_at_s=math.inf)
+            self._wanted[ref] = _Wanted(load_at_s=math.inf)  # the process that starts next loads it
             return [KeepRelease(ref=ref, restarts=True)]
         self._retire(self.present, at_s)
         if release.models != self.present.models:

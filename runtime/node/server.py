@@ -2,6 +2,10 @@
 
     Work --Ack--> [cache] --> this node's pipeline --> Result or Failure
 
+`NodeMachine` (machine.py) has the parts that all tiers share, and gets the events that are not handled here. Its pipeline returns effects:
+instructions, and news that a Task has finished, failed or lost the node above. `_act` turns that news into answers.
+`Service` (service.py) makes offers to devices, and moves them to another edge.
+
 A node without a request's version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
 telemetry. Work carries the version too, because a node may have restarted since its last report.
 """
@@ -88,7 +92,7 @@ class ServerMachine:
             return [*self._service.on_copied(event)]
         elif isinstance(event, ConnectionChanged) and event.source == "controller":
             return self._on_controller(event)
-        elif isinstance(event, ReleaseLoaded) or (isinstance(event, Tick) and event.memory_bytes):  # once a second
+        elif isinstance(event, ReleaseLoaded) or (isinstance(event, Tick) and event.memory_bytes):  # one Tick a second has the memory
             return [*self.node.handle(event), *self._service.follow_release(event.at_s), *self._report()]
         return self.node.handle(event)
 
@@ -98,9 +102,9 @@ class ServerMachine:
         return [*out, *(self._report() if self.node.releases.view != before else ())]
 
     def _on_controller(self, event: ConnectionChanged) -> list[Effect]:
-        if event.change == "moving":
+        if event.change == "moving":  # a message is making progress, so the connection stays as it is
             return []
-        self.node.releases.is_connected = False
+        self.node.releases.is_connected = False  # also for a new connection, until the controller answers the report
         self._is_open = event.change == "opened"
         return self._report()
 
@@ -137,6 +141,7 @@ class ServerMachine:
             return []
         model = work.decision.model
         hosted = node.models.held.get((model, work.version))
+        # An unknown model is bad input, unless the node follows a controller, whose next release may bring that model.
         if hosted is None and work.version and (self._controller or model in node.models.in_use):
             node.counters["other_version"] += 1
             text = describe_other_version(f"the {node.identity.tier}", model, node.models.versions.get(model, "none"), work.version)

@@ -1,4 +1,8 @@
-"""The sockets of a node's process: they turn arriving messages into events, and perform Send and Connect."""
+"""The sockets of a node's process: they turn arriving messages into events, and perform Send and Connect.
+
+Clients and nodes below connect to one listening ZeroMQ socket, the router. Their messages have the source "down".
+The node has a dealer socket for each peer above ("up") and each controller. A dealer's monitor tells when its connection opens or closes.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +85,7 @@ class NodeSockets:
         dealer.close()
 
     def connect(self, connect: Connect) -> None:
-        """Perform a Connect. An edge without a valid address never answers."""
+        """Connect to exactly these peers above, and close the connections to others. An edge without a valid address never answers."""
         known = {address for source, address in self._dealers if source == "up"}
         for address in known - connect.addresses:
             self._remove("up", address)
@@ -127,7 +131,7 @@ class NodeSockets:
                 yield ConnectionChanged(source=source, peer=address, change=change, at_s=time.perf_counter())
 
     def report_moving(self, at_s: float) -> list[ConnectionChanged]:
-        """Look at all connections, and return an event for each that is moving a message."""
+        """An event for each connection on which an incomplete message makes progress. It also replaces connections that stay silent."""
         moving = [key for key, dealer in self._dealers.items() if dealer.look(self._replace_after_s, at_s)]
         return [ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s) for source, address in moving]
 
@@ -138,6 +142,7 @@ class NodeSockets:
         except OtherVersion as exc:
             if source != "down":
                 return NotUnderstood(source=source, sender=peer.decode(), error=exc, at_s=at_s)
+            # Tell the sender that this node has another version of the protocol.
             self.router.send(peer, [NOTICE])
             return NotUnderstood(source=source, sender=self.router.sender.name if self.router.sender else "", error=exc, at_s=at_s)
         except MalformedMessage as exc:

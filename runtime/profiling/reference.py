@@ -117,16 +117,18 @@ def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_f
     variants = {name: _add_results(info, manifest, model_dir, name) for name, info in profile.variants.items()}
     examples = {split: load_sample(model_dir, split) for split in SPLITS}
     codecs = [codec for codec in codecs if codec != IDENTITY and (profile.takes_pictures or not is_for_pictures(codec))]
-    losses = {}
+    # Both stay empty for experiments: `profile_codecs` then tests every example, and the times stay those of this host.
+    spoiled_shares = {}  # lossy codec -> the estimated share of right answers that it makes wrong
     to_reference = {}
     if codecs and not is_for_experiments:
         from drlctl.runtime.models.building.evidence import estimate_changed_share  # nodes start faster without scipy
 
-        losses = {codec: estimate_changed_share(engine, examples[SPLITS[0]], codec) for codec in codecs if not is_lossless(codec)}
+        spoiled_shares = {codec: estimate_changed_share(engine, examples[SPLITS[0]], codec) for codec in codecs if not is_lossless(codec)}
         to_reference = _compare_with_builder(engine, examples[SPLITS[0]].inputs(0))
     for name, info in variants.items():
-        measured = profile_codecs(engine, examples, name, info, codecs, losses)
+        measured = profile_codecs(engine, examples, name, info, codecs, spoiled_shares)
         variants[name] = replace(info, codecs={codec: one.scale_times(to_reference) for codec, one in measured.items()})
+    # Requests carry no picture files if the model takes no pictures, or if an experiment sends examples that are stored as tensors.
     if profile.files is None or (is_for_experiments and examples[SPLITS[0]].count_file_bytes() is None):
         return replace(profile, variants=variants, files=None)
     sizes = {split: _list_input_bytes(part) for split, part in examples.items()}
@@ -141,6 +143,7 @@ def _compare_with_builder(engine: Engine, inputs: Sequence[np.ndarray]) -> dict[
 
 
 def _add_results(info: VariantProfile, manifest: Manifest, model_dir: Path, variant: str) -> VariantProfile:
+    """Replace the placeholders by the stored results of the model's examples: which are right at each exit, and where each leaves."""
     results = {split: load_sample_results(model_dir, split, variant) for split in SPLITS}
     thresholds = manifest.variants[variant].exit_thresholds
     return replace(

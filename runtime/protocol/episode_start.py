@@ -3,7 +3,8 @@
     StartEpisode      goes up from the client. Each node restarts its emulated links, and probes the rates of its links up (`begin`)
     EpisodeStarted    comes back down. A node sends it when the nodes above have sent theirs, and the rates are measured (`answer`)
 
-NodeMachine calls these methods. A guest is a client whose episode must not reset what it shares with other clients.
+NodeMachine calls these methods. A client is here a sender of requests, and its `epoch_s` is the time zero of its episode.
+A guest is a client whose episode must not reset what it shares with other clients.
 """
 
 from __future__ import annotations
@@ -44,14 +45,14 @@ class EpisodeStarts:
         """
         client.epoch_s = at_s + start.starts_in_s
         connections = self._list_onward()
-        is_measured = any(other.message.seed == start.seed for number, other in self._starts.items() if number != client.number)
+        is_started_by_other = any(other.message.seed == start.seed for number, other in self._starts.items() if number != client.number)
         passed_on = msgspec.structs.replace(start, client=client.number)
         self._starts[client.number] = _Start(client, passed_on, {connection.name for connection in connections})
         if not start.is_guest:
-            self._down.forget_jobs()
+            self._down.forget_jobs()  # the statistics of the recent jobs from the nodes below
         out: list[Instruction] = [_restart_links(client, start.seed)]
         for connection in connections:
-            if is_measured and not connection.estimate.is_current:
+            if is_started_by_other and not connection.estimate.is_current:  # the other client's probe is still under way
                 connection.forget_transfers(client.number)
                 out.append(connection.send_control(passed_on))
             else:

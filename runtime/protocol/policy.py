@@ -20,7 +20,7 @@ class RequestLimits(NamedTuple):
     max_similarity: float = 1.0
     """The privacy limit. A tenant or a request may have a stricter one."""
     allowance: Allowance = DEFAULT_ALLOWANCE
-    """The losses that policies, the fallback and hedges may cause."""
+    """Which lossy choices policies, the fallback and hedging may use."""
     goals: Goals = NO_GOALS
 
 
@@ -62,7 +62,7 @@ class DevicePolicy(Protocol):
 
     @property
     def failure(self) -> str:
-        """As in PolicyView."""
+        """The last error, if the policy has lately failed often; else empty."""
 
     @property
     def fallback(self) -> Fallback:
@@ -90,4 +90,9 @@ class PolicyStore(Protocol):
         allowance: Allowance,
         measured_power: ComputePower | None,
     ) -> DevicePolicy:
-        """Make a released policy ready. Raises DrlctlError unless it is intact, allowed on this device, and made for this model."""
+        """Make a released policy ready. Raises DrlctlError unless it is intact, allowed on this device, and made for this model.
+
+        `chooser`: the rule, class or agent that decides; empty for the bundle in `files`.
+        `max_drift`: the factor between measured and expected times from which the queue price decides in place of a bundle.
+        `measured_power`: if given, it replaces the power of computing in the policy's cost model.
+        """

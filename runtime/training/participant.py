@@ -1,6 +1,9 @@
 """A node's participation in training jobs: one job at a time, in the role that the session assigned.
 
-The node's state machine (runtime/node/machine.py) passes training messages, the trainer's results and ticks to its `Participant`.
+The node's state machine (runtime/node/machine.py) passes training messages, the training thread's results and ticks to its `Participant`.
+A session is the connection of the command that runs the job, such as `drlctl fit`. A role is the state machine of this node's part, such
+as client or server; `root` names the job's server. A trainer is the user who follows the job.
+`Ports` addresses messages to the nodes above and below.
 
 1. A job begins with a session's FitStart, or with a signed FitInvite that the edge passes down to a device.
 2. The server or observer asks the session for the first weights (WeightsQuery).
@@ -74,6 +77,7 @@ class Participant:
         self._wanted_at_s = 0.0
         """Last time at which a trainer showed that it still follows the current job."""
         self._start: FitStart | None = None
+        """The start of the current job; None without a job. `_prepared` and `_role` are set once the training thread is ready."""
         self._number = 0
         """Number of the last start. The result of a stopped start may arrive after a new start of the same job."""
         self._start_requests: list[tuple[bytes, int]] = []
@@ -85,6 +89,7 @@ class Participant:
         self._lacks_weights = False
         """Whether the server waits for the weights of the job's model."""
         self._parts = Parts("")
+        """The large tensors that are being sent or received in parts."""
         self._invitations = Invitations(ports)
 
     @property
@@ -162,7 +167,7 @@ class Participant:
         return self.on_message(Received(source="down", message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s))
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
-        """A result of the trainer. Results of earlier jobs are dropped."""
+        """A result of the training thread. Results of earlier jobs are dropped."""
         if self._start is None or result.job != self.job:
             return []
         if isinstance(result, Prepared):
@@ -226,7 +231,7 @@ class Participant:
         return out
 
     def _mark_if_busy(self, carrier: Carrier) -> Carrier:
-        """Mark a Join as busy while weights are in transit, so that it does not request them again."""
+        """A Join is a client's request for a round. While weights are in transit, mark it as busy, so that they are not sent again."""
         if isinstance(carrier.message, Join) and self._parts.is_busy:
             return replace(carrier, message=replace(carrier.message, is_busy=True))
         return carrier
@@ -287,7 +292,7 @@ class Participant:
         self._number = self._number + 1
         self._parts = Parts(start.job.name)
         self._is_invited = is_invited
-        self._lacks_weights = start.job.facts is not None and self._decides_rounds
+        self._lacks_weights = start.job.facts is not None and self._decides_rounds  # `facts` describe the job's model
         if self._lacks_weights:
             return []
         return [self._prepare(NO_PAYLOAD)]

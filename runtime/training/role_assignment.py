@@ -1,4 +1,8 @@
-"""Assignment of roles in a training job, from the topology of nodes."""
+"""Assignment of roles in a training job, from the topology of nodes.
+
+The nodes form a tree. Its leaves are the `client`s, which train, and its top is the `root`, which aggregates.
+Jobs without aggregation by a server (`gossip`, `local`) have `peer`s as leaves, and an `observer` on top that evaluates them.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ class AssignedRole(msgspec.Struct, frozen=True, kw_only=True):
     """The node's address. Empty for a device that is invited by its edge."""
     role: Role
     clients: tuple[str, ...] = ()
-    """Names of the clients whose updates the node waits for, or whose tasks it may repeat."""
+    """Names of the nodes that it deals with: those below it, its fellow peers, or the clients whose work it may repeat as a backup."""
     client: int = -1
     """Index of a client or peer, which selects its part of the data; -1 for other roles."""
 
@@ -40,6 +44,7 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
     Raises InvalidInput unless there is one server and one client for each part of the data, or if the clients' names do not fit into a
     message.
     """
+    # The edge is the root, so remove the node above it from the tree.
     if job.root == "edge":
         topmost = {name for name, above in upstreams.items() if not above}
         upstreams = {name: "" if above in topmost else above for name, above in upstreams.items() if above}
@@ -47,24 +52,25 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
     leaves = [name for name in upstreams if name not in upstreams.values()]
     if len(roots) != 1 or len(leaves) != job.data.num_clients or roots == leaves:
         raise InvalidInput(f"a job of {job.data.num_clients} clients needs as many devices below one server, got {leaves} below {roots}")
+    # Only clients with their own data add results to a record (see TALLY_BYTES).
     names_bytes = sum(len(name.encode()) + 1 for name in leaves)
     if (2 * (names_bytes + TALLY_BYTES * len(leaves)) if job.data.is_own else names_bytes) > NAMES_BYTES:
         raise InvalidInput(f"the names of {len(leaves)} clients exceed {NAMES_BYTES} bytes; use fewer clients or shorter names")
     hierarchical = job.architecture == "hierarchical"
-    observed = job.architecture in {"gossip", "local"}
+    is_serverless = job.architecture in {"gossip", "local"}
     between: Role = "aggregator" if hierarchical else "server" if job.architecture == "split" else "relay"
-    places = {}
+    roles_by_name = {}
     for name in upstreams:
         below = tuple(other for other, above in upstreams.items() if above == name)
         if name in leaves:
             knows_all = job.architecture == "gossip" or (job.stragglers is not None and job.stragglers.rule == "backup")
-            others = tuple(leaves) if knows_all else (name,) if observed else ()
-            places[name] = AssignedRole(
-                address=addresses[name], role="peer" if observed else "client", clients=others, client=leaves.index(name)
+            others = tuple(leaves) if knows_all else (name,) if is_serverless else ()
+            roles_by_name[name] = AssignedRole(
+                address=addresses[name], role="peer" if is_serverless else "client", clients=others, client=leaves.index(name)
             )
         elif name in roots:
-            role: Role = "observer" if observed else "root"
-            places[name] = AssignedRole(address=addresses[name], role=role, clients=below if hierarchical else tuple(leaves))
+            role: Role = "observer" if is_serverless else "root"
+            roles_by_name[name] = AssignedRole(address=addresses[name], role=role, clients=below if hierarchical else tuple(leaves))
         else:
-            places[name] = AssignedRole(address=addresses[name], role=between, clients=below)
-    return places
+            roles_by_name[name] = AssignedRole(address=addresses[name], role=between, clients=below)
+    return roles_by_name

@@ -5,6 +5,9 @@ with FitSession(job, assign_roles(job, upstreams, addresses), start=first_weight
     report = session.run()
     weights, frozen = session.download_weights()
     session.stop()
+
+The server is the node with the role `root`, or `observer` in gossip and local training, where the clients have the role `peer`.
+The session connects to each node that has an address. A device without one is reached only through its edge, which passes on an invitation.
 """
 
 from __future__ import annotations
@@ -77,8 +80,9 @@ class FitSession:
         start: Sequence[np.ndarray] = (),
         keys: str = "",
     ) -> None:
-        """`is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts.
+        """`places` maps each node's name to its address and role.
 
+        `is_gone` says whether a node has ended for good. By default, the session waits for every node until its timeouts.
         `start` holds the initial weights of the job's model (model.py). `keys` is the folder of a keyring.
         """
         self._start = start
@@ -109,7 +113,7 @@ class FitSession:
         Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge answers.
         """
         found = {name: EnrolledClient(name=name) for name in self._clients}
-        awaited = dict.fromkeys(found, time.perf_counter())
+        awaited = dict.fromkeys(found, time.perf_counter())  # client without a final answer -> when it was last heard
         while awaited:
             for edge, answer in self._invite():
                 name = answer.client
@@ -119,7 +123,7 @@ class FitSession:
                 elif name in awaited:
                     awaited[name] = time.perf_counter()
             awaited = {name: heard_s for name, heard_s in awaited.items() if time.perf_counter() - heard_s < SILENT_S}
-            self._sessions[self._server].receive(POLL_S if awaited else 0.0)
+            self._sessions[self._server].receive(POLL_S if awaited else 0.0)  # only a pause; a message is dropped
         return list(found.values())
 
     def start(self, timeout_s: float | None = None, given_up: Callable[[], bool] = lambda: False) -> dict[str, FitReady]:
@@ -179,7 +183,7 @@ class FitSession:
                 self._check_clients(report)
                 self.revive()
                 check_at_s = time.perf_counter() + CHECK_S
-            self._sessions[self._server].receive(POLL_S)
+            self._sessions[self._server].receive(POLL_S)  # only a pause; a message is dropped
 
     def report(self, since_round: int = 0, patience_s: float = PREPARE_S) -> FitReport:
         """The server's report. Raises PeerLost if the server, or one restarted in its place, does not answer within `patience_s`.
@@ -197,6 +201,7 @@ class FitSession:
                 continue
             if isinstance(answer, FitReport):
                 return answer
+            # The server does not know the job, as after a restart. So it gets its role again.
             self._await_ready(self._server, self._send_start(self._server), until_s + ANSWER_S, lambda: self._check(self._server))
 
     def download_weights(self) -> list[np.ndarray]:
@@ -220,11 +225,12 @@ class FitSession:
         """
         for name in self._list_present():
             try:
+                # A node without its role answers with a Failure. The query starts at the last round, because no records are needed.
                 if name != self._server and isinstance(self._query(name, self.job.rounds, connect_s=POLL_S), Failure):
                     self._send_start(name)  # no need to wait for FitReady: the node joins when it is ready
             except PeerLost:
                 continue
-        if len(self._sessions) < len(self._places):
+        if len(self._sessions) < len(self._places):  # some devices have no address, and need the invitation
             with suppress(PeerLost, InvalidInput):
                 self._invite()
 
@@ -252,6 +258,7 @@ class FitSession:
 
     @property
     def _between(self) -> list[str]:
+        """The nodes between the clients and the server."""
         return [name for name, place in self._places.items() if place.role in BETWEEN]
 
     def _invite(self) -> list[tuple[str, Enrolment]]:
@@ -326,7 +333,7 @@ class FitSession:
 
     def _await_ready(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> FitReady:
         answer = self._await_answer(name, request_id, until_s, check)
-        if isinstance(answer, WeightsQuery):
+        if isinstance(answer, WeightsQuery):  # the node needs the initial weights before it is ready
             send_weights(self._sessions[name], answer, self._start)
             answer = self._await_answer(name, request_id, time.perf_counter() + PREPARE_S, check)
         if isinstance(answer, Failure):

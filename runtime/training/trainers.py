@@ -28,6 +28,7 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
     """Create the trainer for the node's role.
 
     Raises a DrlctlError if the job cannot run here: an unknown factory, data set, compressor or aggregator, or another job's saved state.
+    The role `root` is the job's server, and `server` is the edge in split learning. Gossip has `peer`s that train and an `observer`.
     """
     job = prepare.job
     match prepare.role:
@@ -56,9 +57,10 @@ def make_trainer(prepare: Prepare, after_step: AfterStep) -> Trainer:
 def choose_hardware(prepare: Prepare, train_on: str) -> tuple[Hardware, str]:
     """Choose the hardware on which the node trains, and return it with a name for users. Raises InvalidConfig for a missing GPU.
 
-    `train_on` is the operator's choice: `cpu`, `cpu:THREADS`, `cuda`, `cuda:INDEX` or `mps`. If it is empty, the choice is automatic.
+    `train_on` is the operator's choice: `cpu`, `cpu:THREADS`, `cuda`, `cuda:INDEX` or `mps`. If it is empty, a job on the clients' own
+    data gets a CUDA GPU or else all cores, and any other job gets one core.
 
-    Only the clients of federated and hierarchical jobs use more than one core.
+    Only the clients of federated and hierarchical jobs may use a GPU or more than one core.
     """
     job = prepare.job
     may_choose = prepare.role == "client" and job.architecture in AVERAGED

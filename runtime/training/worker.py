@@ -1,5 +1,8 @@
 """The training thread of a node. Networks and data stay in it; it exchanges only messages and arrays with the poll loop.
 
+A job begins with the task `Prepare`, which makes the trainer for the node's role, and ends with `Forget`. Each task in ANSWERS is
+a call of one of the trainer's methods. While it trains, the trainer calls `_after_step`, which paces and cancels its steps.
+
 Training yields to requests. On an emulated tier, a step takes `slowdown` times its duration on this host, excluding time in which the tier
 computes for requests. Otherwise the thread runs at the lowest priority of the system.
 """
@@ -89,12 +92,14 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._busy_s = busy_s
         self._access = access
         self._leaving = threading.Event()
+        """Set from the moment at which a Forget is queued until it is carried out."""
         self._cancelled_round = -1
         """The round whose local steps must stop; -1 for none. The poll loop's thread sets it in `submit`."""
         self._trainer: Any = None
         self._folder: Path | None = None
         self._slowdown = 1.0
         self._steps = ShortestDurations()
+        """The shortest duration of each kind of step on this host. An emulated tier takes `_slowdown` times as long."""
         self._step_began = (0.0, 0.0)
         """(`time.perf_counter()`, `busy_s()`) at the start of the current step."""
         self._job = ""
@@ -149,7 +154,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         job = self._access.resolve(task.job, task.role)  # before any import, for every role
         task = msgspec.structs.replace(task, job=job)
         self._folder = task.folder
-        if task.role == "relay":
+        if task.role == "relay":  # it only forwards messages, so it needs no trainer
             return Prepared(job=job.name)
         self._slowdown = task.slowdown
         self._cancelled_round = -1
@@ -168,6 +173,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
 
     def _make_trainer(self, task: Prepare) -> tuple[Any, str]:
         """The trainer, and the name of its hardware. Its modules are imported here, so that a node without jobs needs none of them."""
+        # A node that only averages needs no torch: an aggregating edge, and any server if the clients have their own data.
         if task.role == "aggregator" or (task.job.data.is_own and task.role != "client"):
             return importlib.import_module("drlctl.runtime.training.averaging").make_server_trainer(task), ""
         import_for_good("torch")
@@ -195,7 +201,10 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._step_began = (time.perf_counter(), self._busy_s())
 
     def _after_step(self, round_number: int, kind: str) -> None:
-        """Wait until the emulated tier would have finished the step. Raises Cancelled if the round is out of date."""
+        """Wait until the emulated tier would have finished the step. Raises Cancelled if the round is out of date.
+
+        `kind` is STEP for a local step, or names other work with a duration of its own, such as a gradient without a step.
+        """
         began_s, busy_before_s = self._step_began
         took_s = self._steps.add(kind, time.perf_counter() - began_s)
         while not (self.stopping.is_set() or self._leaving.is_set()) and round_number != self._cancelled_round:

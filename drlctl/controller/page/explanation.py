@@ -1,4 +1,9 @@
-"""The explanation of one decision: its candidates with their predictions, the policy's preference, and the outcome."""
+"""The explanation of one decision: its candidates with their predictions, the policy's preference, and the outcome.
+
+The live page shows it.  A device reports no predictions, so the controller computes them again from two things.  A request's `origin` has
+the observation, and the reason: "policy" if the policy decided, and "drift" if the queue price did so during drift.
+Its `basis` has the policy, and the speeds and the drift of the device.
+"""
 
 from __future__ import annotations
 
@@ -84,12 +89,14 @@ def _list_candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decisi
     predictor = Predictor(model)
     predicted = predictor.predict(raw)
     with_queues = predictor.compute_queue_cost(predictor.run(raw))[:, 0]
+    # Candidates are ranked by the queue price, unless a network decided: then by its scores.
     scores = -with_queues
     preferences = None
     if origin.reason == "policy" and not basis.policy.chooser:
         scores = BundlePolicy(basis.policy.bundle.replace_cost_model(model)).compute_scores(origin.observation)
         preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
     ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
+    # Place, such as "edge" -> its best candidate.  Better ones come later and overwrite the others.
     best_of = {describe_choice(model.decisions[index], model).place: index for index in reversed(ranked)}
     chosen = model.find(taken) if taken is not None and taken.to_candidate() in model else None
     shown = {*ranked[:NUM_BEST], *map(best_of.get, ("device", "edge", "cloud")), chosen}

@@ -1,4 +1,4 @@
-"""The state of the system as the live page shows it."""
+"""The state of the system as the live page shows it.  `take_snapshot` collects it from the controller's Supervisor."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ class DecisionText(msgspec.Struct, frozen=True):
     """A decision in words."""
 
     place: str
+    """The tiers that compute."""
     detail: str
 
 
@@ -76,12 +77,17 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The devices to show.  If there are too many, those in most trouble are chosen."""
     num_devices: int
     num_faulty: int
+    """Number of devices that have a problem."""
     routes: RouteMap
     recent: Point | None
+    """A summary of the requests of the last `recent_s` seconds; None if there were none."""
     recent_s: float
     decisions: list[tuple[DecisionText, int]]
+    """The most frequent decisions of these requests, each with its count."""
     deciders: list[tuple[str, int]]
+    """Who decided these requests, and how often."""
     points: list[Point]
+    """The data of the charts: one point every `step_s`, over the last `span_s`."""
     latest: list[RequestRow]
     missed: list[RequestRow]
     events: list[Event]
@@ -116,7 +122,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         goals=[goal.describe() for goal in supervisor.goals if goal.worst.state == "met"],
         devices=[_build_view(device, by_device.get(device.name, ()), recent_s, drift.get(device.name, ())) for device in shown],
         num_devices=len(devices),
-        num_faulty=len({problem.machine for problem in problems} & drift.keys()),
+        num_faulty=len({problem.machine for problem in problems} & drift.keys()),  # `drift` has an entry for every device
         routes=routes,
         recent=compute_point(recent) if recent else None,
         recent_s=recent_s,
@@ -141,6 +147,7 @@ def _build_view(device: ReportingDevice, requests: Sequence[Request], span_s: fl
     cores = [*(node.cores for node in device.report.nodes), 1, 1, 1]  # a tier that is not reached has no report
     home = device.report.routes[0].edge if device.report.routes else ""
     at_home = [request for request in requests if request.ended.route in ("", home) or not home]
+    # The view shows only the home edge, so requests over other routes do not count for the edge and the links.
     by_tier = (requests, at_home, requests)
     return DeviceView(
         name=device.name,
@@ -186,7 +193,7 @@ def describe_choice(decision: Decision, cost_model: CostModel) -> DecisionText:
     """The tiers that compute, and the rest of the decision."""
     cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
     details = [decision.variant, f"{'up to ' if decision.early_exit else ''}exit {decision.exit}", *(f"cut {cut}" for cut in cuts)]
-    if cost_model.models:
+    if cost_model.models:  # a task, whose exits are its models
         details = [decision.variant, " then ".join(cost_model.models[0 if decision.early_exit else decision.exit : decision.exit + 1])]
     return DecisionText(
         describe_placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity"))

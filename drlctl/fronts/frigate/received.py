@@ -35,6 +35,7 @@ class ReceivedModels:
     def add(self, file_name: str, content: bytes, model: str) -> None:
         """Load and save a file.  `model`: the name under which the device should get it.  Raises InvalidModel and OSError."""
         try:
+            # The file has all its weights (`{}`), and there are no inputs for a trial run (`list` makes an empty one).
             session = ProviderSession(Graph(file_name, content, {}, list, TierConfig().choose_threads(count_usable_cores())), (CPU,))
         except Exception as exc:  # the errors of ONNX Runtime have no common base
             raise InvalidModel(f"Frigate's file is no ONNX model that can be loaded: {exc}") from exc
@@ -54,6 +55,6 @@ class ReceivedModels:
         session = self._loaded[1]
         height, width = tensor.shape[2:] if tensor.shape[1] == 3 else tensor.shape[1:3]
         feed = {session.session.get_inputs()[0].name: tensor}
-        if model_type == "dfine":
+        if model_type == "dfine":  # D-FINE detectors take the picture's size as a second input
             feed[SIZE_INPUT] = np.array([[width, height]], np.int64)
         return decode_outputs(session.run(feed), model_type, (height, width)), height, width

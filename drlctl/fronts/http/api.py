@@ -1,4 +1,4 @@
-"""The addresses below /v2, which pass requests to a device.
+"""The addresses below /v2, which pass requests to a device.  They follow the Open Inference Protocol, which Triton's clients speak.
 
 GET  /v2                                    the server
 GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if it also reaches its device
@@ -121,12 +121,14 @@ class InferenceApi:
     async def _describe_all(self, client: AsyncClient, path: str) -> Response:
         if path == "/v2/models":
             return _respond_json({"models": list(self._models)})
+        # The index needs this check too: it raises unless the device is reached.
         readiness = await _report_readiness(client, "")
         if path == _INDEX:
             return _respond_json([{"name": name, "version": "1", "state": "READY"} for name in self._models])
         return readiness
 
     async def _fetch_manifest(self, client: AsyncClient, name: str, version: str, *, fresh: bool) -> Manifest:
+        """The manifest of a model.  `fresh`: ask the device again, because a client without requests does not hear of a new release."""
         if name not in self._models:
             raise _Refusal(404, describe_unknown_name("model", name[:100], list(self._models)))
         try:
@@ -180,7 +182,7 @@ async def _decompress(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 
 async def _report_readiness(client: AsyncClient, model: str) -> Response:
-    await client.describe(model)
+    await client.describe(model)  # only for its errors; "" is the device's first model
     if not client.is_connected:
         raise _Refusal(503, "the device is not reached")
     return _respond_json({"ready": True})
@@ -192,7 +194,7 @@ async def _infer(client: AsyncClient, manifest: Manifest, version: str, request:
     if version:
         options["version"] = version
     json_bytes = _read_length(request, JSON_LENGTH)
-    if json_bytes is None and not body[:1024].lstrip().startswith(b"{"):
+    if json_bytes is None and not body[:1024].lstrip().startswith(b"{"):  # no JSON, so the body is a picture or WAV file
         if not body:
             raise InvalidInput("the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or JSON with `inputs`")
         if request.headers.get("content-type", "").startswith("multipart/"):

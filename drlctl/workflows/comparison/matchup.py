@@ -64,7 +64,7 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
         bundle.check_decides(all_decisions)
         other_hardware = bundle.manifest.provenance.hardware.list_differences(derive_hardware(scenario, profile))
         note(*bundle.compare_origin(scenario.name, all_decisions), *other_hardware)
-    learned = make_learned_rule(bundle, scenario) if bundle is not None else None
+    learned_tau = make_learned_rule(bundle, scenario) if bundle is not None else None
     catalogue = choose_candidates(all_decisions, [bundle] if bundle is not None else [])
     simulated = make_policies(heuristics, scenario, profile, all_decisions, catalogue)
     fallback = QueuePrice(catalogue)
@@ -72,23 +72,27 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
         best = _find_best_heuristic(scenario, profile, simulated, fallback)
     else:
         best = None
+    # A name may have a rule for tau after a comma.  Drop the names whose heuristic `make_policies` has left out.
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
-    rules = make_tau_rules(names, scenario, profile)
+    tau_rules = make_tau_rules(names, scenario, profile)
     with contextlib.ExitStack() as stack:
-        cost_model = stack.enter_context(stage_cost_model(catalogue))
+        cost_model_file = stack.enter_context(stage_cost_model(catalogue))
         if bundle is not None:
             simulated[LEARNED] = BundlePolicy(bundle)
-        in_process = attach_tau_rules(names, simulated, rules, learned)
+        # The simulator and the live nodes get the same policies, except that a live device runs the bundle itself.
+        in_process = attach_tau_rules(names, simulated, tau_rules, learned_tau)
         live: dict[str, Policy | OnDevice] = dict(simulated)
-        make_system = partial(launch_live, scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model))
+        make_system = partial(launch_live, scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model_file))
         if bundle is not None:
             live[LEARNED] = OnDevice(name=LEARNED)
             make_system = partial(launch_live_site, scenario, bundle, profile, SPLIT)
-        observing = {name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None}
+        needing_observations = {
+            name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None
+        }
         yield Matchup(
             scenario=scenario,
             # A device shows no observations to a rule for tau.  So a policy with such a rule decides in this process.
-            policies=attach_tau_rules(names, live, rules, learned) | observing,
+            policies=attach_tau_rules(names, live, tau_rules, learned_tau) | needing_observations,
             make_system=make_system,
             simulated_policies=in_process,
             make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),

@@ -78,13 +78,13 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
     absent = set() if profile.has_cloud else {"cloud-only"}
     if absent.intersection(names):
         raise InvalidInput("the policy cloud-only needs a cloud, and the site reaches none; leave it out")
-    subject = LEARNED
+    subject = LEARNED  # the policy to be judged: the bundle's network, or the chooser that the site runs in its place
     if bundle is None and site.policy.chooser:
         subject = _find_chooser(site.policy.chooser, names)
         site = site._replace(notices=[*site.notices, f"the site runs {subject}; {LEARNED} is the network that it replaces"])
     live_names = sorted({subject, *names, *(f"{tier}-only" for tier in TIERS)} - absent)
     all_names = sorted({*live_names, *(names or get_default_simulated_names(scenario))} - absent)
-    find_heuristics(all_names, scenario, [LEARNED])
+    find_heuristics(all_names, scenario, [LEARNED])  # only to raise for an unknown name
     reference = choose_reference([*all_names, CLAIRVOYANT], reference, [subject])
     fitted = site.fit_bundle(site.policy.bundle if bundle is None else load_bundle(bundle))
     save_bundle(fitted, site.scratch / "bundle")
@@ -148,10 +148,10 @@ def evaluate_site(
     best = next((name for name in select_heuristics(simulated.policies, LEARNED) if name != learned), learned)
     bundle = load_bundle(plan.bundle)
     names = tuple(sorted({*plan.live_names, reference, best}))
-    decisions = build_cost_model(profile, scenario)
-    # The part only serves to make the policies, so it has no episodes.
+    cost_model = build_cost_model(profile, scenario)
+    # A SimulatedPart is a piece of work for the simulator.  This one only serves to make the policies, so it has no episodes.
     part = SimulatedPart(scenario=scenario, profile=profile, bundles={"": bundle}, names=names, seeds=range(0))
-    policies = {name: policy for name, (policy,) in make_part_policies(part, decisions).items() if name in names}
+    policies = {name: policy for name, (policy,) in make_part_policies(part, cost_model).items() if name in names}
 
     def connect() -> SiteDevice:
         first, *others = (
@@ -167,15 +167,15 @@ def evaluate_site(
         make_system=connect,
         simulated_policies=policies,
         make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),
-        fallback=QueuePrice(decisions),
+        fallback=QueuePrice(cost_model),
         best_heuristic=best,
-        sources=make_record_sources(scenario, profile, decisions, site.model_dir),
+        sources=make_record_sources(scenario, profile, cost_model, site.model_dir),
     )
     began_at_s = time.time()
     compare(matchup, folder, progress)
-    num_beside = sum(request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests)
+    num_of_applications = sum(request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests)
     notice = f"the live inputs were the model's examples, of {profile.input_bytes / 1e3:,.1f} kB"
-    notice += f"; applications sent {num_beside} requests meanwhile"
+    notice += f"; applications sent {num_of_applications} requests meanwhile"
     write_json(folder.info, replace(folder.load_info(), nodes=(*site.notices, notice)))
     return folder, summarise_run(folder)
 

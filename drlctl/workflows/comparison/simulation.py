@@ -3,6 +3,9 @@
 `evaluate_simulated` describes the whole comparison as one `SimulatedPart`, which has names and bundles in place of policies, so that
 another process can run it.  For a Ray cluster, the episodes are divided into several parts.  `simulate_parts` runs the parts and joins
 their results.  The summary, with a check of the goals if there are any, goes into a new run folder.
+
+A policy's name may end with a comma and the rule that sets the training job's tau, as in `learned, tau 5`.  The part before the comma
+names the policy that decides the requests.  LEARNED stands there for the given bundles.
 """
 
 from __future__ import annotations
@@ -125,6 +128,7 @@ def evaluate_simulated(
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
     if scenario.goals.has_prices:
         catalogue = build_catalogue_costs(scenario, profile)  # as after a release with these goals
+        # The goals are checked with the first bundle, or else with the generalist, which is the pretrained agent.
         bundle = next(iter(whole.bundles.values()), make_generalist(catalogue).bundle)
         policy = BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, catalogue)))
         summary = msgspec.structs.replace(summary, goals=tuple(check_goals(evaluated, profile, policy, progress)))
@@ -203,6 +207,7 @@ def make_part_policies(part: SimulatedPart, decisions: CostModel) -> dict[str, l
     made |= {name: CheckedPolicy(name, factory, decisions, catalogue) for name, factory in part.own.items()}
     if CLAIRVOYANT in part.names:
         made[CLAIRVOYANT] = Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)
+    # `made` has no bundles.  The loop below adds them.
     names = [name for name in part.names if name.partition(", ")[0] in made]
     rules = make_tau_rules(part.names, scenario, part.profile)
     policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in attach_tau_rules(names, made, rules).items()}

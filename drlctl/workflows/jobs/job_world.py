@@ -8,6 +8,7 @@ site_tau.py calls `build_job_world`, which has these steps:
 3. Choose the length of an episode, and the weight of the job's loss in the cost.
 
 One job tells little about other taus.  So in the short runs the devices train with several taus, and the trained weights are discarded.
+Only a job on the devices' own data (`data.is_own`) gets short runs, and sets the length of an episode.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
             note(f"the devices cannot try other taus now, so earlier rounds are used: {exc}")
     if measured is None:
         recorded = [_make_recording(last)]
-        measured = replace(profile_job(fit, recorded, recorded, wan_s), errors=())
+        measured = replace(profile_job(fit, recorded, recorded, wan_s), errors=())  # no run is held out, so the errors are unknown
         note(f"the effect of other taus than {sorted({record.tau for record in last.rounds})} on the loss is ASSUMED")
     note(*describe_job_profile(measured))
 
@@ -92,10 +93,10 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
         if 2 * per_round > EPISODE_REQUESTS[1]:
             raise InvalidInput(f"a round lasts {per_round:.0f} requests, too many to simulate; run a job with a smaller --tau")
     objective = scenario.objective
-    if not objective.loss_drop:
+    if not objective.loss_drop:  # the scenario gives the job's loss no weight
         objective = replace(objective, loss_drop=ERRORS_PER_LOSS * objective.error * num_requests)
         note(f"objective.loss_drop is ASSUMED to be {objective.loss_drop:g}, beside the cost of {num_requests} requests")
-    fit = replace(fit, network=NetworkSpec(), facts=None)
+    fit = replace(fit, network=NetworkSpec(), facts=None)  # only nodes that really train need these
     beside = replace(
         scenario,
         topology=scenario.topology.keep_usual_nodes(),
@@ -125,7 +126,7 @@ def _covers(measured: JobProfile | None, fit: FitJob, config: JobConfig) -> bool
 
 
 def _record_taus(site: Path, last: SiteJob, config: JobConfig, progress: Progress) -> list[Recording]:
-    """Short runs of the job on its devices, from the model's present weights.  The last has `held_out_tau`."""
+    """Short runs of the job on its devices, from the model's present weights.  The last has `held_out_tau`, and tests the profile."""
     fit = last.job
     machines = select_machines(site, last.rounds[-1].clients, needs_cloud=False)
     step_s = measure_step_s(last.rounds)

@@ -1,4 +1,8 @@
-"""The machines of a site that take part in a job."""
+"""The machines of a site that take part in a training job.
+
+`locate_site` finds the site's folder, and `select_machines` reads the machines from it. `place_job` then sets the job's number of clients
+and its server, and `assign_site_roles` gives each machine its role. A trainer is here a user who has joined the site to start jobs.
+"""
 
 from __future__ import annotations
 
@@ -66,11 +70,12 @@ def select_machines(site: Path, clients: Sequence[str], *, needs_cloud: bool) ->
     Raises InvalidInput for an unknown device.
     """
     members = read_members(site)
-    here = parse_host(from_this_host(members.listen))
+    controller_host = parse_host(from_this_host(members.listen))
 
     def list_servers(tier: Tier) -> dict[str, str]:
+        # A server has a `place`, its hosts and port, once it has started. Without hosts, it runs on the controller's host.
         started = ((one, one.place) for one in members.machines if one.tier == tier and one.place is not None)
-        return {one.name: format_tcp_address((place.hosts or (here,))[0], place.port, one.key) for one, place in started}
+        return {one.name: format_tcp_address((place.hosts or (controller_host,))[0], place.port, one.key) for one, place in started}
 
     devices = [one.name for one in members.machines if one.tier == "device"]
     if unknown := [name for name in clients if name not in devices]:
@@ -97,9 +102,9 @@ def place_job(job: FitJob, machines: Machines) -> FitJob:
 
 
 def assign_site_roles(job: FitJob, machines: Machines, edge_of: Mapping[str, str]) -> dict[str, AssignedRole]:
-    """The role of each node. `edge_of`: device -> its edge; the first edge by default. An edge without devices relays."""
+    """The role of each node. `edge_of`: device -> its edge; the first edge by default. An edge without devices gets `relay`."""
     cloud = next(iter(machines.clouds), NO_CLOUD)
-    below = {name: edge_of.get(name) or next(iter(machines.edges)) for name in machines.devices}
-    upstreams = {cloud: "", **{edge: cloud for edge in machines.edges if edge in below.values()}, **below}
-    places = assign_roles(job, upstreams, machines.clouds | machines.edges | machines.devices)
-    return places | {name: AssignedRole(address=address, role="relay") for name, address in machines.edges.items() if name not in places}
+    device_edges = {name: edge_of.get(name) or next(iter(machines.edges)) for name in machines.devices}
+    upstreams = {cloud: "", **{edge: cloud for edge in machines.edges if edge in device_edges.values()}, **device_edges}
+    roles = assign_roles(job, upstreams, machines.clouds | machines.edges | machines.devices)
+    return roles | {name: AssignedRole(address=address, role="relay") for name, address in machines.edges.items() if name not in roles}

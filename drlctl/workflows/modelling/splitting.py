@@ -70,7 +70,7 @@ def split_network(target: str, shape: str, dtype: str, max_stages: int | None = 
 
 def _make_split_spec(target: str, shape: str, dtype: str) -> ModelSpec:
     """The specification of a model without its data, or one for a factory or an ONNX file."""
-    if ":" in target:
+    if ":" in target and not Path(target).is_file():
         first, further = parse_inputs(shape, dtype)
         return ModelSpec(name="network", factory=target, input=first, further_inputs=further, variants=("fp32",))
     given, further = parse_inputs(shape, dtype) if shape else (None, {})

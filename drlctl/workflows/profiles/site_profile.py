@@ -45,6 +45,7 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
         machines={tier: replace(profile.machines[tier], emulated=description.topology.tier(tier).emulated) for tier in TIERS},
         memory_bytes=memory_bytes,
         result_bytes=min(median_low(one.observation.answer_bytes for one in requests), LARGEST_INPUT_BYTES) or profile.result_bytes,
+        # A request has the speeds of the tiers that its device reached.  The cloud counts if the last request has it, or most do.
         has_cloud="cloud" in requests[-1].speeds or 2 * sum("cloud" in request.speeds for request in requests) > len(requests),
         of_running_nodes=True,
     )
@@ -59,6 +60,7 @@ def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
     if 2 * sum(bool(request.observation.tensor_bytes) for request in requests) > len(sizes):
         files = files.scale_times(dict.fromkeys(TIERS, 0.0))
     rng = np.random.default_rng(0)
+    # `correct` has an entry for each example, by split and exit.  Only its lengths matter here.
     answers = profile.variants[profile.full_variant].correct
     num_bytes = {split: tuple(rng.choice(sizes, len(exits[-1])).tolist()) for split, exits in answers.items()}
     return replace(profile, files=replace(files, num_bytes=num_bytes))
@@ -68,6 +70,7 @@ def _fit_overheads(profile: Profile, description: Scenario, requests: Sequence[R
     """The overhead of a link is the time of a transfer that its rate and delay do not explain, for a request that had it to itself.
 
     The usual overhead stays with too few requests, and on an emulated link, to which the simulators add the described jitter themselves.
+    `base_s` is the part of a request's latency that no tier or link accounts for.
     """
     answered = [request for request in requests if request.ended.status == "ok" and request.ended.is_comparable]
     unexplained_s = {"base_s": [request.ended.latency_s - sum(request.ended.parts_s) for request in answered]}
@@ -78,7 +81,7 @@ def _fit_overheads(profile: Profile, description: Scenario, requests: Sequence[R
         real_links.append(name)
         for request in answered:
             view = request.observation.links[index]
-            if request.ended.link_bytes[index] and not view.outstanding_bytes:
+            if request.ended.link_bytes[index] and not view.outstanding_bytes:  # it used the link, and found it empty
                 sending_s = request.ended.link_bytes[index] / max(view.rate_bytes_per_s, FLOOR_BYTES_PER_S)
                 sending_s += view.expect_answer_s(request.observation.answer_bytes)
                 unexplained_s.setdefault(f"{name}_s", []).append(request.ended.transfer_s[index] - sending_s - 2 * view.delay_s)

@@ -1,4 +1,9 @@
-"""`drlctl study levels` as a function: train and serve at every level of edge intelligence, live."""
+"""`drlctl study levels` as a function: train and serve at every level of edge intelligence, live.
+
+A level pairs a place of training with a place of inference.  A `Place` names the tiers that work: the cloud, all tiers, device and edge,
+or the device.  `LEVELS` runs from everything in the cloud to level 6, everything on the device.  Levels with the same place of training
+share one training job.
+"""
 
 from __future__ import annotations
 
@@ -91,6 +96,7 @@ def _export(jobs: Mapping[Place, FitJob], folder: RunFolder, progress: Progress)
             spec = make_fitted_spec(find_spec(job.model_name), weights, resolved.data.classes)
             directory = build_spec(msgspec.structs.replace(spec, name=weights.stem, variants=(VARIANT,)), folder.path)
             networks[place].append(directory)
+            # The cloud's job is the first, so its network exists already.
             write_manifest(copy_reference_times(load_manifest(networks["cloud"][0]), load_manifest(directory)), directory)
     return networks
 

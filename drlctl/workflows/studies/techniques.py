@@ -2,6 +2,8 @@
 
 The speed of the host drifts, so both settings of a technique take turns in blocks: short episodes, each with its own seed.  The first
 setting alternates too.  A technique that is a setting of nodes needs two sets of nodes, which run at the same time.
+A technique is something like a codec, early exits, a cache or batching.  A trial here is one of its two settings: a scenario and a
+fixed decision.
 """
 
 from __future__ import annotations

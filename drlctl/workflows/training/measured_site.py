@@ -7,6 +7,8 @@
 3. Fit the profile to the requests of the usual device, which is the one with the median speed (profiles/site_profile.py).
 4. Replay the nodes and links (profiles/recorded_world.py).
 5. Add the work of other models and devices as background load.
+
+A `Timeline` has the recorded requests of one device to one model.  A `Pair` is a world.
 """
 
 from __future__ import annotations
@@ -139,22 +141,23 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
         leave_out_reuse(restrict_to_profile(wanted, reference)), background=replace(wanted.background, variant=reference.full_variant)
     )
     machines = read_members(site).machines
-    names = [machine.name for machine in machines if machine.tier == "device"]
+    device_names = [machine.name for machine in machines if machine.tier == "device"]
     recorded = read_timelines(site)
     notices = described.topology.describe_emulation()
     scratch = Path(tempfile.mkdtemp(prefix="drlctl-"))
     atexit.register(shutil.rmtree, scratch, ignore_errors=True)
 
-    devices = [one for one in recorded if one.name in names and one.requests[0].observation.model == released.model]
+    devices = [one for one in recorded if one.name in device_names and one.requests[0].observation.model == released.model]
     if only_connected:
         devices = [one for one in devices if _is_usable(site, one.name, notices)]
     if devices := _choose_devices(devices, notices):
         scenario = replace(scenario, workload=replay_arrivals(scenario.workload, devices, scratch))
+        # Simulated machines have constant speeds, so the times of a very slow edge are replayed as a slow uplink.
         for device in devices:
             device.watch_slow_edges(reference.host_full_model_s)
     else:
         notices.append(f"the load is ASSUMED, because fewer than {FEWEST_REQUESTS} requests to this version are recorded")
-        usable = [name for name in names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)]
+        usable = [name for name in device_names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)]
         if not usable:
             raise InvalidInput("; ".join(["no device can be measured: let a device and an edge join, and see `drlctl status`", *notices]))
         devices = [_probe(site, name, Pair(scenario, reference), model_dir) for name in usable]
@@ -165,10 +168,10 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
     if not profile.has_cloud:
         scenario = replace(scenario, topology=replace(scenario.topology, cloud_uplink=None))
     scenario = replace(scenario, topology=replay_topology(scenario.topology, devices, usual, clouds, scratch))
-    load = _estimate_other_load(recorded, devices, len(names)) / profile.machines["edge"].cores.number
-    if len(names) == 1:  # so whatever else the edge reports is in no record
+    load = _estimate_other_load(recorded, devices, len(device_names)) / profile.machines["edge"].cores.number
+    if len(device_names) == 1:  # with one device, the load that the edge reports of others is in no record, so it is not counted twice
         load += fmean(min(request.observation.neighbours_load, LARGEST_LOAD) for request in usual.requests)
-    # The user's settings apply once more, so that they override what was fitted.
+    # The user's settings apply once more, so that they override what was fitted.  The world has no job, so its keys are left out.
     without_job = [setting for setting in settings or () if not setting.startswith("job")]
     scenario = override_settings(replace(scenario, background=scale_background(scenario, profile, min(load, LARGEST_LOAD))), without_job)
     if leave_out_reuse(described) != described:
@@ -204,6 +207,7 @@ def _choose_devices(recorded: Sequence[Timeline], notices: list[str]) -> list[Ti
     """The devices that are simulated; none if there are too few requests."""
 
     def has_choice(request: Recorded) -> bool:
+        """Whether the device could have offloaded: it reached an edge, and knew the speeds of both."""
         return request.observation.nodes[1].reachable and {"device", "edge"} <= request.speeds.keys()
 
     devices = [one for one in recorded if sum(map(has_choice, one.requests)) >= FEWEST_OF_DEVICE]

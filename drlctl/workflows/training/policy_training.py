@@ -1,4 +1,8 @@
-"""`drlctl train` as functions: one training, as a part of work that can run anywhere, and the folders of several."""
+"""Train a policy with one seed or several, as `drlctl train` does, and manage the folders of the results.
+
+`train_seeds` makes a `Part` of each seed: a name, the `Training` and a folder.  `spread` runs `train_part` for each, on this host or,
+if `ray` has the address of a Ray cluster, there.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +90,7 @@ def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, p
     for part, trained in spread(train_part, parts, ray=ray, progress=progress):
         assert part.folder is not None
         folder = TrainingFolder(part.folder)
+        # A Ray worker trains in a copy of the folder, so its result names the wrong path.
         results.append(msgspec.structs.replace(trained, bundle=str(folder.bundle_path)))
     return sorted(results, key=lambda trained: trained.seed)
 

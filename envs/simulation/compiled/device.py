@@ -6,6 +6,14 @@ loop.py calls the handlers in this order.  A request that the device computes al
 
 A request is open from its admission to its end.  A backup is a computation on the device that stands in for the answer from above.
 The device may start one if that answer is overdue (`on_hedge_due`), if the request is refused on its way up, or if the edge is lost.
+
+Here a `World` is the whole state of one simulated environment (state.py). A request's `place` is its index in `world.requests`, and
+`following` links it into a list: of its device's open requests, of the ended ones, or of the free places. These fields decide most cases:
+
+    demand.top         the tier that answers
+    demand.is_unsure   the request goes up with the unsure answer of a cascade's first model, which can serve as its backup
+    is_held[UPLINK]    the device waits for the answer from above
+    backup_path        the exit path of the backup; -1 while there is none
 """
 
 from __future__ import annotations
@@ -37,7 +45,10 @@ from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 
 
 def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
-    """The next request of a device arrives. The device refuses it if too many are in flight, or if its energy is used up."""
+    """The next request of a device arrives. The device refuses it if too many are in flight, or if its energy is used up.
+
+    `more_bytes`: the bytes by which its picture file is larger than the mean.
+    """
     env = world.env
     constants = env.constants
     device = world.devices[node]
@@ -122,6 +133,7 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
     node = request.nodes[DEVICE]
     demand = request.demand
     uplink = world.hops[request.hops[UPLINK]]
+    # A device with several routes chooses among them by what its usual request needs.
     if demand.top > DEVICE and world.nodes[node].num_hops > 1:
         usual = world.devices[node].router.usual
         routes.note_request(
@@ -385,6 +397,7 @@ def set_rest(world: World, node: int) -> None:
     env = world.env
     device = world.devices[node]
     idle_after_s = env.constants.idle_after_s
+    # `env.steps` are the local steps of a training job. A device that trains is never idle.
     if device.num_open or env.steps.has_begun:
         device.used_at_s = env.now_s
     rest_s = accounts.compute_pause_s(device.balance, world.nodes[node].num_hops * accounts.HEARTBEAT_BYTES)

@@ -2,6 +2,9 @@
 
 `VectorSim` calls `start`, and then `observe` and `decide` for each request.  This module is the numpy side of the compiled loop (loop.py):
 it owns the arrays of the state, grows them when the loop asks for room, and prices the requests that have ended.
+
+Here `worlds` are those arrays, with a row for each environment, and not a scenario with its profile.  Their `jobs` are computations that
+wait at the nodes, whereas `job` is the training job.  A hop is the connection from a node to one above.
 """
 
 from __future__ import annotations
@@ -53,8 +56,8 @@ class EpisodeBatch:
         self.job = JobRun(setup.job, num_envs) if setup.job is not None else None
         """The training job beside the requests."""
         self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
-        self._forever = np.full(num_envs, np.inf)
-        self._nobody = np.zeros(num_envs, np.int64)
+        self._no_arrival_s = np.full(num_envs, np.inf)
+        self._zeros = np.zeros(num_envs, np.int64)
         """Zeros [N], for indices that are unused or that select the only row."""
         self._ended = np.empty(0, make_dtype(EndedRequest))
         topology = setup.scenario.topology
@@ -63,8 +66,9 @@ class EpisodeBatch:
         # The tree of timers has twice as many entries as leaves.  The leaves are the nodes, rounded up to a power of two.
         self._timers = np.repeat(pack_records([NodeTimer()]), 2 << (num_nodes - 1).bit_length())
         self._forks: Worlds | None = None
+        """Scratch copy of the state, which `compute_pending_cost` runs to the end."""
         self.worlds = Worlds(
-            **dict.fromkeys(("envs", "devices", "nodes", "hops", "timers")),
+            **dict.fromkeys(("envs", "devices", "nodes", "hops", "timers")),  # None until `start`
             requests=np.zeros((num_envs, FIRST_SIZE), make_dtype(SimulatedRequest)),
             events=np.zeros((num_envs, FIRST_SIZE), make_dtype(ScheduledEvent)),
             jobs=np.zeros((num_envs, num_nodes, FIRST_SIZE), make_dtype(QueuedJob)),
@@ -84,13 +88,14 @@ class EpisodeBatch:
         self._arrival_s = np.ascontiguousarray(pool.arrival_s[workloads].T)
         self._order = np.ascontiguousarray(pool.order[workloads].T)
         self._examples = np.ascontiguousarray(np.take_along_axis(pool.examples[workloads], pool.order[workloads], axis=1).T)
-        first = self._nobody
+        # Devices, nodes and timers start alike in all environments.  Taking their only row N times makes N copies.
+        only_row = self._zeros
         self.worlds = self.worlds._replace(
             envs=pool.envs[links],
-            devices=_take_rows(pool.devices[None], first),
-            nodes=_take_rows(pool.nodes[None], first),
+            devices=_take_rows(pool.devices[None], only_row),
+            nodes=_take_rows(pool.nodes[None], only_row),
             hops=_take_rows(pool.hops, links),
-            timers=_take_rows(self._timers[None], first),
+            timers=_take_rows(self._timers[None], only_row),
             rates=pool.rates,
             background_s=pool.background_s,
         )
@@ -98,7 +103,7 @@ class EpisodeBatch:
         if self.job is not None:
             self.job.start(self.worlds.envs, self._arrival_s[-1], [pool.other_clients[row] for row in links], tau)
         compile_loop().start_all(self.worlds, self.job is not None)
-        self._advance(self._nobody)
+        self._advance(self._zeros)
 
     @property
     def at_s(self) -> np.ndarray:
@@ -121,6 +126,7 @@ class EpisodeBatch:
         """The devices' observations of the requests that have arrived last.  Call it once per request."""
         setup = self.setup
         topology = setup.scenario.topology
+        # The loop has written all numbers of an observation in one row.  CONTENTION, MACHINES and so on mark where each group begins.
         rows = np.ascontiguousarray(self._observed.T)
         raw = RawState(rows[:CONTENTION])
         raw.contention = rows[CONTENTION:MACHINES] if len(setup.connections) > 2 else None  # a device with one route is alone
@@ -154,7 +160,7 @@ class EpisodeBatch:
             forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in STATE})
         forks = forks._replace(rates=worlds.rates, background_s=worlds.background_s)
         compile_loop().fork_all(worlds, forks)
-        ended = self._price_ended(self._run(forks, self._make_turn(self.num_requests, self._nobody))[1])
+        ended = self._price_ended(self._run(forks, self._make_turn(self.num_requests, self._zeros))[1])
         return np.bincount(ended.env, ended.cost, self.num_envs)
 
     def copy(self) -> EpisodeBatch:
@@ -172,7 +178,7 @@ class EpisodeBatch:
 
     def _make_turn(self, index: int, exit_paths: np.ndarray) -> Turn:
         """The input of the loop's next run, which lasts until request `index` arrives.  After the last request, until all have ended."""
-        arriving = self._forever, self._nobody, self._nobody
+        arriving = self._no_arrival_s, self._zeros, self._zeros
         if index < self.num_requests:
             arriving = self._arrival_s[index], self._order[index], self._examples[index]
         return Turn(index, exit_paths, *self.setup.demands, *arriving, self.setup.more_bytes, np.zeros((self.num_envs, SIZE)))
@@ -189,7 +195,7 @@ class EpisodeBatch:
             # A list grows by appending a copy of itself.  So every position of a ring buffer still finds its entry after the wrap-around.
             names = [name for reason, name in _GROWN.items() if reasons & reason]
             worlds = worlds._replace(**{name: _double(getattr(worlds, name)) for name in names})
-            if reasons & loop.AGGREGATED and self.job is not None:
+            if reasons & loop.AGGREGATED and self.job is not None:  # the loop also stops when a round of the training job has ended
                 self.job.begin_next(worlds.envs)
 
     def _price_ended(self, ended: np.ndarray) -> EndedBatch:

@@ -2,6 +2,9 @@
 
 The pool has P episodes from P seeds.  A reset only selects from it, so it costs almost nothing during training.  The first episodes are
 those of their seeds.  Later ones combine the workload of one seed with the links of another, which gives P^2 different episodes.
+
+The pool also has the initial state of each episode, as arrays of the records in state.py.  A hop is the connection from a node (`lower`)
+to one above it (`upper`).  Several hops may share a link.
 """
 
 from __future__ import annotations
@@ -67,15 +70,18 @@ class Pool:
             for (each, seed), until_s in zip(episodes, last_s, strict=True)
         ]
         self.background_s = np.concatenate(jobs)
+        """Arrival times of the background requests, episode after episode.  Each episode ends with an infinite time."""
         self.first_background = np.cumsum([0, *map(len, jobs[:-1])])
         """[P] index of each episode's first background request in `background_s`."""
         self._rates_per_trace = math.ceil((arrival_s.max() + 2 * setup.constants.deadline_s) / GRID_S) + 1
         self.hops = np.stack([self._build_hops(*episode) for episode in episodes])
         """[P, hops] the initial Hop records."""
         self.rates = np.concatenate(self._rates)
-        unused = LocalSteps(down=Direction(Line(), RateTrace(), 0, 0))
-        self.envs = pack_records([Environment(setup.constants, compute_time_zero_s(each.topology), unused) for each, _ in episodes])
+        """The rates of all links and episodes, trace after trace.  A Direction has the start and the length of its trace."""
+        placeholder = LocalSteps(down=Direction(Line(), RateTrace(), 0, 0))
+        self.envs = pack_records([Environment(setup.constants, compute_time_zero_s(each.topology), placeholder) for each, _ in episodes])
         """[P] the initial Environment records."""
+        # A training job's weights come down in a queue of their own, which begins as a copy of its device's downlink.
         self.envs["steps"]["down"] = self.hops[:, TRAINER]["down"]
         routers = (make_router(topology.routing, name, num_devices, setup.constants.deadline_s) for name in topology.list_names("device"))
         balance = set_goals(Accounts(), setup.scenario.episode_goals)
@@ -106,18 +112,21 @@ class Pool:
         downs = [(self._draw_direction(config, seed, kind, "down", zero_s), getattr(overheads, f"{kind}_s")) for kind, config in rows]
         hops = pack_records(
             [
-                Hop(0, 0, 0, 0, down, down, both_s / 2, heartbeat, _make_recent_jobs(topology), _make_recent_jobs(topology))
-                for down, both_s in downs
+                # The four indices and the first direction, `up`, are placeholders.  Each direction has half of the overhead.
+                Hop(0, 0, 0, 0, down, down, overhead_s / 2, heartbeat, _make_recent_jobs(topology), _make_recent_jobs(topology))
+                for down, overhead_s in downs
             ]
         )
         hops = hops[[rows[kind] for kind in kinds]]
         hops["lower"], hops["upper"] = self._ends
         hops["link"] = [by_link[link.name] for link in links]
+        # A hop's owner is the first hop from the same lower node over the same link.
         firsts: dict[tuple[str, str], int] = {}
         hops["owner"] = [firsts.setdefault((connections[index][0], link.name), index) for index, link in enumerate(links)]
         ups = [self._draw_direction(links[index].config, seed, name, "up", zero_s) for name, index in by_link.items()]
         hops["up"][list(by_link.values())] = pack_records(ups)
         first_s, edges_s, *others_s = draw_first_pings_s(topology, seed)
+        # The array has the time of the first ping of each node below the cloud: the devices, then the edges.
         hops["heartbeat"]["next_ping_at_s"] = np.array([first_s, *others_s, *[edges_s] * topology.num_edges])[hops["lower"]]
         return hops
 

@@ -1,6 +1,10 @@
 """The events of an environment, in a binary heap, and the timers of its nodes, in a tree.
 
 Events at the same time keep the order in which they were scheduled.
+
+`World` is here the state of one simulated environment (state.py). A `request` is an index into `world.requests`, whose slots are reused.
+`world.events` is the heap from index 1 on, and index 0 holds the event that is being handled.
+`world.timers` has one timer for each node in its second half. Each parent is a copy of its earlier child, so index 1 is the earliest.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ def use(world: World, request: int) -> None:
 
 
 def release(world: World, request: int) -> None:
-    """Drop one reference to a request. After the last one, its slot is free."""
+    """Drop one reference to a request. After the last one, its slot joins the linked list of free slots."""
     if request == NO_REQUEST:
         return
     released = world.requests[request]
@@ -26,7 +30,7 @@ def release(world: World, request: int) -> None:
 
 
 def set_timer(world: World, node: int, what: int, at_s: float) -> None:
-    """Replace the timer of a node. Of two at the same time, the one with the smaller `what` comes first."""
+    """Replace the timer of a node. `what` is the timer's kind. Of two at the same time, the smaller kind comes first."""
     timers = world.timers
     place = len(timers) // 2 + node
     timer = timers[place]
@@ -44,7 +48,7 @@ def set_timer(world: World, node: int, what: int, at_s: float) -> None:
 
 
 def schedule(world: World, kind: int, hop: int, request: int, at_s: float) -> ScheduledEvent:
-    """Add an event. The caller may set further fields of the result until it adds the next."""
+    """Add an event on `hop`, the index of a link. The caller may set further fields of the result until it adds the next."""
     env = world.env
     events = world.events
     env.num_events += 1
@@ -59,7 +63,7 @@ def schedule(world: World, kind: int, hop: int, request: int, at_s: float) -> Sc
     event.kind = kind
     event.hop = hop
     event.request = request
-    event.transfer = -1
+    event.transfer = -1  # it neither carries nor acknowledges a payload
     use(world, request)
     return event
 

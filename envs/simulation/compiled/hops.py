@@ -1,5 +1,7 @@
 """Messages on a hop (a connection from a node to one above it), and the link estimates, as in runtime/protocol/peers/connection.py.
 
+Here a `World` is the whole state of one simulated environment (state.py). Tiers are the numbers 0 to 2, from the device up.
+A parameter `request` of type int is a place in `world.requests`.
 A parameter `index` is the number of a hop in `world.hops`. A transfer is a payload that was sent up and is not yet acknowledged.
 Several hops of a node may share one link. Their `owner` hop then keeps the transfers of all of them (`Hop` in state.py).
 """
@@ -91,6 +93,7 @@ def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -
 def charge_traffic(world: World, index: int, num_bytes: float) -> None:
     """Charge the lower node of a hop, if it is a device."""
     node = world.hops[index].lower
+    # Devices have the lowest numbers among the nodes.
     if node < len(world.devices):
         accounts.spend(update_accounts(world, node).traffic, num_bytes)
 
@@ -112,7 +115,7 @@ def get_sent_bytes(request: SimulatedRequest, tier: int) -> int:
 def estimate_above_s(hop: Hop, tier: int, request: SimulatedRequest) -> float:
     """Least seconds from when a tier has sent a request up until its answer is back."""
     work_s = request.demand.work_s
-    if request.demand.top > tier + 1:
+    if request.demand.top > tier + 1:  # `top` is the tier that answers
         return estimate_min_answer_s(hop.estimate.delay_s, work_s[tier + 1], hop.above.wan_delay_s, work_s[tier + 2])
     return estimate_min_answer_s(hop.estimate.delay_s, work_s[tier + 1], 0.0, 0.0)
 
@@ -141,8 +144,9 @@ def send_work(world: World, tier: int, request: SimulatedRequest) -> bool:
     if wait_s > compute_max_wait_s(slack_s):
         return False
     budget_s = link_estimate.compute_budget_s(estimate, transfers, get_sent_bytes(request, tier), expires_at_s, now_s)
+    # The event's `time_s` carries the time budget to the upper node.
     send_up(world, index, WORK, request.place, get_sent_bytes(request, tier)).time_s = budget_s
-    request.is_held[tier] = True
+    request.is_held[tier] = True  # this tier now waits for the answer
     return True
 
 
@@ -158,6 +162,7 @@ def is_lost(world: World, index: int) -> bool:
     beat = hop.heartbeat
     is_waiting = beat.is_reachable and (world.hops[hop.owner].num_transfers > 0 or beat.rest_s == 0)
     up = get_way_up(world, index)
+    # A slow transfer that makes progress counts as a sign of life.
     if is_waiting and tcp_model.is_moving(up.line, up.trace, get_rates(world, up), beat.timeout_s, now_s):
         heartbeat.on_progress(beat, hop.estimate, now_s)
     if not heartbeat.is_silent(beat, now_s):
@@ -274,6 +279,7 @@ def on_report(world: World, hop: Hop, event: ScheduledEvent, is_pong: bool) -> N
     hop.above.num_others = event.above.num_others
     if world.nodes[hop.upper].tier == EDGE:
         _copy_above(event.above, hop.above)
+    # Only the Pong of a recent ping without a payload measures the round trip. Its `time_s` is when the ping was sent.
     if event.transfer < 0 and event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):
         link_estimate.on_pong(hop.estimate, event.at_s - event.time_s, event.was_alone)
 

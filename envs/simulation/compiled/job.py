@@ -1,4 +1,9 @@
-"""The training job of N environments: the progress of its rounds, whose times come from the event loop (local_steps.py)."""
+"""The training job of N environments: the progress of its rounds, whose times come from the event loop (local_steps.py).
+
+`JobRounds` keeps tau and the loss.  The loop and this module share one record for each environment, `envs["steps"]`.  This module writes
+the work of a round into it.  The loop simulates that round, sets `is_aggregated`, and stops, so that `begin_next` can plan the next one.
+Times in the records are on the loop's clock, on which the episode starts at `zero_s`.  The devices' view counts from the episode's start.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ class JobRun(JobRounds):
     def start(self, envs: np.ndarray, last_s: np.ndarray, others: Sequence[OtherClients], tau: TauSpec | None) -> None:
         """Start the job in the records `envs` [N], with the weights on the device at time 0.  It ends at `last_s` [N].
 
-        `tau`: the rule that sets the job's tau; None: decisions set it.
+        `others`: the job's other clients in each environment.  `tau`: the rule that sets the job's tau; None: decisions set it.
         """
         self.restart(tau)
         self._others = others

@@ -4,6 +4,9 @@
 
 Requests interrupt local steps, as on the nodes (runtime/training/worker.py), so local steps never delay requests on the device. The update
 waits on the uplink like any payload. The weights and the answers of requests do not delay each other. The job ends with the last arrival.
+
+The simulator's loop calls one function for each of three events. `World` is here the state of one environment (state.py), and
+`env.steps` that of its job, which ends at `steps.last_s`. TRAINER is the index of the device that trains, and also of its uplink.
 """
 
 from __future__ import annotations
@@ -16,14 +19,14 @@ from drlctl.envs.simulation.compiled.state import AGGREGATION, NO_REQUEST, TRAIN
 
 
 def on_weights(world: World) -> None:
-    """Begin a round."""
+    """Begin a round. Its local steps take `steps.work_s`, and start once the device has ended the jobs that it runs."""
     env = world.env
     env.steps.has_begun = True
     workers.resume_steps(env, env.steps.work_s, max(world.nodes[TRAINER].idle_at_s, env.now_s))
 
 
 def on_steps_done(world: World) -> None:
-    """Send the update."""
+    """Send the update. The aggregation begins when it and those of the other clients (`others_at_s`) have arrived."""
     env = world.env
     steps = env.steps
     steps.done_at_s = math.inf
@@ -37,7 +40,7 @@ def on_steps_done(world: World) -> None:
 
 
 def on_aggregation(world: World) -> None:
-    """Send the new weights, and stop the loop, so that its caller computes the next round."""
+    """Send the new weights, and stop the loop with `is_aggregated`, so that its caller sets `work_s` for the next round."""
     env = world.env
     steps = env.steps
     if env.now_s <= steps.last_s:

@@ -9,6 +9,10 @@
 
 Lists have a fixed size here. If one might overflow, `advance_all` returns early with that reason. The caller grows the list, and calls it
 again to go on. A fork is a copy of the environments, in which `EpisodeBatch.compute_pending_cost` runs the unfinished requests to the end.
+
+`World` is the state of one environment here, and a `Turn` has the input and output arrays of one decision in all environments.
+A hop is the connection from a `lower` node to an `upper` one. A `Demand` has the work and the bytes that a request needs on its way.
+A request is open from its admission until it ends. Its `place` is its index in `world.requests`.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ from drlctl.runtime import accounts
 from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, AGGREGATED = 1, 2, 4, 8, 16
-"""The reasons for an early return, as bits."""
+"""The reasons for an early return, as bits. AGGREGATED: a training round has ended, and the caller must set the work of the next."""
 _DEADLINE, _TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(7)
 """The kinds of things that the loop handles. Of two that are due at the same time, the one with the smaller number comes first."""
 
@@ -132,9 +136,11 @@ def _observe(world: World, node: int, example: int, more_bytes: float, observed:
 
 
 def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_byte: Sequence[Demand]) -> None:
+    """Give the observed request the demand of its exit path, adjusted to the size of its file and to the machines of its route."""
     env = world.env
     request = world.requests[env.undecided]
     env.undecided = NO_REQUEST
+    # The direct route to the cloud has its own copy of all exit paths, from `first_direct` on.
     request.exit_path = exit_path + (env.constants.first_direct if routing.is_direct(world, request.nodes[EDGE]) else 0)
     if demands[request.exit_path].top > DEVICE and accounts.is_used_up(world.devices[request.nodes[DEVICE]].balance.traffic):
         request.exit_path = env.constants.first_backup  # the budget for traffic is spent, so the device computes
@@ -153,7 +159,7 @@ def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_by
         demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * request.more_bytes
     if request.is_open:
         schedule(world, state.DECIDED, request.hops[UPLINK], request.place, env.now_s + env.constants.base_s)
-    else:
+    else:  # the device has not admitted it
         device.add_ended(world, request)
 
 
@@ -199,11 +205,11 @@ def _fork(world: World, fork: World) -> None:
     for node in range(len(world.nodes)):
         queue = world.nodes[node]
         for turn in range(queue.first - queue.num_running, queue.first + queue.num_waiting):
-            place = turn & (len(world.jobs[node]) - 1)
+            place = turn & (len(world.jobs[node]) - 1)  # a ring buffer whose size is a power of two
             fork.jobs[node][place] = world.jobs[node][place]
     for hop in range(len(world.hops)):
         _copy(world.transfers[hop], fork.transfers[hop], world.hops[hop].num_transfers)
-    fork.env.steps.last_s = -math.inf
+    fork.env.steps.last_s = -math.inf  # the training job counts as over
     fork.env.undecided = NO_REQUEST
     if env.undecided != NO_REQUEST and world.requests[env.undecided].is_open:
         request = fork.requests[env.undecided]

@@ -1,4 +1,8 @@
-"""The device's observation of a request, as in runtime/node/device/observer.py."""
+"""The device's observation of a request, in the compiled simulator. Live devices use runtime/node/device/observer.py.
+
+An observation is a list of numbers, `raw`. `World` is here the state of one environment (state.py). A hop is the link from a node to
+one above, with what the lower node knows: `estimate` of the link, `queue` of the upper node, and `above`, the rest of its last report.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,14 @@ from drlctl.runtime.protocol.reports.trends import advance_averages
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """Row indices of an observation, in the order of RAW_FIELDS."""
 CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15))
-"""The first rows of RawState's contention, machines, prices and max_similarity, and of the job's remaining work; the number of rows."""
+"""The first rows of the groups that follow RAW_FIELDS, and the number of all rows.
+
+    CONTENTION   other devices' jobs on edge, wan and cloud; the number of other devices; this device's requests so far
+    MACHINES     the time factors of edge and device, then their cores
+    PRICES       the prices that the goals put on a miss, a byte and a joule
+    MAY_SEND     1 unless the traffic budget is used up
+    OF_JOB       of a training job: the seconds of local steps that are left in this round, and the unacknowledged bytes of the update
+"""
 
 
 def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableSequence[float]) -> None:
@@ -46,7 +57,7 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     raw[DEADLINE] = request.expires_at_s[DEVICE] - env.now_s
     raw[ARRIVAL_RATE] = state.arrivals_per_s
     raw[DEVICE_BACKLOG] = workers.compute_backlog_s(world.nodes[node], env.now_s)
-    raw[NUM_IN_FLIGHT] = state.num_open - request.is_open
+    raw[NUM_IN_FLIGHT] = state.num_open - request.is_open  # without this request
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
     _observe_requests(world, state.first_open, hop, raw)
@@ -81,6 +92,7 @@ def _observe_machines(world: World, request: SimulatedRequest, reaches_edge: boo
 
 
 def _observe_requests(world: World, place: int, hop: int, raw: MutableSequence[float]) -> None:
+    """Count what the device's open requests need of each tier and of the wan. They are a linked list that begins at `place`."""
     while place != NO_REQUEST:
         other = world.requests[place]
         place = other.following
@@ -90,7 +102,7 @@ def _observe_requests(world: World, place: int, hop: int, raw: MutableSequence[f
                 raw[EDGE_OWN] += other.demand.has_stages[EDGE]
                 raw[CLOUD_OWN] += other.demand.has_stages[CLOUD]
                 raw[WAN_BYTES] += hops.get_sent_bytes(other, EDGE)
-        elif other.is_decided:
+        elif other.is_decided:  # the device computes its backup
             raw[DEVICE_OWN] += 1
 
 

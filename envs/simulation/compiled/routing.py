@@ -1,4 +1,9 @@
-"""A device's choice of a route, as in runtime/node/device/routes.py."""
+"""A device's choice of a route in the compiled simulator, as in runtime/node/device/routes.py.
+
+The device updates its view of each usable route, and takes the one to which its routing rule gives the lowest score.
+A hop is the connection from a node to one above, so each hop of a device begins one route. The direct route leads straight to the cloud,
+which then takes the place of the edge. `World` is the state of one simulated environment here.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +66,11 @@ def _choose_best_hop(world: World, request: SimulatedRequest) -> int:
 
 
 def is_usable(world: World, index: int, request: SimulatedRequest) -> bool:
-    """Whether a hop's edge is reachable. After a pause, there must also be time to notice its loss, unless the device alone is too slow."""
+    """Whether a hop's edge is reachable.
+
+    If the edge has sent nothing since the device was idle, it may be gone. Then the device must have time to notice that and still compute
+    the request itself. This condition does not apply if the device alone is too slow anyway.
+    """
     hop = world.hops[index]
     if hop.heartbeat.is_unconfirmed and 0 <= device.compute_spare_s(world, request) < SAFETY * heartbeat.compute_patience_s(
         hop.heartbeat, hop.estimate
@@ -71,12 +80,12 @@ def is_usable(world: World, index: int, request: SimulatedRequest) -> bool:
 
 
 def count_outstanding_bytes(world: World, index: int) -> float:
-    """Bytes that a device's decisions send over the link of a hop, and that are not acknowledged."""
+    """Bytes that a device's decisions send over the link of a hop, and that are not acknowledged. Hops over one link have one `owner`."""
     hop = world.hops[index]
     num_bytes = 0.0
     for transfer in hops.get_transfers(world, index):
         num_bytes += transfer.num_bytes
-    place = world.devices[hop.lower].first_open
+    place = world.devices[hop.lower].first_open  # walk the linked list of the device's unfinished requests
     while place != NO_REQUEST:
         other = world.requests[place]
         place = other.following
@@ -86,7 +95,7 @@ def count_outstanding_bytes(world: World, index: int) -> float:
 
 
 def _count_own_requests(world: World, index: int) -> tuple[int, int]:
-    """The number of a device's requests on the route of a hop, and their bytes for the wan."""
+    """The number of a device's requests that are offloaded on the route of a hop, and their bytes for the wan."""
     number = wan_bytes = 0
     place = world.devices[world.hops[index].lower].first_open
     while place != NO_REQUEST:
@@ -116,4 +125,5 @@ def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
     route.cloud.rate_bytes_per_s = report.wan_bytes_per_s
     route.cloud.queue_s = wan_bytes / max(report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
     route.cloud.delay_s = report.wan_delay_s
+    # Only the contention at the edge is needed, so the arguments for wan and cloud are 0.
     route.edge_jobs = compute_contention(report.others_share, 0.0, report.mean_jobs, 0.0, 0.0, hop.queue.num_waiting, 0)[0]

@@ -2,6 +2,10 @@
 
 loop.py calls `on_work` when a request arrives at a server, and `on_computed` when the server's job is done. An edge that sends the
 request on to the cloud passes the reply down in `on_answer`. `on_ping` answers a heartbeat with the server's reports.
+
+`World` is the state of one simulated environment here. A hop is the connection from a `lower` node to an `upper` one. A request's `place`
+is its index in `world.requests`, and `demand.top` is the tier that answers it. `hops.send_down` returns the message that it has scheduled,
+and the caller fills in further fields.
 """
 
 from __future__ import annotations
@@ -40,8 +44,9 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     server = world.nodes[node]
     request = world.requests[event.request]
     tier = EDGE if node == request.nodes[EDGE] else CLOUD
-    request.expires_at_s[tier] = event.at_s + event.time_s
+    request.expires_at_s[tier] = event.at_s + event.time_s  # for work, `time_s` is its time budget
     work_s = request.demand.work_s[tier]
+    # Count the work and the job twice: for the server, and for this hop. `on_ping` finds the part of the other senders from both.
     server.offered_s += work_s / server.cores
     world.hops[event.hop].counted_s += work_s / server.cores
     stay_s = workers.compute_backlog_s(server, event.at_s) + work_s / server.cores if work_s else 0.0
@@ -87,7 +92,7 @@ def on_computed(world: World, tier: int, request: SimulatedRequest) -> None:
 
 def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
     """The edge passes on the cloud's answer, or tells the device that there will be none."""
-    if request.is_held[WAN]:
+    if request.is_held[WAN]:  # the edge still waits for the cloud
         request.is_held[WAN] = False
         _answer(world, UPLINK, kind, request)
 
@@ -119,7 +124,7 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
     server = world.nodes[node]
     pong = hops.send_down(world, event.hop, PONG, NO_REQUEST)
     pong.transfer = event.transfer
-    pong.time_s = event.time_s
+    pong.time_s = event.time_s  # when the ping was sent
     pong.was_alone = event.was_alone
     workers.report_queue(server, now_s, pong.queue)
     hop = world.hops[event.hop]
@@ -131,6 +136,7 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
         return
     if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT_S:
         hop.others_load = max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s) if hop.counted_at_s > -math.inf else 0.0
+        # The next measurement counts only the work that others offer from now on.
         hop.counted_s = server.offered_s
         hop.counted_at_s = now_s
     pong.above.others_load = hop.others_load

@@ -3,6 +3,9 @@
 Actions are indices into the cost model's decisions.  Arrays have an entry for each exit path (envs/cost/exit_paths.py).  An action and an
 example determine the exit path (`find_exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
 backup decisions (runtime/node/device/hedging.py) follow those of the actions, and then come those of the direct route.
+
+A demand is what an exit path needs: computing time on each tier, and bytes on each link.  On the direct route, a device reaches the cloud
+without an edge.  D is the number of decisions, V that of exit paths, and N that of requests.  A split is a part of the model's examples.
 """
 
 from __future__ import annotations
@@ -52,18 +55,18 @@ class Setup:
         manifest = build_tier_manifests(profile, split)["device"]
         self.backups = list_backup_decisions(manifest, scenario.allowance)
         self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in self.backups])
-        runnable = self.backups if self.backups_s.max() < np.inf else ()
+        runnable = self.backups if self.backups_s.max() < np.inf else ()  # infinite if the profile has no times for the device
         direct = _bypass_edge(cost_model.decisions, profile) if topology.has_direct_route else ()
-        paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable, *direct), split)
-        first_direct = paths.num_exit_paths - (cost_model.num_exit_paths if direct else 0)
-        self.demands = _build_demands(paths, first_direct)
+        all_paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable, *direct), split)
+        first_direct = all_paths.num_exit_paths - (cost_model.num_exit_paths if direct else 0)
+        self.demands = _build_demands(all_paths, first_direct)
         """Two arrays [V] of Demand records: for a picture file of mean size, and the change for each byte by which it is larger."""
-        self.leakage = np.array(paths.leakage)
+        self.leakage = np.array(all_paths.leakage)
         """[V] leakage of a request whose payload was sent."""
-        self.joules = np.array(paths.joules)
+        self.joules = np.array(all_paths.joules)
         """[V] energy from the profile's table; empty if it is modelled."""
-        self.memory_bytes = np.array(paths.memory_bytes)
-        self.answers = Answers(paths, profile, split, expected_error)
+        self.memory_bytes = np.array(all_paths.memory_bytes)
+        self.answers = Answers(all_paths, profile, split, expected_error)
         if profile.files is None:
             sizes = None
         else:
@@ -117,9 +120,9 @@ def _build_constants(
 def _build_demands(cost_model: CostModel, first_direct: int) -> tuple[np.ndarray, np.ndarray]:
     uses = {name: flags[:, 0] > 0 for name, flags in find_uses(cost_model).items()}
     mean, per_byte = np.zeros((2, cost_model.num_exit_paths), make_dtype(Demand))
-    mean["top"] = uses["uplink"].astype(np.int64) + uses["wan"]
+    mean["top"] = uses["uplink"].astype(np.int64) + uses["wan"]  # the index of the tier that answers
     mean["is_unsure"] = cost_model.is_unsure
-    mean["has_job"] = np.transpose([uses["device"], uses["edge"], uses["wan"]])
+    mean["has_job"] = np.transpose([uses["device"], uses["edge"], uses["wan"]])  # a device that only encodes has a job, but no stages
     mean["has_stages"] = np.transpose([cost_model.exit_path_cuts[0] > 0, uses["edge"], uses["wan"]])
     for field, names in (("work_s", _TIMES), ("sent_bytes", _SIZES)):
         mean[field] = np.transpose([getattr(cost_model, name) for name in names])
@@ -146,11 +149,12 @@ class Answers:
         exits = np.array(cost_model.exit_path_exit)
         self._first = np.searchsorted(owners, np.arange(cost_model.num_decisions))
         """[D] the first exit path of each decision."""
-        self._several = cost_model.num_exit_paths > cost_model.num_decisions
-        self._step = _find_path_offsets(cost_model, profile, split, self.num_examples) if self._several else None
+        self._has_early_exits = cost_model.num_exit_paths > cost_model.num_decisions
+        self._path_offsets = _find_path_offsets(cost_model, profile, split, self.num_examples) if self._has_early_exits else None
         self._expected = np.array(cost_model.expected_error) if expected else None
         self._late_error = np.array(cost_model.late_error) if expected else None
         self._first_of_path = self._first[owners]
+        """[V] the first exit path of the same decision.  In a cascade, that is the answer of the first model."""
         decisions = cost_model.decisions
         # Exit paths with the same answers share a row of `_wrong`, which is flat.  `_start` [V] has the offset of each path's row.
         kinds: dict[tuple[object, ...], int] = {}
@@ -171,8 +175,8 @@ class Answers:
     def find_exit_paths(self, actions: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """The exit path of each request, int64 [N]."""
         exit_paths: np.ndarray = self._first[actions]
-        if self._step is not None:
-            exit_paths += self._step[actions, examples]
+        if self._path_offsets is not None:
+            exit_paths += self._path_offsets[actions, examples]
         return exit_paths
 
     def get_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:

@@ -2,6 +2,9 @@
 
 For the features that it models (envs/simulation/supported.py), it gives the same latencies as the event-driven simulator.  A step decides
 the next request of any device, so all environments end together.
+
+Drawing an episode is slow, so `reset` draws a pool of them.  The environments first play the episodes of their seeds.  Each later episode
+takes its workload from one random episode of the pool, and its links from another.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 POOL_SIZE = 256
-"""Number of devices whose episodes a reset draws, with at least one episode per environment.  Later episodes combine them."""
+"""Episodes in the pool for one device.  With D devices it has a D-th as many, but at least one for each distinct seed."""
 
 
 class SimStep(msgspec.Struct, frozen=True, kw_only=True):
@@ -80,6 +83,7 @@ class VectorSim:
         self._setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._batch = EpisodeBatch(self._setup, num_envs, own_price)
         self._drawn: list[int] = []
+        """The seeds from which the pool was drawn."""
 
     def reset(self, seeds: Sequence[int] | np.ndarray, tau: TauSpec | None = None) -> RawState:
         """Start the episodes of `seeds` [N].  Later episodes also depend only on `seeds`, and stay equal where seeds are equal.
@@ -115,6 +119,7 @@ class VectorSim:
             loss_drop = self.job.take_loss_drop()
             job_reward -= price_job(self.cost_model.objective, JobProgress(loss_drop))
         if over:
+            # Environments with equal seeds have equal `_rows`, so they get the same draw.
             workloads, links = self._rng.integers(self._pool.num, size=(2, self.num_envs))[:, self._rows]
             self._batch.start(self._pool, workloads, links, self._tau)
         return SimStep(

@@ -4,7 +4,7 @@ Tiers are numbered from the device on: 0, 1, 2. Nodes are numbered tier by tier,
 a node to one above. Hops are numbered in the order of their lower nodes, the home edge of a device first.
 Times are on the same virtual clock as in the event-driven simulator: an episode starts at `Environment.zero_s`.
 
-Start reading at `World`, which holds all records of one environment.
+Start reading at `World`, which holds all records of one environment. Elsewhere, a world is a scenario with its profile.
 """
 
 from __future__ import annotations
@@ -47,12 +47,15 @@ class Constants:
     most_routes: int
     """Largest number of routes of one device."""
     idle_after_s: float
+    """Time without use after which a device is idle, and sends only rare heartbeats."""
     has_prices: bool
+    """Whether goals add prices to the cost, so that devices keep accounts."""
     hedge: bool
     result_bytes: int
     background_s: float
     """Duration of a background job."""
     device_only_s: float
+    """The usual device's time for computing a request alone."""
     first_backup: int
     """The exit path of the first backup decision. The others follow it."""
     first_direct: int
@@ -156,6 +159,7 @@ class EndedRequest:
     has_computed: bool
     """Whether the device has computed any of it."""
     is_late_cascade: bool
+    """Whether the unsure answer of a cascade's first model was its backup."""
 
 
 @dataclass(slots=True)
@@ -179,6 +183,7 @@ class NodeWorkers:
     time_factor: float
     cores: int
     speedup: float
+    """A job that does not start alone takes this many times its `work_s`, because it lacks the other cores."""
     max_waiting: int
     jobs: RecentJobs
     below: NodeCount
@@ -334,6 +339,7 @@ class LocalSteps:
     is_aggregated: bool = False
     """Whether the loop waits for the caller to set `work_s`."""
     lands_at_s: float = 0.0
+    """When the latest weights reach the device."""
     others_at_s: float = -math.inf
     """When the edge has the updates of the other clients."""
 
@@ -357,9 +363,11 @@ class DeviceState:
 
     router: Router
     balance: Accounts
+    """The accounts of the device's goals."""
     counted_at_s: float = 0.0
     """When `balance` was last brought up to date."""
     busy_until_s: float = math.inf
+    """Until then, its recent requests keep the device from resting."""
     num_arrived: int = 0
     num_open: int = 0
     first_open: int = NO_REQUEST
@@ -384,6 +392,7 @@ class Environment:
     now_s: float = 0.0
     num_events: int = 0
     num_scheduled: int = 0
+    """All events so far, which gives each its `order`. `num_events` counts only those in the heap."""
     next_background: int = 0
     """Index into `World.background_s`, where each episode ends with an infinite time."""
 

@@ -1,4 +1,8 @@
-"""The workers of the nodes. Each computes one job at a time, and jobs start in the order of their arrival.
+"""The workers of the nodes in the compiled simulator. Each computes one job at a time, and jobs start in the order of their arrival.
+
+A job is one request's computation on one node. `World` is here the state of one simulated environment, and `node` and `request` are
+indices into its lists. `use` and `release` count the references to a request, so that its slot is not reused while it has a job.
+`work_s` is the duration of a job that runs alone on several threads. `workers.done_at_s` is when the next running job ends.
 
 A node keeps its jobs in a ring buffer. A `turn` is a position in that ring, which `get_job` wraps around:
 
@@ -110,10 +114,10 @@ def _remove(world: World, node: int, turn: int) -> None:
     """Remove a running job. The running job at the lowest position takes its place, so that no gap remains."""
     workers = world.nodes[node]
     job = get_job(world, node, turn)
-    last = get_job(world, node, workers.first - workers.num_running)
-    job.request = last.request
-    job.started_at_s = last.started_at_s
-    job.done_at_s = last.done_at_s
+    lowest = get_job(world, node, workers.first - workers.num_running)
+    job.request = lowest.request
+    job.started_at_s = lowest.started_at_s
+    job.done_at_s = lowest.done_at_s
     workers.num_running -= 1
 
 

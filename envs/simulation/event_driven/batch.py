@@ -26,7 +26,10 @@ from drlctl.runtime.profiling.profile import Profile
 
 
 class EventSim:
-    """N simulated environments.  Arguments, methods and errors are those of VectorSim, with these differences:
+    """N simulated environments.  Each step decides one request in each of them.  When the episodes end, new ones start at once.
+
+    `expected_error`: a wrong answer counts by its probability.  `varied_share`: the share of episodes with other links and loads than
+    the scenario's.  Arguments, methods and errors are those of VectorSim, the compiled simulator, with these differences:
 
     Every episode has its own seed, so `pool_size` has no effect.  Requests come in the order in which the devices need decisions, which can
     differ from that of their arrival.  `pending_cost` is the sum of the predictions.
@@ -69,6 +72,7 @@ class EventSim:
             raise ValueError(f"reset needs one seed for each of {self.num_envs} environments, got {len(first)}")
         self._rng = np.random.default_rng([seed & 0xFFFFFFFF for seed in first])
         self._rows = [first.index(seed) for seed in first]
+        """For each environment, the first one with the same seed.  The two get the same seeds for later episodes too."""
         self._tau = tau
         return self._start(first)
 

@@ -30,6 +30,7 @@ class Pictures:
         """The picture of a request, with its perturbation if it has one."""
         assert self._examples is not None, "SimulationConstants loads the examples if inspectors need pictures"
         image: np.ndarray = self._examples.images[simulated_input.example]
+        # `picture` is the example's index, or for a perturbed picture -1 minus the request's index.
         if simulated_input.picture >= 0:
             return image
         return perturb_picture(self._inputs, self._seed, -1 - simulated_input.picture, image)

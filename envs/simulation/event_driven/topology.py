@@ -17,16 +17,18 @@ def build_simulated_nodes(constants: SimulationConstants, clock: Clock, pictures
     """All nodes by name, from the cloud down, before their start."""
     nodes: dict[str, SimulatedNode] = {}
     overheads = constants.profile.overheads
+    # The profile has the overhead of a round trip. A link adds half of it on the way up, and half on the way down.
     overheads_s = {"uplink": overheads.uplink_s / 2, "wan": overheads.wan_s / 2}
-    upward: dict[str, EmulatedLink] = {}
+    shared_links: dict[str, EmulatedLink] = {}  # EmulatedLinks fills it by name, so that nodes on the same link share one object
     for config in constants.configs:
         tier = config.tier
         machine = build_machine(config, _build_equipment(constants, tier))
-        links = EmulatedLinks(config, overheads_s, upward)
+        links = EmulatedLinks(config, overheads_s, shared_links)
         nodes[config.name] = SimulatedNode(clock, machine, links, constants.get_worker(config), constants.inspectors[tier], pictures)
     for name, node in nodes.items():
         for peer in node.machine.node.peers.by_name.values():
             other = nodes[peer.name.decode()]
+            # (Direction, addressee) of a message -> the node that gets it, and the direction and sender that this node sees.
             node.receivers["up", peer.name] = (other, "down", name.encode())
             other.receivers["down", name.encode()] = (node, "up", peer.name)
     return nodes

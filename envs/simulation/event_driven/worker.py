@@ -1,4 +1,7 @@
-"""Simulated workers: durations from the profile, and exits and answers as measured on each example."""
+"""Simulated workers: durations from the profile, and exits and answers as measured on each example.
+
+A run is a node's instruction to compute one segment of one request.  `run.early` has the early exits at which the request may stop.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ class RunCost(NamedTuple):
 
 
 class KnownAnswers:
-    """Logits for each exit and example, with one certain class.
+    """Made-up logits for each exit and example.  One class has a logit so high that the answer is certain.
 
     A profile has the correctness of each answer, but not its class.  A right answer is the example's label, and a wrong one is the next
     class.  That is enough, because answers are only compared with labels.  Without classes, an answer is a number: twice the index of the
@@ -39,7 +42,7 @@ class KnownAnswers:
     """
 
     def __init__(self, profile: Profile, split: str, labels: np.ndarray | None) -> None:
-        """`labels`: labels of the split's examples; None if no answer is reused for another example."""
+        """`labels`: labels of the split's examples; None if no answer is reused for another example.  Then every label is 0."""
         self._profile = profile
         self._split = split
         self._labels = labels
@@ -88,7 +91,7 @@ class Worker:
         self._payloads = payloads
         self._answers = answers
         taken = {name: info.exit_taken.get(split, "") for name, info in profile.variants.items()}
-        self._taken = {name: [int(exit) for exit in digits] for name, digits in taken.items()}
+        self._exit_by_example = {name: [int(exit) for exit in digits] for name, digits in taken.items()}
         self._cached: dict[tuple[object, ...], RunCost] = {}
 
     def compute(self, run: Run, started_at_s: float) -> Computed:
@@ -97,7 +100,7 @@ class Worker:
         codec_s = cost.codec_s + self._payloads.estimate_decode_s(run.payload, self._tier)
         slower = run.slowdown * (1.0 if run.is_alone else self._speedup)
         end_s = started_at_s + slower * cost.stages_s + slower * codec_s
-        return self._computed(run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop))
+        return self._make_result(run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop))
 
     def compute_batch(self, job: RunBatch, started_at_s: float) -> ComputedBatch:
         """The result of a batch that starts at `started_at_s`.
@@ -112,11 +115,11 @@ class Worker:
         codec_s *= slower
         end_s = started_at_s + estimate_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows)) + codec_s
         rows = tuple(
-            self._computed(row, cost, started_at_s, end_s, codec_s, len(job.rows)) for row, cost in zip(job.rows, costs, strict=True)
+            self._make_result(row, cost, started_at_s, end_s, codec_s, len(job.rows)) for row, cost in zip(job.rows, costs, strict=True)
         )
         return ComputedBatch(rows=rows, at_s=end_s)
 
-    def _computed(self, run: Run, cost: RunCost, started_at_s: float, end_s: float, codec_s: float, batch: int) -> Computed:
+    def _make_result(self, run: Run, cost: RunCost, started_at_s: float, end_s: float, codec_s: float, batch: int) -> Computed:
         assert isinstance(run.payload, SimulatedPayload), "the worker got a payload that is not simulated"
         simulated_input = run.payload.simulated_input
         assert simulated_input.decision is not None, "the worker got a request without a decision"
@@ -124,7 +127,7 @@ class Worker:
         unsure = None
         if cost.exit is None:
             result = self._payloads.make(simulated_input, run.variant, run.stop, run.codec)
-            if run.early and self._profile.models:
+            if run.early and self._profile.models:  # a cascade goes on, and the unsure answer of its earlier model is kept
                 unsure = self._answers.get_logits(simulated_input.decision, run.early[-1], simulated_input.example)
         else:
             decision = simulated_input.decision
@@ -145,9 +148,10 @@ class Worker:
         )
 
     def _get_cost(self, run: Run) -> RunCost:
+        """The cost of a run, from the cache if possible.  The request leaves early only if this run has its example's measured exit."""
         payload = run.payload
         assert isinstance(payload, SimulatedPayload), "the worker got a payload that is not simulated"
-        leaves = self._taken[run.variant][payload.simulated_input.example] if run.early else None
+        leaves = self._exit_by_example[run.variant][payload.simulated_input.example] if run.early else None
         if leaves not in run.early:
             leaves = None
         key = run.variant, run.start, run.stop, run.exit, run.early, payload.codec, run.codec, leaves

@@ -22,7 +22,7 @@ def draw_accuracy_over_time(jobs: Mapping[str, Sequence[RoundRecord]]) -> Figure
     """Test accuracy over the time after the first round, which includes starting, a line for each job."""
     figure = Figure(figsize=(COLUMN_INCHES, 2.6))
     axes = figure.subplots()
-    for (name, records), (colour, dash) in zip(jobs.items(), LINES, strict=False):
+    for (name, records), (colour, dash) in zip(jobs.items(), LINES * len(jobs), strict=False):
         shown = [(record.at_s - records[0].at_s, 100 * record.accuracy) for record in records if record.accuracy is not None]
         axes.plot(*zip(*shown, strict=True), color=colour, linestyle=dash, linewidth=1.2, label=name)
     axes.set(xlabel="time after the first round, s", ylabel="test accuracy, %")

@@ -1,4 +1,8 @@
-"""The conclusions that a summary allows: whether the learned policy is better, by how much, and where it is not."""
+"""The conclusions that a summary allows: whether the learned policy is better, by how much, and where it is not.
+
+A summary has two comparisons.  Each policy's `difference` is against `Summary.reference`.  `Summary.comparison` sets the learned policy
+against the best heuristic, which is its own `reference`; it is None if either is missing, or they have too few common episodes.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +123,7 @@ def describe_lost_episodes(summary: Summary) -> list[str]:
 def _write_headline(summary: Summary) -> str:
     comparison = summary.comparison
     if comparison is None:
-        best, policy = next(iter(summary.policies.items()))
+        best, policy = next(iter(summary.policies.items()))  # they are sorted by cost
         cheapest = f"{best} is cheapest, at {COST.write(policy.cost_mean)} a request"
         if summary.learned is not None and select_heuristics(summary.policies, summary.learned):
             return f"{cheapest}; there are too few common episodes to compare {summary.learned} with the others."
@@ -171,6 +175,7 @@ def _list_caveats(summary: Summary) -> list[str]:
         *summary.emulation,
         *summary.modelled,
     ]
+    # `summary.nodes` are sentences about the machines of a site.
     caveats += [*summary.nodes, *describe_unmodelled(summary.not_modelled)]
     if summary.simulator is not None:
         caveats.insert(0, f"SIMULATED: all policies ran in the {summary.simulator} simulator; the intervals do not include its error")

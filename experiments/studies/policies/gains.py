@@ -10,7 +10,7 @@ RIVALS = {"the device alone": ("device-only",), "always offloading": ("edge-only
 
 
 def describe_gains(summary: Summary) -> list[str]:
-    """A line for each rival of the summary's reference, and for a live run one about the simulator."""
+    """A line for each rival, and for a live run one about the simulator.  The summary's reference is the site's policy."""
     own = summary.policies.get(str(summary.reference))
     where = "live" if summary.system == "live" else "SIMULATED"
     lines = []
@@ -30,6 +30,7 @@ def describe_gains(summary: Summary) -> list[str]:
 
 
 def _describe_saving(rival: PolicySummary) -> str:
+    """What the site's policy saves.  The verdict is about the rival, so "cheaper" is a loss for the site."""
     difference = rival.difference
     if difference is None or (saving := difference.saving) is None:
         return "has no relative saving"

@@ -33,12 +33,13 @@ from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
 FIRST_PLOTS = ("cost", "load")
 """The figures below the verdict, with which the page opens."""
 MAX_LOSSES = 3
-"""The terminal shows at most so many points against the learned policy."""
+"""Here a loss is a finding in which the learned policy is not better.  The terminal shows at most so many."""
 JOB_LEGEND = "objective of an episode: the fall of the job's loss times its weight, minus the cost of the requests"
 
 
 def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Report:
     """The report of a run.  Raises InvalidInput for corrupt files, and MissingExtra for `with_plots` without matplotlib."""
+    # The demo compares in the simulator, and repeats some episodes on live nodes.  That "live check" has its own run folder.
     check = RunFolder(folder.live)
     live = load_summary(check.summary) if check.summary.exists() else None
     path = folder.records if live is None else check.records
@@ -49,8 +50,9 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
 
         plots = make_run_plots(folder, summary, live, records)
     report = make_policies_report(summary, folder.load_scenario(), records, plots, live)
-    if not summary.nodes:
+    if not summary.nodes:  # only the evaluation of a running site has these sentences about its nodes
         return report
+    # A site's report begins with the policy's gains.  It also shows the comparison in the simulator that was fitted to the site.
     gains = describe_gains(summary)
     blocks: list[Block] = []
     if (path := RunFolder(folder.world).summary).exists():

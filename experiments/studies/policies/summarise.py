@@ -1,4 +1,8 @@
-"""Compute the summary of a live or simulated comparison.  The same results give the same summary."""
+"""Compute the summary of a live or simulated comparison.  The same results give the same summary.
+
+An `arm` is the `Results` of one policy: arrays of its requests' costs and other figures.  Live runs also have a `Record` of each request.
+There are two comparisons: each policy with the run's reference policy, and the learned policy with the best heuristic (`HeadToHead`).
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ def summarise(
     """The summary of the `results` of each policy.  `scenario` is the evaluated one.
 
     `simulator`: the one that gave the results; None if they are live.  `records`: those of live results, for the details of each policy.
+    `gap`: how far the simulator was from the live results.
     Raises InvalidInput without results.
     """
     if not results:
@@ -81,7 +86,8 @@ def summarise(
         versions=info.versions,
         system="live" if simulator is None else "simulated",
         simulator=simulator,
-        emulation=() if info.nodes else tuple(scenario.topology.describe_emulation()),  # a site's scenario replays what is real
+        # `info.nodes` describes the machines of a site, and is empty otherwise.  A site's links are real: its scenario only replays them.
+        emulation=() if info.nodes else tuple(scenario.topology.describe_emulation()),
         nodes=info.nodes,
         modelled=MODELLED,
         kept_awake=any(record.kept_awake for record in records),
@@ -161,7 +167,7 @@ def _summarise_jobs(records: Sequence[Record]) -> JobSummary | None:
 
 
 def _choose_best_heuristic(policies: Mapping[str, PolicySummary], learned: str | None, chosen: str | None) -> str | None:
-    """The heuristic that was `chosen` beforehand, or else the first one, among those with the most episodes."""
+    """The heuristic that was `chosen` beforehand, or else the cheapest, among those with the most episodes.  `policies` is sorted."""
     names = select_heuristics(policies, learned)
     complete = [name for name in names if policies[name].episodes == max(policies[other].episodes for other in names)]
     if chosen in complete:

@@ -1,7 +1,7 @@
 """The effect of a technique: its metrics off and on, and the paired differences with their intervals.
 
-Both settings of a technique run on the same requests in turns, block by block.  If an episode of one setting fails, the block is left out
-for both.
+A technique, such as a cache or a codec, has two settings: off and on.  The code also calls them arms or trials, and records name them as
+policies.  They run in turns.  A block is one episode of each, with the same seed.  If one of them fails, the block is left out for both.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ class TrialFigures(Figures, frozen=True, kw_only=True):
     """The metrics of a technique that is off or on."""
 
     decision: str
+    """The label of the decision that all its requests have."""
     memory_used_bytes: int = msgspec.field(name="memory_bytes")
     reused_fraction: float
     sim_latency_abs_pct_error: float | None
@@ -51,6 +52,7 @@ class Effect(msgspec.Struct, frozen=True, kw_only=True):
 
     technique: str
     what: str
+    """What the setting "on" does, in words."""
     off: TrialFigures
     on: TrialFigures
     change: Change

@@ -1,4 +1,7 @@
-"""Entries of a result cache as bytes, for the cache of another node."""
+"""Entries of a result cache as bytes, for the cache of another node.
+
+When a service moves, the new edge copies the old edge's cache in pages. A page is as many entries as one message carries.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,8 @@ PAGE_ENTRIES = 64
 
 
 class _Row(msgspec.Struct, frozen=True, array_like=True):
+    """A StoredAnswer on the wire. `digest` and `sketch` are the fingerprint of its input, and `left_s` is the rest of its lifetime."""
+
     number: Count
     question: Question
     digest: Annotated[bytes, msgspec.Meta(min_length=DIGEST_BYTES, max_length=DIGEST_BYTES)]
@@ -33,7 +38,7 @@ _DECODER = msgspec.msgpack.Decoder(Annotated[list[_Row], msgspec.Meta(max_length
 
 
 def write_page(answers: Iterable[StoredAnswer]) -> tuple[np.ndarray, int | None]:
-    """A page of the first answers as a uint8 tensor, and the number of the last one on it; None for an empty page."""
+    """A page of the first answers as a uint8 tensor, and the serial number of the last one on it; None for an empty page."""
     rows = list[_Row]()
     num_bytes = 0
     for answer in answers:

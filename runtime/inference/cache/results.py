@@ -4,6 +4,9 @@
     store     computed answers only, so that errors of similar inputs do not spread
     evict     after the lifetime, for space, for a newer answer, or when invalidated
 
+A question is everything besides the input that determines an answer: tenant, model, variant, exit and so on. The `key` of an input has
+its digest, and perhaps a sketch: a string of bits that similar inputs nearly share.
+
 All tenants and models share one budget and one order of use. Each question has its own index, so similar inputs of different questions
 never match.
 Source: after Guo et al., "FoggyCache: cross-device approximate computation reuse", MobiCom 2018, with exhaustive search instead of its
@@ -108,10 +111,13 @@ class ResultCache:
         """Totals since the start."""
         self._at_s = -math.inf
         self._by_use: OrderedDict[_Place, _Entry] = OrderedDict()
+        """All entries, the least recently used first."""
         self._by_age: OrderedDict[_Place, _Entry] = OrderedDict()
+        """The same entries, the oldest first. They expire in this order, except for those in `_early`."""
         self._early: list[tuple[float, int, _Place]] = []
         """Heap of the entries with a shorter lifetime: (end of it, number, place). Some may have been removed or replaced."""
         self._indices: dict[Question, HammingIndex[bytes]] = {}
+        """For each question, the sketches of its entries. A search gives the digest of the nearest."""
 
     def __len__(self) -> int:
         return len(self._by_use)

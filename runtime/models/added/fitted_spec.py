@@ -1,4 +1,7 @@
-"""The specification of a model's next version, whose weights a training job has fitted."""
+"""The specification of a model's next version, whose weights a training job has fitted.
+
+A specification (ModelSpec) says how a model is built: from which network, weights and data, and with which variants and exits.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +16,14 @@ from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 ORIGIN = "training job"
-"""The origin that a fitted model's description gives for its class names."""
+"""`ModelSpec.origins` tells the user where each setting comes from.  This is its entry for the class names of a fitted model."""
 
 
 def check_fittable(spec: ModelSpec) -> None:
     """Raise InvalidModel for an ONNX file, and InvalidDataset if the data that calibrate the model's variants are gone."""
     if spec.factory is None:
         raise InvalidModel(f"{spec.name} is an ONNX file, which takes no PyTorch weights; add its PyTorch network with `drlctl models add`")
-    if spec.dataset is not None and spec.data_sha256 is not None:
+    if spec.dataset is not None and spec.data_sha256 is not None:  # only a data set that is a path has a hash
         check_exists(Path(spec.dataset))
 
 
@@ -31,6 +34,7 @@ def make_fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> 
     Raises like `check_fittable`.
     """
     check_fittable(spec)
+    # A user's network declares its outputs, and `reading.outputs[0]` is the index of the logits.  Their axis 1 gets the new classes.
     outputs = list(spec.own_outputs)
     if outputs and (shape := (logits := outputs[spec.reading.outputs[0]]).shape):
         outputs[spec.reading.outputs[0]] = replace(logits, shape=(*shape[:1], len(classes), *shape[2:]))
@@ -40,7 +44,7 @@ def make_fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> 
         fitted_classes=tuple(classes),
         arguments=spec.arguments | ({"num_classes": len(classes)} if "num_classes" in spec.arguments else {}),
         own_outputs=tuple(outputs),
-        num_exits=spec.num_exits if spec.has_labels else 0,  # without data, nothing could train them
+        num_exits=spec.num_exits if spec.has_labels else 0,  # without labelled data, nothing could train them
         origins=spec.origins | ({"classes": ORIGIN} if spec.origins else {}),
         data_sha256=hash_data(Path(spec.dataset)) if spec.dataset and spec.data_sha256 else None,
     )

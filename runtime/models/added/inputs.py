@@ -1,4 +1,9 @@
-"""The inputs of a user's network: their types, the shapes of a typical request, and the preprocessing of pictures."""
+"""The inputs of a user's network: their types, the shapes of a typical request, and the preprocessing of pictures.
+
+`own` is the type that the network itself declares for an input.  None in its shape is a variable axis, and the shape None is unknown.
+`options` are those of `drlctl models add`.  The preprocessing is merged from several Sources, each of which gives some of the Settings.
+The first source that has a setting wins.  `known` is the result so far, and `published` is what the model's maker gives.
+"""
 
 from __future__ import annotations
 
@@ -131,11 +136,11 @@ def assume_preprocessing(known: Settings, channels: int) -> list[Source]:
         usual = PictureSpec(scale=1.0)
     elif channels == 3 and known.scale in (None, IMAGENET.scale):
         usual = IMAGENET
-    order = -1 if known.colours == "bgr" else 1
+    order = -1 if known.colours == "bgr" else 1  # the usual mean and std are in RGB order
     fit = "crop" if known.answer in (CLASS, LABELS, "embedding") else "stretch"
     values = Settings(**msgspec.structs.asdict(usual))
     values = msgspec.structs.replace(values, fit=fit, mean=usual.mean[::order], std=usual.std[::order])
-    return [Source(ASSUMED, family), Source(ASSUMED, values)]
+    return [Source(ASSUMED, family), Source(ASSUMED, values)]  # so the habits of a detector's family win over the general defaults
 
 
 def adapt_preprocessing(published: Settings, known: Settings) -> Source:
@@ -151,7 +156,7 @@ def adapt_preprocessing(published: Settings, known: Settings) -> Source:
 def make_picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureSpec:
     """The preprocessing of complete settings, for a network with this input.  Raises InvalidConfig."""
     values = {name: getattr(settings, name) for name in PICTURE_SETTINGS}
-    if own.dtype == "uint8":
+    if own.dtype == "uint8":  # the network takes the pixels as they are
         values |= {"scale": 1.0, "mean": (0.0,), "std": (1.0,)}
     if own.dtype == "uint8" and settings.colours == "bgr" and not is_channels_last(own):
         raise InvalidConfig(f"--bgr needs another input than {own}, which nodes cannot tell from a decoded picture; give arrays as data")

@@ -6,6 +6,8 @@ An output stays a plain tensor unless a setting, the graph or one of these assum
     binary    the only output is one number, and it comes from a sigmoid, or the data have labels, or two classes are named
     boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --answer boxes is given, and only one layout has their shapes
     logits    scores that neither come from a softmax or sigmoid, nor have the sum 1
+
+A `Source` is some settings with a label of their origin, which the user sees.  `merge` takes each setting from the first source with it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Settings that a model's maker has published: in the configuration files of transformers and timm, or in the metadata of an ONNX file.
 
+The settings describe a model's preprocessing and the meaning of its outputs.  A `Source` is some settings with a label of their origin,
+which the user sees.  Of two sources with the same setting, the earlier one counts.
 If drlctl cannot reproduce a step of the maker's preprocessing, the nearest settings have the origin ASSUMED, or are left out.
 """
 

@@ -8,6 +8,8 @@
     5. Complete the preprocessing of pictures, refuse options without an effect, and choose the variants.
 
 Settings travel as lists of `Source`, in which the first source with a value wins.  An ONNX file needs no torch.
+A network's own inputs are the tensors that it takes itself.  A request may differ from them: its picture is still to be normalised.
+`Settings.fit` says how a picture gets the input's size, whereas `ModelSpec.fit` has the settings of training.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ _MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", 
 
 
 class _Network(NamedTuple):
-    """A user's network: an ONNX model, or a factory."""
+    """A user's network: an ONNX model, or a factory, which is a function that makes a PyTorch module.  `model` is None for a factory."""
 
     name: str
     published: list[Source]
@@ -316,6 +318,7 @@ def _add_typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source
 def _find_own_inputs(
     spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, picture: tuple[int, int] | None
 ) -> list[TensorType]:
+    """The types of the network's own inputs.  `picture`: the height and width to assume if it may take pictures, else None."""
     if network.model is not None:
         return [onnx_file.read_tensor_type(value) for value in onnx_file.list_inputs(network.model)]
     arrays = data.arrays.inputs if data.arrays is not None else {}
@@ -344,34 +347,35 @@ def _add_meaning(
     spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, of_inputs: list[Source], example: list[np.ndarray]
 ) -> tuple[ModelSpec, list[Source]]:
     """The specification with its outputs and how they are read, and all settings by precedence."""
-    types, seen = _try_network(spec, network, example)
+    types, trial_run = _try_network(spec, network, example)
     given = Source(OPTION, options.settings)
-    in_file = Source(Path(data.source).name, Settings(classes=data.arrays.classes or None if data.arrays else None))
+    implied = Source(Path(data.source).name, Settings(classes=data.arrays.classes or None if data.arrays else None))
     declared = merge(network.published)[0].classes
-    if _are_names(declared) and in_file.settings.classes not in (None, declared) and not given.settings.classes:
+    if _are_names(declared) and implied.settings.classes not in (None, declared) and not given.settings.classes:
         raise InvalidDataset(
             f"`classes` in {data.source} differ from the network's own, {reprlib.repr(declared)}; number the labels in that order"
             " and leave `classes` out, or rename the outputs with --classes"
         )
     warnings: tuple[str, ...] = ()
-    if EMBEDDING in seen.outputs and not spec.has_labels:
-        in_file = Source("its maker", Settings(answer="embedding", output=EMBEDDING))
-    elif hub.TOKENS in seen.outputs and spec.input.dtype == "int64" and given.settings.answer != TENSORS:
+    if EMBEDDING in trial_run.outputs and not spec.has_labels:
+        # An embedding has no classes, so this source takes the place of the data file's.
+        implied = Source("its maker", Settings(answer="embedding", output=EMBEDDING))
+    elif hub.TOKENS in trial_run.outputs and spec.input.dtype == "int64" and given.settings.answer != TENSORS:
         warnings = (
             "no output is a sentence embedding, because the model comes without modules.json, which declares the pooling;"
             " add it from the repository of its maker",
         )
     try:
-        sources, reading = find_meaning(given, [in_file, *network.published], seen)
+        sources, reading = find_meaning(given, [implied, *network.published], trial_run)
     except InvalidInput as exc:
         # The published settings may be wrong for these outputs, so try again without those that give a meaning.
         described = [source.origin for source in network.published if _sets_any(source.settings, _MEANING)]
         if not described:
             raise
         others = [Source(origin, replace(settings, **dict.fromkeys(_MEANING))) for origin, settings in network.published]
-        sources, reading = find_meaning(given, [in_file, *others], seen)
+        sources, reading = find_meaning(given, [implied, *others], trial_run)
         warnings = (f"what {described[0]} says about the outputs is not used, because {exc}",)
-    sources = [*of_inputs, *_infer_folder_classes(spec, data, sources, seen, reading), *sources]
+    sources = [*of_inputs, *_infer_folder_classes(spec, data, sources, trial_run, reading), *sources]
     if spec.has_exits and merge(sources)[0].answer != CLASS:
         raise InvalidModel("exits must return classes; give --answer class, or leave out --exits")
     return replace(spec, own_outputs=types[-1:] if spec.has_exits else types, reading=reading, warnings=warnings), sources
@@ -399,7 +403,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
     return types, TrialRun(outputs, last, size, spec.has_labels)
 
 
-def _infer_folder_classes(spec: ModelSpec, data: _Data, sources: list[Source], seen: TrialRun, reading: Reading) -> list[Source]:
+def _infer_folder_classes(spec: ModelSpec, data: _Data, sources: list[Source], trial_run: TrialRun, reading: Reading) -> list[Source]:
     """The names of the outputs that are assumed for labelled folders, unless the user or the maker has given names.
 
     Folders with numbers as names stand for the outputs with these numbers.  Others are the outputs in alphabetical order.
@@ -411,7 +415,7 @@ def _infer_folder_classes(spec: ModelSpec, data: _Data, sources: list[Source], s
         check_labelled(Path(data.source))
     folders, _ = list_pictures(Path(data.source), find_sounds if data.sounds else find_pictures)
     known, origins = merge(sources)
-    count = reading.expand_scores(list(seen.outputs.values())[reading.outputs[0]]).size
+    count = reading.expand_scores(list(trial_run.outputs.values())[reading.outputs[0]]).size
     if all(name.isdecimal() and int(name) < count for name in folders):
         if known.classes:
             return []

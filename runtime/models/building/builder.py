@@ -8,6 +8,11 @@ from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only fr
     4. For a user's network with data, label unlabelled examples with its answers, and look for wrong settings (doubts.py).
     5. Measure times and accuracies (measure.py).
     6. Test how many answers each lossy choice changes (evidence.py), unless the model has no data or comes with drlctl.
+
+Three properties of the specification tell the kinds of models apart:
+    own_inputs      set for a trained network that a user has added
+    is_untouched    it is such a network, and drlctl does not train it further, so nodes run it as it is
+    graph           set if the network came as an ONNX file, and not from a PyTorch factory
 """
 
 from __future__ import annotations
@@ -63,6 +68,7 @@ EVIDENCE_SIZES = {"train": 1, "validation": 1, "test": 3000}
 EXIT_SIZES = EVIDENCE_SIZES | {"train": MAX_FITTED, "validation": 500}
 """The proportions in which the examples fit exits, calibrate them, and test lossy choices."""
 MIN_FOR_EXITS = 450
+"""With fewer examples, no early exits are added unless the user asks for them."""
 
 
 class Exported(NamedTuple):
@@ -102,7 +108,7 @@ def write_model(
     tested = None  # all test examples, if fitting exits has read a larger sample than the model keeps
     if graph is not None:  # else the model is offloaded as a whole
         extended = add_ordered_exits(spec, graph, splits["train"])
-        if extended is not graph:
+        if extended is not graph:  # the user asked for exits
             variants.replace_exact(extended, graph)
         elif spec.is_untouched and spec.dataset is not None and manifest.answer == CLASS and not spec.has_exits:
             progress("fitting early exits", 0.1)
@@ -227,6 +233,7 @@ def _prepare_variants(spec: ModelSpec, original: Original, manifest: Manifest, e
     """An empty set of variants, with the cases that will check them.  Raises InvalidModel for a network with a hidden state."""
     model = original.forms[DENSE].model
     cases = _make_cases(spec, original, examples)
+    # No cases: one input gave two answers.  Without a random operator in the graph, the PyTorch module must have a state.
     if not cases and spec.graph is None and RANDOM.isdisjoint(node.op_type for node in model.graph.node):
         raise InvalidModel(
             f"{spec.factory} answers one input differently each time, but its export keeps no state; make the state an input"
@@ -355,6 +362,7 @@ def _add_answers(
         return kind.summarise(outputs), outputs[manifest.reading.outputs[0]].reshape(-1) if manifest.answer == CLASS else None
 
     scores = []
+    # `labels == "network"`: the data have no labels.  In any case, `scores` ends with those of the last split.
     for part in SPLITS if spec.labels == "network" else SPLITS[-1:]:
         summaries, scores = zip(*map_in_threads(partial(answer, splits[part]), range(len(splits[part].labels))), strict=True)
         if spec.labels == "network":

@@ -1,5 +1,8 @@
 """The test of a model's lossy choices: how many decoded answers does each one change, in the class that it harms most?
 
+A decoded answer is what an application reads from the output tensors, such as a class or objects.  A summary is its compact form, and a
+`kind` of answer compares two summaries: a score below `kind.right_from` is a changed answer.
+
 Only examples on which the test can fail count.  These do not:
 
     examples that a calibration has seen, and copies of them or of each other
@@ -74,7 +77,7 @@ class _Example(NamedTuple):
     classes: frozenset[int]
 
 
-class _Trial(NamedTuple):
+class _ChoiceResult(NamedTuple):
     """The result of one choice on one example."""
 
     is_changed: bool
@@ -104,12 +107,12 @@ def write_evidence(directory: Path, examples: Examples, seen: Sequence[Tensors],
         chosen = _limit_per_class(distinct, min(MAX_PER_CLASS, *counts.values()))
     timed = chosen or [0]  # any example shows what a choice saves
     trials = []
-    for start in range(0, len(timed), NUM_WITHOUT_BOUND):
+    for start in range(0, len(timed), NUM_WITHOUT_BOUND):  # in chunks, to report progress
         progress("testing lossy choices", 0.75 + 0.25 * start / len(timed))
         trials += map_in_threads(partial(_try_choices, engine, choices, examples), timed[start : start + NUM_WITHOUT_BOUND])
     evidence = {}
     for choice, results in zip(choices, zip(*trials, strict=True), strict=True):
-        # If no example was chosen, the only trial is that of example 0, which is no evidence.
+        # If no example was chosen, the only result is that of example 0, which is no evidence.
         counted = [trial for trial in results if trial.classes and chosen]
         bound, worst_class = (1.0, "") if lack else _bound_worst_class(manifest, counted)
         techniques = find_techniques(manifest, choice)
@@ -148,7 +151,7 @@ def bound_share(num_changed: int, num_examples: int) -> float:
     return math.ceil(1000 * float(betaincinv(num_changed + 1, num_examples - num_changed, CONFIDENCE))) / 1000
 
 
-def _bound_worst_class(manifest: Manifest, trials: Sequence[_Trial]) -> tuple[float, str]:
+def _bound_worst_class(manifest: Manifest, trials: Sequence[_ChoiceResult]) -> tuple[float, str]:
     """The largest bound of a class, and its counts.
 
     It needs no correction for the number of classes, because it is too low only if the bound of the truly worst class is too low.
@@ -231,7 +234,7 @@ def _list_choices(manifest: Manifest) -> Iterator[Decision]:
         choose = partial(Decision, model=manifest.model, variant=variant, cuts=(0, 0), exit=last)
         if variant != manifest.full_variant:
             yield choose()
-        elif manifest.num_stages > 1 and not manifest.models:
+        elif manifest.num_stages > 1 and not manifest.models:  # it has a cut, and is no task of several models
             yield from (choose(codec=codec) for codec in TENSOR_CODECS)
         if manifest.pictures is not None:
             yield from (choose(codec=codec) for codec in PICTURE_CODECS)
@@ -244,7 +247,7 @@ def _answer_exactly(engine: Engine, inputs: Tensors) -> Tensors:
     return engine.run(engine.manifest.full_variant, *engine.manifest.find_largest_segment("edge"), inputs)
 
 
-def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples, index: int) -> list[_Trial]:
+def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples, index: int) -> list[_ChoiceResult]:
     """The result of each choice on one example.  A choice that fails on the example counts as changing its answer."""
     manifest = engine.manifest
     kind = make_answer_kind(manifest)
@@ -260,14 +263,14 @@ def _try_choices(engine: Engine, choices: Sequence[Decision], examples: Examples
             answer = run_segment(engine, choice.variant, cut, manifest.end(choice), choice.exit, early, tensors)
             found = kind.summarise(answer.tensors)
         except InvalidInput:
-            trials.append(_Trial(True, classes))
+            trials.append(_ChoiceResult(True, classes))
             continue
         score = kind.compare(found, expected)
         if manifest.answer == TENSORS:  # a summary has only some of the values
             score = min(score, 1 - measure_deviation(answer.tensors, exact).relative)
         time_s = manifest.sum_reference_s(choice.variant, 0, cut, None) + answer.reference_s
-        counts_for = classes or find_classes(manifest, found)
-        trials.append(_Trial(bool(score < kind.right_from), counts_for, 1 - time_s / manifest.full_reference_s, 1 - sent_share))
+        counts_for = classes or find_classes(manifest, found)  # an empty frame counts for the classes that the choice invents
+        trials.append(_ChoiceResult(bool(score < kind.right_from), counts_for, 1 - time_s / manifest.full_reference_s, 1 - sent_share))
     return trials
 
 

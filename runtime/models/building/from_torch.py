@@ -1,4 +1,9 @@
-"""Build the model of a PyTorch network: train and compress it if it is specified so, and export it.  Needs the `train` extra."""
+"""Build the model of a PyTorch network: train and compress it if it is specified so, and export it.  Needs the `train` extra.
+
+A form is the network as it is (DENSE) or a changed copy, such as a pruned one.  Each form is exported as one ONNX graph.
+`untouched` runs the DENSE network in PyTorch, so that the graphs can be compared with it.
+`spec.is_untouched` says that nodes run a user's network as it is, with its own inputs and without a training here.
+"""
 
 from __future__ import annotations
 
@@ -45,19 +50,21 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
     """
     progress("reading the data", 0.0)
     classes, splits = examples_of(spec)
-    if spec.fitted_classes:
+    if spec.fitted_classes:  # a training job made the weights, and its classes may differ from those of the data set
         spec, splits = _relabel_examples(spec, classes, splits)
         classes = spec.fitted_classes
     train = splits["train"]
     convert = make_converter(spec)
     inputs = convert(train.inputs(0))
-    share = TRAINING_SHARE if spec.is_trained_here else 0.0
+    training_share = TRAINING_SHARE if spec.is_trained_here else 0.0
     with use_one_thread():
         if spec.is_trained_here:
-            networks = make_forms(spec, len(classes), train, directory / TRAINED_NAME, lambda phase, done: progress(phase, share * done))
+            networks = make_forms(
+                spec, len(classes), train, directory / TRAINED_NAME, lambda phase, done: progress(phase, training_share * done)
+            )
         else:
             networks = {DENSE: make_untrained_network(spec, len(classes), inputs)}
-        progress("exporting", share)
+        progress("exporting", training_share)
         untouched = pool_answers(wrap_torch_module(networks[DENSE]), spec.pooling, list(spec.inputs))
         forms = {}
         if spec.is_untouched and spec.input.dtype in ("int32", "int64") and len(spec.input.shape) == 2:  # the ids of tokens
@@ -71,7 +78,9 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
                 spec = replace(spec, warnings=(*spec.warnings, f"it takes only inputs of length {spec.input.shape[1]}, because {exc}"))
         forms = forms or {name: export_network(spec, network, inputs) for name, network in networks.items()}
         original = Original(forms, untouched, convert)
-        write_model(spec, original, classes, splits, directory, lambda phase, done: progress(phase, share + (1 - share) * done))
+        write_model(
+            spec, original, classes, splits, directory, lambda phase, done: progress(phase, training_share + (1 - training_share) * done)
+        )
 
 
 def _adopt_shapes(spec: ModelSpec, graph: onnx.GraphProto) -> ModelSpec:

@@ -27,6 +27,8 @@ from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, open_trial_se
 BATCH = "batch"
 """Name of the variable dimension."""
 
+NUM_ROWS = 3
+"""The size of the batch that is compared with its single rows."""
 ANY_INTEGER, ANY_INDEX = (-128, 255), (0, 1)
 """Ranges of random integers: for quantised values and pictures, and for indices into tables of unknown size."""
 _ACROSS_ROWS = frozenset({
@@ -97,7 +99,7 @@ def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
 
 
 def check_batch_axis(
-    single: onnx.ModelProto, batched: onnx.ModelProto, typical: Sequence[TensorSpec], num_rows: int = 3, weights: Weights = NO_WEIGHTS
+    single: onnx.ModelProto, batched: onnx.ModelProto, typical: Sequence[TensorSpec], weights: Weights = NO_WEIGHTS
 ) -> None:
     """Compare the results of random rows alone and in a batch.  Raises InvalidConfig if they differ, or if the segment does not run.
 
@@ -105,16 +107,16 @@ def check_batch_axis(
     """
     session = open_trial_session(single, weights)
     try:
-        rows, alone = _run_rows(typical, session, num_rows, ANY_INTEGER)
+        rows, alone = _run_rows(typical, session, ANY_INTEGER)
     except InvalidConfig:  # integers may be indices of a small table
-        rows, alone = _run_rows(typical, session, num_rows, ANY_INDEX)
+        rows, alone = _run_rows(typical, session, ANY_INDEX)
     try:
         together = _run(
             session if batched is single else open_trial_session(batched, weights),
             [np.concatenate(column) for column in zip(*rows, strict=True)],
         )
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
-        raise InvalidConfig(f"a batch of {num_rows} does not run: {exc}") from exc
+        raise InvalidConfig(f"a batch of {NUM_ROWS} does not run: {exc}") from exc
     for value, found, *expected in zip(batched.graph.output, together, *alone, strict=True):
         if any(row.shape != (1, *found.shape[1:]) for row in expected):
             raise InvalidConfig(f"output {value.name!r} has no batch axis")
@@ -126,17 +128,17 @@ def check_batch_axis(
             tolerance = step
         if found.shape != wanted.shape or not np.allclose(found, wanted, rtol=0.0, atol=tolerance):
             raise InvalidConfig(
-                f"output {value.name!r} differs between single rows and a batch of {num_rows}, so the model mixes its batch"
+                f"output {value.name!r} differs between single rows and a batch of {NUM_ROWS}, so the model mixes its batch"
             )
 
 
 Rows = list[list[np.ndarray]]
 
 
-def _run_rows(specs: Sequence[TensorSpec], session: ort.InferenceSession, num_rows: int, limits: tuple[int, int]) -> tuple[Rows, Rows]:
+def _run_rows(specs: Sequence[TensorSpec], session: ort.InferenceSession, limits: tuple[int, int]) -> tuple[Rows, Rows]:
     """Random rows, and their results.  Raises InvalidConfig if the model does not take them."""
     rng = np.random.default_rng(0)
-    rows = [[_sample(spec, rng, *limits) for spec in specs] for _ in range(num_rows)]
+    rows = [[_sample(spec, rng, *limits) for spec in specs] for _ in range(NUM_ROWS)]
     try:
         return rows, [_run(session, row) for row in rows]
     except Exception as exc:  # ONNX Runtime's exceptions have no common base

@@ -1,4 +1,8 @@
-"""The networks of a model's variants: the original one, and compressed ones."""
+"""The networks of a model's variants: the original one, and compressed ones.
+
+A variant such as `pruned+int8` has two parts.  Its form, `pruned`, says how the torch network is derived from the original one, whose form
+is DENSE.  The rest says how the exported graph is converted later.  So variants with the same form share one network.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def make_forms(spec: ModelSpec, num_classes: int, train: Examples, weights_path: Path, progress: Progress) -> dict[str, nn.Module]:
-    """Make and train the networks of all variants of a model that is trained here, beginning with the original one.
+    """Form -> its trained network, for DENSE and each form among the variants of a model that is trained on this host.
 
     `weights_path`: file of the trained weights; see `load_or_train_network`.
     `progress`: called with the name of a phase, and the completed share of the whole training.
@@ -31,7 +35,7 @@ def make_forms(spec: ModelSpec, num_classes: int, train: Examples, weights_path:
     `check_forms`.
     """
     example = torch.from_numpy(train.inputs(0)[0])
-    wanted = [form for form in FORM_NAMES[1:] if form in {parse_variant(variant).form for variant in spec.variants}]
+    wanted = [form for form in FORM_NAMES[1:] if form in {parse_variant(variant).form for variant in spec.variants}]  # all but DENSE
 
     def report(phase: str, number: int, done: float) -> None:
         progress(phase, (number + done) / (1 + len(wanted)))

@@ -66,13 +66,14 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     input_name: str | None = None
     """Name of the input.  A factory's network gets it as this keyword argument.  None: by position."""
     variants: tuple[str, ...]
+    """Names such as `pruned+int8`.  A variant's form, here `pruned`, is how its network is derived; DENSE is the network as it is."""
     example: str | None = None
     """Imported file with inputs (npz), for a model without a data set.  None: inputs are random."""
     further_inputs: dict[str, TensorSpec] = {}
     """Name -> shape and dtype, for networks with several inputs, such as a mask.  The names are those of the ONNX graph's inputs, or of
     keyword arguments of `forward`."""
     own_inputs: tuple[TensorType, ...] = ()
-    """The inputs of a trained network that a user has added.  `input` and `further_inputs` are those of a typical request."""
+    """The input types that a user's added network declares; else empty.  `input` and `further_inputs` are those of a typical request."""
     own_outputs: tuple[TensorType, ...] = ()
     pooling: tuple[str, ...] = ()
     """How a sentence embedding follows from a factory's network (runtime/models/graph/pooling.py).  An imported graph contains this."""
@@ -86,6 +87,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     answer: str | None = None
     """Kind of the network's answer (runtime/inference/quality.py).  None: classes, if it returns logits [1, C]."""
     reading: Reading = Reading()
+    """How the network's outputs are turned into an answer."""
     classes: tuple[str, ...] = ()
     """Names of the network's outputs, among which the data set has its classes.  Empty: they are the data set's classes."""
     pictures: PictureSpec | None = None
@@ -133,7 +135,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_trained_here(self) -> bool:
-        """Whether a network is trained for the model."""
+        """Whether building the model includes a training: of the network itself, or of a form other than DENSE."""
         return self.has_labels and (self.fit.epochs > 0 or any(parse_variant(name).form != DENSE for name in self.variants))
 
     @property

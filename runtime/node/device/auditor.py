@@ -8,6 +8,9 @@ evidence for that choice.  The device's state machine (machine.py) calls these s
     compare           counts in the choice's Tally whether the two answers differ (runtime/inference/tally.py)
     find_allowance    tells which choices the tallies have proven, and which they have withdrawn
 
+A choice is named by its lossy techniques.  The ledger keeps the tallies, and the accounts of the traffic and energy goals.
+An account's debt, from 0 to 1, rises while the device overspends its budget.  An `Allowance` tells which choices a policy may take.
+
 An audit waits until the machines are idle, and gives way to the next request.  After changed answers, or after many unchecked ones,
 the audit of a lossy answer is urgent, and queues like any request.
 
@@ -43,7 +46,9 @@ from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 SAMPLED_SHARE, SUSPICIOUS = 0.2, ALARM / 10
-"""The share of answers that are sampled for audits, and the suspicion above which all lossy answers are sampled."""
+"""The share of answers that are sampled for audits, and the suspicion above which all answers of a choice are sampled.
+
+A tally's suspicion rises with each changed answer, and falls with each unchanged one.  At ALARM, the choice fails."""
 MAX_WAITING = 4
 URGENT_AFTER, BLIND_AFTER = 20, 200
 """Numbers of lossy answers without an audit after which the next audit is urgent, and after which the goal counts as at risk."""
@@ -83,6 +88,7 @@ class Auditor:
         self._unchecked = Counter[str]()
         """Model version -> the number of its lossy answers since the last audit of one."""
         self._num_answers = self._alarmed_until = 0
+        """The answers that could be sampled so far, and the value of that count until which a served choice's failure is a risk."""
         self._running_id = -1
         self.is_urgent = False
         """Whether the running audit may delay requests."""
@@ -119,6 +125,7 @@ class Auditor:
             return allowance
         classes = name_classes(hosted.manifest)
         trusted = frozenset(choice for choice, tally in tallies.items() if classes and tally.proves(classes, self._limit))
+        # A failure does not count once the owner has raised the limit above the one at which it occurred.
         failed = frozenset(
             choice for choice, one in tallies.items() if one.failed_class is not None and self._limit <= (one.failed_limit or 1)
         )
@@ -127,12 +134,14 @@ class Auditor:
     def sample(self, request: DeviceRequest, outputs: Payload) -> None:
         """Keep an answered request for an audit, if it is sampled.  `outputs` is the answer that its client got."""
         task = request.task
+        # An audit needs a policy's decisions to choose from, the input, and an answer that was computed and not reused.
         if not (self._limit and request.is_of_application and request.policy and request.input.frames and task.reused == "no"):
             return
         assert task.decision is not None, "it was computed"
         served = _name_decision(task.hosted, task.decision)
         self._num_answers += 1
         if served != EXACT:
+            # With a share of 0 and nothing trusted, this asks whether the owner allows the choice's techniques by name.
             if Allowance(0.0, task.hosted.allowance.techniques).allows(task.hosted.manifest, task.decision):
                 return  # the owner accepts whatever it changes
             self._unchecked[task.hosted.version] += 1
@@ -156,8 +165,8 @@ class Auditor:
         seen.update(classes)
         if not 0 < len(name_classes(hosted.manifest)) <= len(seen):
             return EXACT
-        barred = {_name_decision(hosted, one) for one in request.policy.decisions if not hosted.allowance.allows(hosted.manifest, one)}
-        due = [choice for choice in barred if self._paused_until[hosted.version, choice] <= self._num_answers]
+        not_allowed = {_name_decision(hosted, one) for one in request.policy.decisions if not hosted.allowance.allows(hosted.manifest, one)}
+        due = [choice for choice in not_allowed if self._paused_until[hosted.version, choice] <= self._num_answers]
         return self._random.choice([one for one in due if not self._find_tally(hosted, one).proves(classes, self._limit)] or [EXACT])
 
     def take_next(self, sizes: PayloadSizes, at_s: float) -> DeviceRequest | None:
@@ -168,7 +177,7 @@ class Auditor:
         self.is_urgent = self._needs_urgent_audit(self._waiting[-1].request.task.hosted, self._waiting[-1].served)
         if is_used_up(energy) or (not self.is_urgent and (self._requests or measure_debt(energy) > LOW_DEBT)):
             return None
-        self._sample = self._waiting.pop()
+        self._sample = self._waiting.pop()  # `compare` needs it when the audit has ended
         original = self._sample.request
         assert original.policy is not None
         hosted = original.task.hosted
@@ -223,7 +232,7 @@ class Auditor:
             del self._unchecked[task.hosted.version]
         manifest = task.hosted.manifest
         kind = make_answer_kind(manifest)
-        choice = sample.served or sample.wanted
+        choice = sample.served or sample.wanted  # the lossy one, because EXACT is empty
         classes = find_classes(manifest, exact) or find_classes(manifest, lossy)
         tally = self._find_tally(task.hosted, choice)
         if classes and tally.add(classes, bool(kind.compare(lossy, exact) < kind.right_from), self._limit):

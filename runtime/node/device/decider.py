@@ -7,6 +7,9 @@
 The device's state machine (machine.py) calls `decide`, and carries out the resulting Chosen. When a request ends, it calls
 `record_outcome`. `tick` then collects the ended requests into a DeviceReport (runtime/protocol/reports/feedback.py), for the policies
 and the controller. The requests of episodes are not reported.
+
+A request's `origin` keeps the observation and the reason behind its decision. It is None if the request never came to `decide`.
+There are three budgets: the time for a client's decision (`budget_s`), the retries, and the bytes of the traffic goal (`_fit_budget`).
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ from drlctl.runtime.protocol.reports.feedback import (
 COUNTERS = {"late_decision": "decision_timeouts", "bad_decision": "bad_decisions"}
 """Name of the counter for each fallback reason whose counter is not named like the reason."""
 FREE_DEBT = 0.05
-"""While the debt of the traffic account is below this limit, reports include all requests."""
+"""While the traffic's debt is below this limit, reports include all requests. The debt, 0..1, grows while traffic exceeds its goal."""
 RETRIES_PER_REQUEST = 0.1
 """Share of the requests that may be sent a second time in the long run. More would add load just when fewer nodes are left."""
 
@@ -85,6 +88,7 @@ class Decider:
 
     `fallback`: the fallback policy for the first model of a device without releases. `budget_s`: the longest wait for a decision.
     `max_retries`: the number of requests that may be sent again at once, for example after a tier is lost.
+    `ledger` keeps the accounts of the goals for misses, traffic and energy, and `auditor` watches the goal for changed answers.
     """
 
     def __init__(
@@ -117,6 +121,7 @@ class Decider:
         self._timeouts: list[tuple[float, int]] = []
         """A heap of (time at which a client's decision is overdue, local id of the request)."""
         self._feedback = Feedback() if controller or self.policies.present else None
+        """Collects the ended requests for the next report; None if neither a controller nor a policy would read it."""
         self.outbox = Outbox()
         self._reported_at_s = 0.0
         self._reported: object = None
@@ -206,11 +211,12 @@ class Decider:
 
     def may_decide_again(self, request: DeviceRequest) -> bool:
         """Whether the fallback may send a request to another server: once, and within the budget if it was sent before."""
+        # `num_losses` counts how often a tier above has lost, refused or failed the request, or was overdue.
         return not request.num_losses and self._find_fallback(request) is not None and self.spend_retry(request)
 
     def spend_retry(self, request: DeviceRequest) -> bool:
         """Charge the budget for a request that was sent before. False if the budget is used up."""
-        if request.task.handed_at_s:
+        if request.task.handed_at_s:  # 0 until the request is sent
             if self._retries < 1:
                 return False
             self._retries -= 1

@@ -8,6 +8,7 @@ So a request is answered in time although an outage begins while it is on the li
 Source: Dean and Barroso, The tail at scale, Communications of the ACM 56(2), 2013.
 
 A cascade has its backup already: the unsure answer of its first model. It waits for the next model until just before the deadline.
+That answer is `task.unsure`. A `Task` is the state of one request on this node, and `task.hosted` is its model.
 
 The device's state machine calls `watch_sent` when it sends a request up, and `take_overdue` after each event.
 The compiled simulator compiles the functions that take only numbers.
@@ -125,6 +126,7 @@ class Hedging:
         return self._backups[hosted.key, allowance]
 
     def _estimate_times_s(self, hosted: HostedModel) -> list[float]:
+        """Seconds of each backup at the device's recent speed. The fastest is the last."""
         scheduler = self._node.scheduler
         return [scheduler.pace.last * scheduler.estimate_s(hosted, decision) for decision in self._get_backups(hosted)]
 
@@ -137,6 +139,7 @@ class Hedging:
             return
         if not self.hedges or request.submit.decision is not None or up is None or task.decision is None:
             return
+        # The request waits for the uplink, for each server on which it computes, and for its answer's way down.
         backlogs_s = expect_backlogs(up, request, self._requests.values(), at_s)
         wait_s = up.wait_s(at_s) + sum(itertools.compress(backlogs_s, request.computes_on[1:]))
         wait_s += up.list_link_views(at_s)[0].expect_answer_s(request.answer_bytes)

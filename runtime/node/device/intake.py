@@ -20,7 +20,10 @@ from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payloa
 
 
 class Intake:
-    """Turns a Submit into a request. `streams`: None without a frame filter."""
+    """Turns a client's Submit into a request. `streams`: None without a frame filter. `ledger`: the device's budgets of traffic and energy.
+
+    The methods' `assigned` is the model version and the policy that the device has chosen for the request.
+    """
 
     def __init__(self, node: NodeMachine, max_in_flight: int, streams: Streams | None, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -28,7 +31,9 @@ class Intake:
         self._node = node
         self._max_in_flight = max_in_flight
         self._shares = node.identity.tenancy.compute_bounds(max_in_flight)
+        """Lane -> its most requests in flight. Each configured tenant has a lane. If there is only one, all requests use it."""
         self._answer_bytes: dict[tuple[str, WantsObjects], int] = {}
+        """(model key, `wants_objects`) -> the expected size of a server's answer."""
 
     def find_refusal(self, submit: Submit, payload: Payload, assigned: Assigned | None) -> tuple[Status, str] | None:
         """The status and the reason if the device refuses the request, else None. `assigned` is None if the model version is missing."""
@@ -40,8 +45,9 @@ class Intake:
             return "peer_lost", "the device is stopping"
         if is_used_up(self._ledger.balance.energy):
             return "overload", "the device has used up goals.energy_joules for now"
-        sends = assigned and submit.decision and submit.decision.cuts[0] < assigned.hosted.manifest.end(submit.decision)
-        if sends and is_used_up(self._ledger.balance.traffic):
+        # The traffic budget refuses only a request whose client has chosen to offload it. `accept` keeps the others on the device.
+        offloads = assigned and submit.decision and submit.decision.cuts[0] < assigned.hosted.manifest.end(submit.decision)
+        if offloads and is_used_up(self._ledger.balance.traffic):
             return "overload", "the device has used up goals.traffic_bytes for now"
         if len(self._node.pipeline.tasks) >= self._max_in_flight:
             return "overload", f"{self._max_in_flight} requests are in flight"
@@ -71,6 +77,7 @@ class Intake:
             check_decision(manifest, submit.decision, self._find_max_similarity(submit), self._node.counters)
 
     def _find_max_similarity(self, submit: Submit) -> float:
+        """The strictest privacy limit of device, tenant and request: how well the input may be rebuilt from the sent data, as SSIM."""
         identity = self._node.identity
         lane = identity.tenancy.choose_lane(submit.tenant)
         of_tenant = (tenant.max_similarity for tenant in identity.tenancy.tenants if tenant.name == lane)
@@ -109,25 +116,26 @@ class Intake:
             submit=submit,
             policy=assigned.policy,
             turn=assigned.turn,
-            input=event.payload if submit.decision is None else NO_PAYLOAD,
+            input=event.payload if submit.decision is None else NO_PAYLOAD,  # kept so that the device can decide again
             file_bytes=task.input_bytes if is_file else 0,
             tensor_bytes=task.input_bytes if manifest.pictures is not None and not is_file else 0,
             answer_bytes=self._answer_bytes[kind],
             has_own_floats=bool(manifest.own_inputs) and any(spec.dtype.startswith("float") for spec in event.payload.specs),
+            # With the privacy limit 0, nothing may leave the device.
             max_similarity=0.0 if is_used_up(self._ledger.balance.traffic) else self._find_max_similarity(submit),
             stream=stream,
         )
 
     def plan_inspection(self, request: DeviceRequest) -> Inspect | None:
-        """The instruction to inspect the input for the filter and the cache; None if neither needs it."""
+        """The instruction to inspect the input for the filter and the cache; None if neither needs it. A `fresh` request uses neither."""
         task = request.task
         if self.streams is not None and request.stream is not None and not task.fresh:
             side = self.streams.config.side
         else:
-            side = 0
+            side = 0  # the filter needs no thumbnail
         if not side and (task.fresh or not self._node.cache.in_use):
             return None
-        return self._node.cache.inspect(task, 0, self._node.identity.slowdown, thumbnail_side=side)
+        return self._node.cache.inspect(task, 0, self._node.identity.slowdown, thumbnail_side=side)  # 0: the cut of the raw input
 
     def skip(self, request: DeviceRequest, event: Inspected) -> ExitAnswer | None:
         """End the task of an unchanged frame, and return the answer to the last processed one. None for other inputs."""

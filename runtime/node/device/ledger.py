@@ -1,4 +1,8 @@
-"""The ledger of a device: its accounts and the results of its audits, which outlast releases and restarts."""
+"""The ledger of a device: its accounts and the results of its audits, which outlast releases and restarts.
+
+An account belongs to a goal. It holds a debt, which grows with each miss, byte or joule, and is paid off at the rate that the goal
+allows. The debt sets the goal's price (runtime/accounts.py).
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ class Ledger:
     """The accounts and audit results of a device, as plain data. The state machine changes them, and its process saves them."""
 
     balance: accounts.Accounts = field(default_factory=accounts.Accounts)
+    """The accounts of all goals."""
     tallies: dict[str, dict[str, Tally]] = field(default_factory=dict)
     """Results of the audits, by model version and by lossy choice."""
     saved_at_s: float = 0.0
@@ -30,11 +35,13 @@ class Ledger:
         self.has_news = False
         """Whether the ledger has changes that should be saved soon."""
         self._at_s: float | None = None
+        """The time to which the accounts were last advanced, on the node's clock."""
         self._goals: Goals | None = None
         self._charged_bytes = 0.0
+        """The bytes charged since the process began."""
 
     def advance(self, goals: Goals, at_s: float) -> None:
-        """Bring the accounts to this time."""
+        """Pay off the debts up to this time, and then take over `goals` if they are new. Goals without prices need no accounts."""
         if goals is self._goals and not goals.has_prices:
             return
         if self._at_s is not None:

@@ -17,6 +17,11 @@ the device sends few heartbeats and reports. This is called resting. Without cli
 sends a message.
 
 In `handle`, `_on_event` turns an event into effects. `_act` follows each effect, such as Chosen or Lost, until only instructions are left.
+Chosen: a request has its decision. Lost: a server, or the backup, gives no answer, but another way may. Finished and Failed: it has ended.
+
+Each DeviceRequest has a Task, its state in the node's pipeline. `pipeline.hold` puts a task back among the unfinished ones.
+`task.unsure` is the answer of a cascade's first model, while the next model is asked. A hedged request exists twice: the original
+computes the backup, and its copy `request.overdue` waits for the server.
 """
 
 from __future__ import annotations
@@ -331,7 +336,7 @@ class DeviceMachine:
         if recalled := pipeline.recall(task, decision, 0, at_s):
             return [*tau, *recalled]
         refusal = self.observer.refuse_if_late_above(request, decision, at_s)
-        if refusal is None or task.hosted.manifest.has_own_answer(decision):
+        if refusal is None or task.hosted.manifest.has_own_answer(decision):  # a cascade's first model answers, however late a server is
             return [*tau, *pipeline.run(task, decision, at_s)]
         return [*tau, pipeline.withhold(task, refusal)]
 
@@ -387,7 +392,7 @@ class DeviceMachine:
         if request.submit.decision is not None or at_s >= task.expires_at_s or (is_refused and not self.hedging.hedges):
             return None
         reason: Reason = "peer_lost"
-        has_choice = True
+        has_choice = True  # whether the fallback rule may choose a way; else the device computes its backup
         if status != "peer_lost":
             reason = "refused"
             has_choice = self.observer.routes.exclude(request)
@@ -436,6 +441,7 @@ class DeviceMachine:
             self.outcomes.charge_backup(request, request.overdue, at_s)
             cancelled = self.node.scheduler.cancel(request.task)
             request = request.overdue
+        # From here on, an `answer` of None is an invalid output. `answered_at_s` is set if that came from a server.
         if answer is None and task.unsure is not None and finished.logits is not task.unsure:
             self.node.pipeline.hold(task)
             return self._act([Lost(task, "")], at_s)
@@ -490,7 +496,7 @@ class DeviceMachine:
     def _give_way(self, at_s: float) -> Effects:
         """Stop an audit that occupies the device, because a request has come."""
         audit = self._auditor.running
-        if audit is None or audit.task.handed_at_s or self._auditor.is_urgent:
+        if audit is None or audit.task.handed_at_s or self._auditor.is_urgent:  # `handed_at_s`: it has gone to a server
             return []
         cancelled = self.node.scheduler.cancel(audit.task)
         self.node.pipeline.remove(audit.task)

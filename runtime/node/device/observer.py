@@ -1,4 +1,8 @@
-"""The observer of a device: it builds the observation on which a policy decides, from estimates and the other nodes' reports."""
+"""The observer of a device: it builds the observation on which a policy decides, from estimates and the other nodes' reports.
+
+For each request, `observe` comes before the decision. After it, `note_load` records the expected load in the request, and
+`refuse_if_late_above` applies admission control to that load. Trends are moving averages over the device's last requests.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ class Observer:
         self._requests = requests
         self._radio = radio
         self._own_cores = node.identity.cores if topology.devices else 0
+        """The cores that observations report. Only a scenario with unequal devices needs them; 0 means as in the cost model."""
         self.routes = Routes(node, topology, requests)
         self.reset()
 
@@ -64,7 +69,8 @@ class Observer:
         if job is not None and job.outstanding_bytes:  # the bytes of a large update count in full until it is acknowledged
             uplink = msgspec.structs.replace(uplink, overdue_s=0.0)
         own = self._node.make_own_telemetry(at_s)
-        if request.is_of_application:  # policies know only the reported speed, and admission control knows the latest computations
+        # Admission control judges by the latest computations, and a policy by the reported speed. So the excess is shown as backlog.
+        if request.is_of_application:  # not of an episode or an audit
             own = msgspec.structs.replace(own, backlog_s=own.backlog_s + self._node.scheduler.expect_excess_s(at_s))
         device = make_node_view(own, sum(other.computes_on[0] for other in self._requests.values()), own.time_factor, self._own_cores)
         if self.trends.num_requests:
@@ -101,7 +107,7 @@ class Observer:
 
     def note_load(self, request: DeviceRequest, decision: Decision, at_s: float) -> None:
         """Note the load that a decision causes, for later observations."""
-        p, q = decision.cuts
+        p, q = decision.cuts  # the device computes the stages before p, the edge those before q, and the cloud the rest
         hosted = request.task.hosted
         end = hosted.manifest.end(decision)
         request.computes_on = (p > 0, q > p, end > q)
@@ -128,9 +134,10 @@ class Observer:
         needed_s = scheduler.pace.estimate_least(at_s) * scheduler.estimate_s(hosted, decision)
         needed_s += up.estimate_sending_s(request.uplink_bytes, at_s) + scheduler.estimate_time_above_s(hosted, decision, up)
         left_s = request.task.expires_at_s - at_s
-        lag_s = link_estimate.estimate_lag_s(up.estimate, max(0.0, left_s - needed_s), at_s)
+        lag_s = link_estimate.estimate_lag_s(up.estimate, max(0.0, left_s - needed_s), at_s)  # a reserve for jitter
         same_route = [other for other in self._requests.values() if other.above_s and other.task.route == request.task.route]
         wait_s = 0.0
+        # Index 0 is the edge, and 1 the cloud. `above_s` has the seconds that a request adds to their backlogs.
         for index, backlog_s in enumerate(expect_backlogs(up, request, same_route, at_s)):
             if request.above_s[index]:
                 own_s = sum(other.above_s[index] for other in same_route if other is not request)

@@ -1,4 +1,9 @@
-"""The outcomes of a device's requests: the answer, the parts of the latency, the energy, and their totals."""
+"""The outcomes of a device's requests: the answer, the parts of the latency, the energy, and their totals.
+
+The times of a request and of its `Task` are 0 for steps that it has not reached. So `if task.handed_at_s` asks whether it was sent up.
+A `Span` has the durations on a server. Its dwell is the time from the arrival of the work until the answer left.
+`request.spent_joules` sums the energy of the radio and of given-up computations. `measure_joules` adds computing and inspection.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +113,7 @@ class Outcomes:
 
     def charge_lost_work(self, request: DeviceRequest, at_s: float) -> None:
         """Charge a request with the energy that it has used so far, before it is decided again."""
+        # The inspection is taken out, because `measure_joules` will add it again.
         request.spent_joules = self.measure_joules(request, at_s) - self._power.compute_above_idle_joules(request.task.inspect_s)
 
     def charge_backup(self, request: DeviceRequest, overdue: DeviceRequest, at_s: float) -> None:
@@ -115,7 +121,10 @@ class Outcomes:
         overdue.spent_joules += self._power.compute_above_idle_joules(_measure_busy_s(request.task, at_s))
 
     def record_refusal(self, submit: Submit, status: Status, message: str, next_version: str) -> Outcome:
-        """Count a refused request and build its outcome. A request for an outdated version is no failure, because its client repeats it."""
+        """Count a refused request and build its outcome. A request for an outdated version is no failure, because its client repeats it.
+
+        `next_version`: the model's version for the client's next request; empty if it stays the same.
+        """
         self._node.counters["outdated" if next_version and status == "bad_input" else f"failed_{status}"] += 1
         return Outcome(
             request_id=submit.request_id,
@@ -200,17 +209,17 @@ def _break_down_latency(request: DeviceRequest, edge: Span, cloud: Span, at_s: f
     For a failed request, parts that it did not reach are 0.
     """
     task = request.task
-    marks = _measure_device_parts(request, at_s)
+    parts_s = _measure_device_parts(request, at_s)
     return Breakdown(
         client_s=request.submit.waited_s,
-        preprocess_s=marks["preprocess"],
-        decision_s=marks["decision"],
-        queue_s=(marks["queue"], edge.queue_s, cloud.queue_s),
-        compute_s=(max(0.0, marks["compute"] - task.codec_s), edge.compute_s, cloud.compute_s),
+        preprocess_s=parts_s["preprocess"],
+        decision_s=parts_s["decision"],
+        queue_s=(parts_s["queue"], edge.queue_s, cloud.queue_s),
+        compute_s=(max(0.0, parts_s["compute"] - task.codec_s), edge.compute_s, cloud.compute_s),
         codec_s=(task.codec_s, edge.codec_s, cloud.codec_s),
-        serialise_s=(marks["serialise"], _compute_rest_s(edge), _compute_rest_s(cloud)),
-        transfer_s=(marks["upstream"] - edge.dwell_s, edge.upstream_s - cloud.dwell_s),
-        postprocess_s=marks["postprocess"],
+        serialise_s=(parts_s["serialise"], _compute_rest_s(edge), _compute_rest_s(cloud)),
+        transfer_s=(parts_s["upstream"] - edge.dwell_s, edge.upstream_s - cloud.dwell_s),
+        postprocess_s=parts_s["postprocess"],
         reuse_s=(task.reuse_s, edge.reuse_s, cloud.reuse_s),
     )
 
@@ -236,13 +245,13 @@ def _measure_device_parts(request: DeviceRequest, at_s: float) -> dict[str, floa
     if task.handed_at_s:
         instants += [("serialise", task.handed_at_s), ("upstream", task.answered_at_s)]
     instants.append(("postprocess", at_s))
-    marks = dict.fromkeys(("reuse", "preprocess", "decision", "queue", "compute", "serialise", "upstream", "postprocess"), 0.0)
+    parts_s = dict.fromkeys(("reuse", "preprocess", "decision", "queue", "compute", "serialise", "upstream", "postprocess"), 0.0)
     previous_s = task.arrived_at_s
     for name, instant_s in instants:
         end_s = max(previous_s, instant_s) if instant_s else at_s  # without an instant, the request ended within this part
-        marks[name] = end_s - previous_s
+        parts_s[name] = end_s - previous_s
         previous_s = end_s
-    return marks
+    return parts_s
 
 
 class EndedRequests:

@@ -1,4 +1,4 @@
-"""A request on the device: what only the device knows about it, beside the task that it has on every node."""
+"""A request on the device: what only the device knows about it, beside the `Task` that every node keeps for a request."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ class DeviceRequest:
 
     task: Task
     submit: Submit
+    """The message with which the client sent the request."""
     policy: DevicePolicy | None = None
     """The policy of the request's release; None if the release has none for its model."""
     turn: int | None = None
-    """The number of the turn, if the request belongs to the trial of a candidate release."""
+    """In a trial, the candidate and the release in use take turns. This is the number of the request's turn; None outside of turns."""
     input: Payload = NO_PAYLOAD
     """The request's input, which is kept only if the device may decide the request again."""
     file_bytes: int = 0
@@ -59,9 +60,9 @@ class DeviceRequest:
     num_losses: int = 0
     """How often a tier above has lost, refused or failed it, or was overdue."""
     failed_on: tuple[tuple[bytes, Tier], ...] = ()
-    """The route and the tier of each refusal or error. Only standby.py lets the request go there again."""
+    """The route and the tier of each refusal or error. The request goes there again only if it stands by."""
     has_stood_by: bool = False
-    """Whether it has waited for a second chance after a refusal."""
+    """Whether it has stood by: it has waited after a refusal for the server to run out of work (standby.py)."""
     first_decision: Decision | None = None
     """The request's first decision, if it was decided again; else None."""
     hedge_at_s: float = math.inf
@@ -92,7 +93,7 @@ class DeviceRequest:
 
 
 def expect_backlogs(up: Connection, request: DeviceRequest, unfinished: Iterable[DeviceRequest], at_s: float) -> list[float]:
-    """The backlogs that a request will find on the edge and the cloud of a route, in seconds.
+    """The backlogs that a request will find on the edge and the cloud of the connection `up`, in seconds.
 
     Each is the last report, plus the device's other requests that this report cannot contain. Policies, admission and hedging use them.
     """

@@ -5,6 +5,10 @@ It leaves out the routes that fail, if others remain, and takes the one with the
 To keep a policy away from a tier, a view shows the tier as unreachable (UNKNOWN_NODE).
 
 After the decision, `take` and `adapt_decision` fit route and decision to each other. `exclude` and `judge` record failures and answers.
+
+A peer is the first server of a route, and `up` is the connection to it. Its circuit breakers name the tiers that have failed lately,
+whereas `request.failed_on` has the (address, tier) pairs that have failed this one request.
+A request "passes by" an edge if the edge only forwards it to the cloud, which is so if the two cuts are equal.
 """
 
 from __future__ import annotations
@@ -43,6 +47,7 @@ class Routes:
         self._topology = topology
         self._requests = requests
         self._chooses = topology.routing != "home"
+        """Whether requests may take other routes than that of the home edge."""
         self.reset()
 
     def reset(self) -> None:
@@ -64,9 +69,9 @@ class Routes:
         reachable = [index for index in reachable if (peers[index].name, "edge") not in request.failed_on] or reachable
         working = [index for index in reachable if "edge" not in failing[index]] or reachable or [0]
         router = self._get_router(request)
-        known = {index: self._make_route(peers[index], views[index]) for index in working}
-        best = working[min(range(len(working)), key=lambda place: routes.score(router, known[working[place]], place, len(working)))]
-        routes.note_choice(router, known[best])
+        candidates = {index: self._make_route(peers[index], views[index]) for index in working}
+        best = working[min(range(len(working)), key=lambda place: routes.score(router, candidates[working[place]], place, len(working)))]
+        routes.note_choice(router, candidates[best])
         task.route = peers[best].name
         self._last_turns = {peer.name: self._last_turns.get(peer.name, 0) for peer in peers} | {task.route: router.turn}
         return views[best], tuple(views)
@@ -102,11 +107,12 @@ class Routes:
         If the device's own answer is invalid too, the input was to blame, so the breakers of the failed servers close again.
         """
         peers = self._node.peers
-        if task.answered_at_s and (peer := peers.find_peer(task)) is not None:
+        if task.answered_at_s and (peer := peers.find_peer(task)) is not None:  # the answer came from above
             if is_valid:
                 has_passed_by = task.decision is not None and task.decision.cuts[0] == task.decision.cuts[1]
+                # Each server on the way has added a span to the answer. An edge that has only forwarded it has proven nothing.
                 peer.breakers.note_answer(TIERS[1 + has_passed_by : 1 + len(task.upstream_spans)])
-            elif request.submit.decision is None:
+            elif request.submit.decision is None:  # a client's own decision does not count against a server
                 peer.breakers.note_failure(task.last_server, at_s)
         elif not is_valid:
             for name, tier in request.failed_on:
@@ -167,6 +173,7 @@ class Routes:
         task = request.task
         up = peer.connection
         unsent_bytes = wan_bytes = on_edge = in_cloud = 0
+        # Add up what the unfinished requests need of this route. A request with the route None has none yet, or takes the home edge.
         same_link = [None, up.name, *(other.name for other in up.on_same_link)]
         for other in self._requests.values():
             if not other.task.handed_at_s and other.task.route in same_link:
@@ -211,7 +218,7 @@ class Routes:
 
     def _compute_time_factor(self, server: NodeTelemetry, task: Task) -> float:
         """A server's computing time relative to that of the home edge. Cost models follow the speeds that the home edge reports."""
-        home = (*self._node.speeds, server)[1]
+        home = (*self._node.speeds, server)[1]  # `speeds` begins with the device; without a report from above, `server` stands in
         factor = server.compute_time_factor(home, task.hosted.version)
         if server.tier == "cloud":
             return factor * compute_cloud_time_factor(task.hosted.manifest)

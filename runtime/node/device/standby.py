@@ -38,16 +38,18 @@ class Standby:
         self._requests = requests
         self._refused: dict[int, Refused] = {}
         self.next_tick_at_s = math.inf
+        """When the first wait ends. A request waits until shortly before its deadline (`find_end_s`)."""
 
     def keep(self, request: DeviceRequest, failed: Failed, at_s: float) -> bool:
         """Let a request stand by once, if servers have other requests of this device. Returns whether it does."""
-        if failed.status != "overload" or request.has_stood_by or request.overdue is not None:
+        if failed.status != "overload" or request.has_stood_by or request.overdue is not None:  # `overdue`: the device hedges it
             return False
         if at_s >= find_end_s(request) or not self._awaits_answers():
             return False
         self._refused[request.task.request_id] = Refused(copy.copy(request), failed)
         self.next_tick_at_s = min(self.next_tick_at_s, find_end_s(request))
         request.has_stood_by = True
+        # The request stays on the device, and no longer counts as load on a server or a link.
         request.task.state = "ready"
         request.clear_load()
         self._node.pipeline.hold(request.task)
@@ -59,11 +61,16 @@ class Standby:
             self.next_tick_at_s = min((find_end_s(each.request) for each in self._refused.values()), default=math.inf)
 
     def find_next(self, at_s: float) -> tuple[Refused, bool] | None:
-        """The next request whose wait is over, and whether a server has time for it."""
+        """The next request whose wait is over, and whether a server has time for it. The caller must `forget` it.
+
+        True: it may be decided again; the latest refusal is tried first. False: it fails with its refusal, because too many wait, its time
+        is up, or no server has a request of this device any more.
+        """
         if not self._refused:
             return None
         for peer in self._node.peers.routes:
             up = peer.connection
+            # `peer.held`: this device's requests that the route has now. The first telemetry is that of the route's nearest server.
             if up.takes_work and up.last_telemetry and len(peer.held) <= up.last_telemetry[0].cores:
                 for refused in reversed(self._refused.values()):
                     if self._has_time(up, refused.request, at_s):
@@ -76,6 +83,7 @@ class Standby:
         return any(peer.held for peer in self._node.peers.routes)
 
     def _has_time(self, up: Connection, request: DeviceRequest, at_s: float) -> bool:
+        """Whether the request would meet its deadline if the edge of this route computed all of it."""
         task = request.task
         assert task.decision is not None, "a request is refused after its decision"
         on_edge = replace(task.decision, cuts=(0, task.hosted.manifest.end(task.decision)))

@@ -19,7 +19,11 @@ PAGE_PAUSE_S = 0.002
 
 
 class CacheCopier(JobThread[CopyCache, Copied]):
-    """Performs CopyCache. The node sets the time of its events."""
+    """Performs the instruction CopyCache: it asks the other edge for its cached answers, page by page.
+
+    An edge numbers the answers as it stores them, and a copy continues `after` such a number. Each page becomes an event for this node,
+    and CopyEnded is the last event. They have `at_s=0.0`, because the node sets their time.
+    """
 
     def __init__(self, context: Context, wake: Callable[[], None]) -> None:
         super().__init__("copier", self._copy, wake)
@@ -29,7 +33,7 @@ class CacheCopier(JobThread[CopyCache, Copied]):
         try:
             with StoppableSession(self._context, job.source, self.stopping) as session:
                 self._copy_cache(session, job.after)
-        except Exception as exc:  # noqa: BLE001  # whatever the other edge sends must end the move only, not the node
+        except Exception as exc:  # noqa: BLE001  # whatever the other edge sends must end the copy only, not the node
             return CopyEnded(error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}", at_s=0.0)
         return CopyEnded(at_s=0.0)
 
@@ -44,6 +48,7 @@ class CacheCopier(JobThread[CopyCache, Copied]):
             after = page.last
 
     def _report(self, event: Copied) -> None:
+        """Hand a page to the node, and wait until the node has taken it from `done`."""
         self.done.append(event)
         self._wake()
         while self.done and not self.stopping.wait(PAGE_PAUSE_S):

@@ -3,7 +3,8 @@
 They put their results into a deque and wake the poll loop. None uses a socket. The poll loop itself computes jobs that take less
 time than passing them to a thread would be worth (`ComputeWorker.is_quick`).
 
-A job has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
+A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the same segment.
+It has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
 Reference seconds are the durations in the model's manifest. An emulated tier takes `slowdown` times as long, so its thread waits.
 """
 
@@ -90,7 +91,9 @@ class ComputeWorker:
         self._runs = SmoothedDurations()
         """The durations of whole jobs, by which `is_quick` decides."""
         self._codecs = ShortestDurations()
+        """The shortest codec time of each kind of job, which emulated tiers multiply."""
         self._choices: defaultdict[Hashable, ThreadChoice] = defaultdict(ThreadChoice)
+        """For each segment, the choice between one thread and several, by their measured durations."""
         self._busy = BusyTime()
         self._free_at_s = [0.0] * num_workers
         """When the emulated tier has finished the last job of each worker."""
@@ -126,6 +129,7 @@ class ComputeWorker:
         if engine.backend is not None:
             return False
         info = engine.manifest.variants[first.variant]
+        # `varying`: the sizes of the tensors may differ between requests. `cuts` has the usual ones.
         return not info.varying or all(row.payload.specs == info.cuts[first.start] for row in rows)
 
     def perform(self, job: Job) -> Done:
@@ -167,10 +171,13 @@ class ComputeWorker:
         return ComputedBatch(rows=tuple(rows), at_s=rows[-1].at_s)
 
     def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
-        """Decode, compute and encode the rows as one batch. Each row waits for the decoding and encoding of all rows."""
+        """Decode, compute and encode the rows as one batch. Each row waits for the decoding and encoding of all rows.
+
+        `fixed_fraction`: the share of one row's reference time that a batch takes only once.
+        """
         first = rows[0]
         if self._meter is not None and first.start < first.stop:
-            self._meter.make_way()
+            self._meter.make_way()  # a speed measurement in the background would slow these stages down
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
         inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)
@@ -302,7 +309,7 @@ class DelayLine:
     def is_done(self) -> bool:
         """Whether no message about a request waits."""
         with self._changed:
-            return not self.released and all(send.request_id < 0 for _, _, send in self._heap)
+            return not self.released and all(send.request_id < 0 for _, _, send in self._heap)  # -1: about no request
 
     def close(self) -> None:
         """Stop the thread. Safe to call twice."""
@@ -336,7 +343,7 @@ def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fi
         reference_s = estimate_batch_s(engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs))
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
     answer = run_segment(engine, *segment, job.early, inputs[0])
-    if engine.manifest.models and answer.exit is None and answer.unsure is not None:
+    if engine.manifest.models and answer.exit is None and answer.unsure is not None:  # only a task has `models`
         unsure = pack([answer.unsure])
     else:
         unsure = None

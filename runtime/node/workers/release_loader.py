@@ -7,6 +7,8 @@ Loading has these steps, and ends with a ReleaseLoaded:
     2. Fetch the manifests, and the files that this tier needs.
     3. If the release brings a new model or code, begin its probation (runtime/node/release_record.py).
     4. Load the models, and on a device the policies.
+
+A probation counts a crash on the disk in advance. The node takes that back when it has survived for a while after `end_loading`.
 """
 
 from __future__ import annotations
@@ -93,9 +95,10 @@ class OtherConfiguration(Exception):
 
 
 class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
-    """Performs instructions about releases. It adds the engines of new versions to the provision.
+    """Performs instructions about releases.
 
-    `policies`: None in a process that runs no policies. The node sets the time of the events.
+    `provision` has the node's file store and its engines, which are the models in memory. The loader adds the engines of new versions.
+    `policies`: None in a process that runs no policies. The returned events have `at_s=0.0`, because the node sets their time.
     """
 
     def __init__(
@@ -124,7 +127,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         """The release in use, while some of its files wait for room on the disk; else None."""
         self._cancelled = threading.Event()
         self._hashes: dict[ReleaseRef, list[str]] = {}
-        """The hashes of the files of each release that was loaded."""
+        """The hashes of the files of each release that was loaded. Empty until the node has its first release."""
         place, key = split_address(config.controller)
         name = sha256((key or place).encode()).hexdigest()[:16]  # a controller's key stays when its address changes
         self.record = ReleaseRecord(self._store.directory / f"{config.tier}-{name}.json")
@@ -162,6 +165,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if not self._config.controller:
             return None
         configured = self._configurator.number if self._configurator is not None else 0
+        # The last release is of no use if the node has been configured from another one.
         if (ref := self.record.last) is not None and configured in (0, ref.number):
             if not (loaded := self._attempt(ref, None)).error:
                 self.has_resumed = True
@@ -211,7 +215,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             self.record.update(job.at_s)
             return None
         if isinstance(job, KeepRelease):
-            if job.restarts or job.ref in self._risky:  # its first requests may come long after its loading
+            if job.restarts or job.ref in self._risky:
+                # The probation begins again, because the first requests may come long after the loading.
                 self.record.begin_probation(job.ref)
                 self.record.end_loading(time.perf_counter())
             self._keep(job.ref)
@@ -257,11 +262,11 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             raise OtherConfiguration(release)
         models = release.models
         hashes = [ref.sha256, *(file.sha256 for file in release.policy_files), *(model.manifest.sha256 for model in models)]
-        self._store.hold("loaded", hashes)
+        self._store.hold("loaded", hashes)  # the store evicts no file that is held
         manifests = [self._fetch_manifest(model, session) for model in models]
         hashes += [file.sha256 for manifest in manifests for file in list_stored_files(manifest)]
-        self._store.hold("loaded", hashes)
-        if session is not None:  # a power cut during a long download does not count against the release
+        self._store.hold("loaded", hashes)  # again, with the files that the manifests name
+        if session is not None:  # before the probation, so that a power cut during a long download does not count against the release
             for file in (file for manifest in manifests for file in list_files(manifest, self._config.tier)):
                 fetch_parts(session, file, self._store)
         has_new_model = any(f"{model.model}@{model.version}" not in self._provision.engines for model in models)
@@ -276,7 +281,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         else:
             limits = self._configurator.read_limits(release.description)
         policies = self._load_policies(release, manifests, ref.max_drift, limits.allowance, session)
-        self._provision.engines.update((copied.key, engine) for copied, engine in prepared)
+        self._provision.engines.update((model.key, engine) for model, engine in prepared)
         self._hashes[ref] = hashes
         ring = self._context.keyring
         if ring is None:
@@ -285,7 +290,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             moved_to = release.find_move_address(self._config.name, ring.own.public)
         return ReleaseLoaded(
             ref=ref,
-            models=tuple(copied for copied, _ in prepared),
+            models=tuple(model for model, _ in prepared),
             policies=policies,
             moved_to=moved_to,
             limits=limits,

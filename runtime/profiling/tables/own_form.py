@@ -1,4 +1,6 @@
-"""The documented form of a table, and other forms whose columns a TableConfig maps to it.
+"""Read a CSV table with the measured times and sizes of a model's blocks, which are consecutive parts of its network.
+
+The table has the following columns, or a TableConfig maps its own columns to them.
 
     tier,block,seconds,bytes              required
     variant,joules                        optional
@@ -6,7 +8,7 @@
     model                                 optional, for a table of several models
 
 A row is one block on one tier.  `block` 0 is the input, which has only `bytes`.  `2-5` are the blocks after cut 2 up to cut 5, measured
-in one go.
+in one go.  A measurement has the cuts around its blocks as `start` and `stop`, and both are 0 for the input.
 """
 
 from __future__ import annotations
@@ -29,16 +31,16 @@ _BLOCK = re.compile(r"(\d+)(?:-(\d+))?")
 
 def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
     """The measurements of a table.  Raises InvalidTable with the line and the column of a wrong cell."""
-    texts = {name: f"{{{name}}}" for name in COLUMNS if name in rows[0].cells} | config.columns
-    if unknown := sorted({*texts, *config.scale} - set(COLUMNS)):
+    templates = {name: f"{{{name}}}" for name in COLUMNS if name in rows[0].cells} | config.columns
+    if unknown := sorted({*templates, *config.scale} - set(COLUMNS)):
         raise InvalidTable(f"{config.file}: columns and scale can have {', '.join(COLUMNS)}, got {unknown[0]!r}")
-    if missing := [name for name in REQUIRED if name not in texts]:
+    if missing := [name for name in REQUIRED if name not in templates]:
         raise InvalidTable(
             f"{config.file} is in no known form: the documented one needs the columns {', '.join(REQUIRED)}, and {', '.join(missing)}"
             f" {'is' if len(missing) == 1 else 'are'} missing; the file has {', '.join(rows[0].cells)}"
         )
-    chosen = select_model_rows(rows, texts.get("model", ""), config)
-    used = [(row, found) for row in chosen if (found := _read_measurement(row, texts, config)) is not None]
+    chosen = select_model_rows(rows, templates.get("model", ""), config)
+    used = [(row, found) for row in chosen if (found := _read_measurement(row, templates, config)) is not None]
     _check_machines(used)
     measured = [found for _, found in used]
     return [*measured, *([make_input_row(config.input_bytes)] if config.input_bytes else [])]
@@ -88,13 +90,13 @@ def _check_machines(used: list[tuple[CsvRow, BlockMeasurement]]) -> None:
             )
 
 
-def _read_measurement(row: CsvRow, texts: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
+def _read_measurement(row: CsvRow, templates: dict[str, str], config: TableConfig) -> BlockMeasurement | None:
     """The measurement in a row; None if it is of a machine that is not used.
 
-    `texts`: column -> a template like `{latency_s}`, which the row's cells fill.
+    `templates`: column -> a template like `{latency_s}`, which the row's cells fill.
     The column `block` has the number of one block, or the two cuts around several blocks that were measured together.
     """
-    filled = {name: row.fill(text) for name, text in texts.items()}
+    filled = {name: row.fill(text) for name, text in templates.items()}
     block = _BLOCK.fullmatch(filled["block"])
     if block is None or (block[2] and int(block[1]) >= int(block[2])):
         raise InvalidTable(f"{row.place}, column 'block': expected a number like 3, or two cuts like 2-5, got {filled['block']!r}")
@@ -102,7 +104,7 @@ def _read_measurement(row: CsvRow, texts: dict[str, str], config: TableConfig) -
         start = int(block[1])
         stop = int(block[2])
     else:
-        stop = int(block[1]) + 1 - config.first_block
+        stop = int(block[1]) + 1 - config.first_block  # a table may number its first block 0 in place of 1
         start = max(0, stop - 1)
     is_input = stop == 0
     if is_input and not filled["tier"]:

@@ -1,4 +1,7 @@
-"""Published forms of tables, recognised by their columns.
+"""Read a CSV table of a network's measured times and sizes, from which a profile is made without running the model.
+
+A block is the table's word for a stage.  A table has drlctl's own columns (own_form.py), or the form of one of these publications,
+which its columns reveal:
 
 Scission    Lockhart et al., "Scission: performance-driven and context-aware cloud-edge distribution of deep neural networks", UCC 2020
 PORTEND     Ebrahimi et al., "PORTEND: a joint performance model for partitioned early-exiting DNNs", ICPADS 2023
@@ -66,14 +69,15 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
             board = (0.0, 0.0)
         answers = ExitShares(row.number("accuracy", most=1)) if "accuracy" in row.cells else None
         sent_bytes = row.number("tensor size (KB)") * 1024
-        kind = BlockMeasurement(tier=None, start=0, stop=0, variant=variant, together=True, num_bytes=sent_bytes)
+        # This has only the size of the data at the cut.  Copies of it get the times of the two sides, each measured in one go.
+        at_cut = BlockMeasurement(tier=None, start=0, stop=0, variant=variant, together=True, num_bytes=sent_bytes)
         if cut == 0:
-            measured.append(kind)
+            measured.append(at_cut)
         else:
             ends = answers if cut == last else None
-            measured.append(replace(kind, tier="device", stop=cut, seconds=board[0], joules=board[1], exit=ends))
+            measured.append(replace(at_cut, tier="device", stop=cut, seconds=board[0], joules=board[1], exit=ends))
         if cut < last:
-            rest = replace(kind, tier="edge", start=cut, stop=last, num_bytes=None, exit=answers)
+            rest = replace(at_cut, tier="edge", start=cut, stop=last, num_bytes=None, exit=answers)
             measured.append(replace(rest, seconds=server[0], joules=server[1]))
     return measured
 

@@ -6,6 +6,7 @@
     Work               Ack                 the rate up, and the peer's backlog
                        Result              the rate down, if the answer is large
 
+The methods call the peer "the node". A transfer is a payload whose acknowledgement has not come yet.
 Each Peer (table.py) has one Connection. The arithmetic is in heartbeat.py and link_estimate.py.
 """
 
@@ -70,15 +71,17 @@ class Connection:
         self.others_shares: tuple[float, ...] = ()
         """For the node and each one above it, the share of its recent requests that came from other nodes, from the last Pong."""
         self.num_others = 0
+        """Number of other nodes that have recently sent the node a heartbeat, from the last Pong."""
         self._jobs = contention.RecentJobs(contention.MEMORY_PERIODS * period_s)
+        """The recent requests on a shared link, for its contention."""
         self._bytes_of = bytes_of
         self._notes: list[Note] = []
         self._sequence = 0
-        self._has_loss = False
+        self._was_lost = False
         self._nodes: tuple[NodeTelemetry, ...] = ()
         self._links: tuple[LinkView, ...] = ()
         self._pong_at_s = 0.0
-        self._acknowledged: tuple[float, int, float] | None = None
+        self._queue_at_last_ack: tuple[float, int, float] | None = None
         """Backlog, number of waiting jobs and time of the last acknowledgement, if that is newer than the last Pong."""
         self._leaving: Literal["no", "yes", "released"] = "no"
         """Whether the node will stop; "released" once it has been told that it has no more work from this node."""
@@ -112,7 +115,10 @@ class Connection:
         self.heartbeat.lost_at_s = at_s + self.heartbeat.timeout_s + round_trip_s
 
     def restart(self, client: int, *, is_guest: bool) -> None:
-        """Measure the rate again for a client's new episode. Unless the client is a guest, earlier measurements are discarded."""
+        """Measure the rate again for a client's new episode. Earlier measurements are discarded, unless the client is a guest.
+
+        A guest's episode runs beside other clients, and must not reset what they share.
+        """
         self.estimate.is_current = False
         self.forget_transfers(client)
         if not is_guest:
@@ -197,7 +203,7 @@ class Connection:
         """Change the time between two pings. After an idle time the last report counts as current, because there is no better guess."""
         if heartbeat.set_rest(self.heartbeat, self.estimate, rest_s, at_s) and self.is_reachable:
             self._pong_at_s = at_s
-            self._acknowledged = None
+            self._queue_at_last_ack = None
 
     def _ping(self, at_s: float) -> Send:
         while self._pinged and at_s - next(iter(self._pinged.values()))[0] > LONGEST_ROUND_TRIP_S:
@@ -238,14 +244,14 @@ class Connection:
         """The node is unreachable until something arrives from it."""
         if self.is_reachable:
             self._notes.append(Note(text="a node is lost", details={"node": self._shown_name, "reason": reason}, level="warning"))
-            self._has_loss = True
+            self._was_lost = True
         heartbeat.on_loss(self.heartbeat, self.estimate)
 
     def take_loss(self) -> bool:
         """Whether the node was lost since the last call."""
-        has_loss = self._has_loss
-        self._has_loss = False
-        return has_loss
+        was_lost = self._was_lost
+        self._was_lost = False
+        return was_lost
 
     def on_leaving(self) -> None:
         """The node will stop. It finishes the work that it has."""
@@ -278,7 +284,7 @@ class Connection:
             link_estimate.on_pong(self.estimate, at_s - sent_at_s, was_alone)
             self._forget_before(sent_at_s)
             return False
-        self.on_ack(-pong.sequence, at_s)
+        self.on_ack(-pong.sequence, at_s)  # probes are not in `_pinged`, and their Pong is their acknowledgement
         return True
 
     def _forget_before(self, pinged_at_s: float) -> None:
@@ -293,12 +299,12 @@ class Connection:
         self.others_load = pong.others_load
         self.others_shares = pong.others_shares
         self.num_others = pong.num_others
-        self._acknowledged = None
+        self._queue_at_last_ack = None
 
     def on_ack(self, transfer_id: int, at_s: float, queue: tuple[float, int] | None = None) -> None:
         """The node received the payload. `queue`: its backlog in seconds and its number of waiting jobs, if it reported them."""
         if queue is not None:
-            self._acknowledged = (*queue, at_s)
+            self._queue_at_last_ack = (*queue, at_s)
             self.acknowledged_at_s[transfer_id] = at_s
             if len(self.acknowledged_at_s) > MAX_TRANSFERS:
                 del self.acknowledged_at_s[next(iter(self.acknowledged_at_s))]
@@ -354,8 +360,8 @@ class Connection:
             return ()
         extra_s = at_s - self._pong_at_s + self.estimate.delay_s
         nodes = [msgspec.structs.replace(node, age_s=node.age_s + extra_s) for node in self._nodes]
-        if nodes and self._acknowledged is not None:
-            backlog_s, num_waiting, acknowledged_at_s = self._acknowledged
+        if nodes and self._queue_at_last_ack is not None:
+            backlog_s, num_waiting, acknowledged_at_s = self._queue_at_last_ack
             age_s = max(0.0, at_s - acknowledged_at_s) + self.estimate.delay_s
             nodes[0] = msgspec.structs.replace(nodes[0], backlog_s=backlog_s, num_waiting=num_waiting, age_s=age_s)
         return tuple(nodes)
@@ -389,13 +395,13 @@ class Connection:
         """
         reports = {node.tier: (node.backlog_s, self._pong_at_s - node.age_s) for node in self._nodes}
         if reports:
-            backlog_s, _, reported_at_s = self._acknowledged or (self._nodes[0].backlog_s, 0, self._pong_at_s)
+            backlog_s, _, reported_at_s = self._queue_at_last_ack or (self._nodes[0].backlog_s, 0, self._pong_at_s)
             reports[self._nodes[0].tier] = contention.drain_backlog(backlog_s, at_s - reported_at_s, self.others_load), reported_at_s
         return [reports.get(tier, (0.0, math.inf)) for tier in TIERS[1:]]
 
     @property
     def paces(self) -> dict[Tier, float]:
-        """Reported pace of the node and of those above it, against the usual machines of their tiers."""
+        """Tier -> how many times as long its node has lately taken to compute as the tier's usual machine would; 0 if unknown."""
         return {node.tier: node.pace * node.time_factor for node in self._nodes}
 
     def memory_bytes(self) -> dict[str, int]:

@@ -11,6 +11,14 @@ edge serves for training and models. The cloud may be among those routes, but ne
 
 The device's state machine calls `handle`. It updates the table of peers, chooses the home edge (`_reconsider`), adds and removes
 further routes (`_update_routes`), and releases former edges.
+
+The table is a `Peers`. A peer's `name` is its address, and an empty name stands for no edge. Addresses of one process are aliases.
+
+    by_name    all known edges
+    above      the home edge
+    further    the other edges that get requests
+    routes     `above` and `further`
+    active     `routes`, and former edges that still hold requests
 """
 
 from __future__ import annotations
@@ -69,6 +77,7 @@ class EdgeChoice:
         self._announced: list[bytes] = []
         self._noted: set[tuple[bytes, str]] = set()
         self._ask_at_s = self._update_at_s = 0.0
+        """When the next offer queries are due, and when `_update` is. An announcement makes only the update due at once."""
         self._patient_until_s = math.inf
         """Until when a device that has just started waits for its preferred edge, although another one is ready."""
         peers.by_name = {address: self._find_or_make_peer(address) for address in self._listed}
@@ -128,7 +137,7 @@ class EdgeChoice:
         edge.is_leaving = offer.stopping
         if offer.stopping and edge in self._peers.routes:
             edge.connection.on_leaving()
-        if offer.request_id:
+        if offer.request_id:  # the time of the query (see `_ask`); 0 if the offer came unasked
             edge.round_trip_s = min(max(0.0, at_s - offer.request_id / 1e6), LONGEST_ROUND_TRIP_S)
         if edge.successor != successor:
             return self._update(at_s)
@@ -207,6 +216,7 @@ class EdgeChoice:
             return out
         for edge in peers.by_name.values():
             is_usable = self._is_ready(edge) and not edge.successor
+            # A listed edge may be in use before its first offer, so the lack of an offer does not remove it.
             if edge in peers.further and not is_usable and (edge.offer is not None or not edge.is_trusted):
                 peers.further.remove(edge)
                 out += edge.connection.take_notes()
@@ -253,7 +263,7 @@ class EdgeChoice:
             return current if may_stay else self._nobody
         best = min(ready, key=self._rank)
         if not current.name and self._listed and best.name != self._listed[0] and at_s < self._patient_until_s:
-            return current
+            return current  # no edge yet: the preferred one may still answer
         return self._find_successor(best) or best
 
     def _find_successor(self, edge: Peer) -> Peer | None:

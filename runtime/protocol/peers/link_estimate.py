@@ -17,7 +17,7 @@ from drlctl.runtime.protocol.admission import CURRENT_S
 from drlctl.runtime.transport.rate_filter import SHORTEST_S, RateFilter, add_ping, add_sample
 
 PROBE_BYTES = 4096
-"""Size of a payload that measures the rate. The time of one or two packets tells little about it."""
+"""Size of a probe, which is sent only to measure the rate. One or two packets tell little. A payload of this size or more is large."""
 PROBE_AFTER_S = 5.0
 """A rate estimate older than this is measured again with a probe, if the link is idle."""
 CONFIRM_AFTER_S = 0.25
@@ -52,11 +52,12 @@ class LinkEstimate:
     """The estimates of one link."""
 
     rate_bytes_per_s: float = UNKNOWN_RATE_BYTES_PER_S
+    """The rate up, as `filter` estimated it at `measured_at_s`."""
     measured_at_s: float = -math.inf
     is_current: bool = False
     """False while the rate must be measured again: in a new episode, after a pause and after an outage."""
     has_dropped: bool = False
-    """Whether the last payload took more than twice as long as expected. One lost packet can cause that."""
+    """Whether the rate seems to have dropped: a payload took more than twice as long as expected. One lost packet can cause that."""
     filter: RateFilter = field(default_factory=RateFilter)
 
     has_pinged: bool = False
@@ -69,12 +70,13 @@ class LinkEstimate:
     acknowledged_at_s: float = -math.inf
     """When the last payload of any size was acknowledged."""
     last_bytes: float = 1.0
+    """Size of the last acknowledged payload."""
     last_s: float = 0.0
-    """Sending time of the last acknowledged payload."""
+    """Its sending time: at the filter's rate if it was a sample for the filter, else as measured."""
     large_at_s: float = -math.inf
     """When the last payload of at least the size of a probe was acknowledged."""
     busy_until_s: float = -math.inf
-    """When the acknowledged payloads had left."""
+    """When the last byte of the acknowledged payloads left this node."""
     late_s: float = 0.0
     """Mean time by which acknowledgements come later than expected."""
     late_deviation_s: float = 0.0
@@ -91,7 +93,7 @@ class LinkEstimate:
 def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     """Measure the rate with the acknowledgement of a payload.
 
-    The payload had left one round trip ago. Its sending began when it was sent, or when the payloads before it had left.
+    The payload's last byte left one round trip ago. Its first byte left at `sent_at_s`, or after the payloads before it.
     """
     late_s = max(0.0, at_s - transfer.due_at_s)
     link.late_deviation_s += DEVIATION_SMOOTHING * (abs(late_s - link.late_s) - link.late_deviation_s)
@@ -111,6 +113,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     expected_s = transfer.num_bytes * link.filter.s_per_byte
     add_sample(link.filter, float(transfer.num_bytes), sending_s, at_s)
     link.last_s = transfer.num_bytes * link.filter.s_per_byte
+    # The filter holds back a slow sample that may be due to a lost packet. Then only the measured time shows the drop.
     link.has_dropped = 0 < 2 * expected_s < (sending_s if link.filter.doubted_bytes else link.last_s)
     link.rate_bytes_per_s = 1 / link.filter.s_per_byte
     link.measured_at_s = at_s
@@ -118,7 +121,10 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
 
 
 def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
-    """An answer has arrived. An empty one would have come at `empty_at_s`: with the acknowledgement, plus the time on the nodes above."""
+    """Measure the way down with a large answer. One of under half the recent size is ignored, and one of twice that size starts anew.
+
+    An empty answer would have come at `empty_at_s`: with the acknowledgement, plus the time on the nodes above. The rest is sending time.
+    """
     is_known = get_recent_answer_s(link, at_s) > 0
     if num_bytes < PROBE_BYTES or (is_known and 2 * num_bytes < link.answer_bytes):
         return

@@ -29,8 +29,12 @@ class Peer:
     held: dict[int, Task] = field(default_factory=dict)
     """The requests that it has now, by local id. A message about another id belongs to a request that has ended."""
     abandoned: dict[int, int] = field(default_factory=dict)
-    """Local id -> how often this node has stopped waiting for a request with it. Clients may use an id again."""
+    """Local id -> how often this node has stopped waiting for a request with it.
+
+    Clients may use an id again. So a request carries this count as its `attempt`, and a late answer with an older count is ignored.
+    """
     breakers: Breakers = field(default_factory=Breakers)
+    """The circuit breakers, with which a device avoids a failing tier on this route for a while."""
 
     is_trusted: bool = True
     """Whether a device may connect to this edge. The following fields are also those of a device's edges."""
@@ -42,8 +46,11 @@ class Peer:
     answers: bool = False
     """Whether the edge answers the queries for its offer."""
     is_leaving: bool = False
+    """Whether the edge has said that it is stopping."""
     num_unanswered: int = 0
+    """Number of periodic queries for its offer since the last sign of the edge."""
     round_trip_s: float = 0.0
+    """Round trip of the last answered query."""
     has_namesake: bool = False
     """Whether the edge of another route has reported the same name."""
     num_sent: int = 0
@@ -51,7 +58,7 @@ class Peer:
 
     @property
     def name(self) -> bytes:
-        """Its address."""
+        """Its address, which identifies it in `Peers.by_name` and `Task.route`. The name for people is `label`."""
         return self.connection.name
 
     @property
@@ -132,6 +139,7 @@ class Peers:
         self.active = self.routes
         """The peers that get heartbeats: all routes, and former edges that still have requests."""
         self.by_name = {peer.name: peer for peer in self.active}
+        """Address -> peer, for all known peers. On a device, edge_choice.py adds the edges that are not in use."""
 
     @property
     def routes(self) -> list[Peer]:

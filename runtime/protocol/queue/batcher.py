@@ -1,6 +1,9 @@
 """Formation of batches from the waiting jobs of a FairQueue, and how long to wait for more.
 
-A job joins the batch of the job that is served next if it has the same key, if all jobs before it in its own lane have joined (so that
+Each tenant's jobs wait in its own lane. The lane's tag is a virtual time that grows with the service that the tenant gets, and the lowest
+tag is served first. That tenant is the lead of the batch. A job's key is the segment that it computes; None means that it runs alone.
+
+A job joins the batch of the lead's first job if it has the same key, if all jobs before it in its own lane have joined (so that
 each tenant's jobs start in order of arrival), if no job in the batch misses its deadline because of it, and if the batch delays
 no other tenant's job by more than `max_stretch_s`. Tenants join in the order of their tags.
 
@@ -31,7 +34,10 @@ class Batch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def gather(fair: FairQueue, lead: str, config: BatchingConfig, batch_s: BatchSeconds | None, at_s: float) -> Batch:
-    """The batch with the lead tenant's first job that the worker could start now; only that job if max_batch is 1."""
+    """The batch with the lead tenant's first job that the worker could start now; only that job if max_batch is 1.
+
+    `batch_s`: (key, number of rows) -> expected seconds of a batch. With None, every job runs alone.
+    """
     first = fair.lanes[lead].jobs[0]
     batch = Batch(tenants=(lead,), key=first.key, expected_s=first.expected_s)
     if first.key is None or batch_s is None:
@@ -47,8 +53,9 @@ def gather(fair: FairQueue, lead: str, config: BatchingConfig, batch_s: BatchSec
         due_at_s = min(due_at_s, fair.lanes[tenant].jobs[joined.count(tenant) - 1].due_at_s)
         if at_s + expected_s > due_at_s:
             break
+        # If the batch delays other tenants too much, the loop goes on: with more jobs, it may leave none of them waiting.
         if expected_s - first.expected_s <= config.max_stretch_s or not _leaves_others(fair, lead, joined):
-            batch = Batch(tenants=joined, key=first.key, expected_s=expected_s)  # else one more job may leave no other tenant waiting
+            batch = Batch(tenants=joined, key=first.key, expected_s=expected_s)
     return batch
 
 

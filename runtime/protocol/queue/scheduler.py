@@ -4,6 +4,9 @@ The pipeline (runtime/node/pipeline.py) calls `offer`, which turns a decision in
 `start_next` gives an idle worker its next Run or batch. `finished` frees the worker, and updates the pace: the ratio of real to
 expected durations (runtime/protocol/admission.py).
 
+A job is one Run: this node's stages of one request. The jobs of a batch are its rows. Each tenant's jobs wait in a lane of their own.
+An emulated or simulated node `has_fixed_times`: its jobs take the expected time.
+
 The other methods mostly estimate durations, here and on the tiers above, for admission control, hedging and telemetry.
 """
 
@@ -43,6 +46,7 @@ class Scheduler:
         self._started: dict[int, Run] = {}
         """Worker -> the run that it computes; the first row for a batch."""
         self._last_expected_s = 0.0
+        """Expected duration of the last job that has updated the pace."""
         self._sizes = PayloadSizes()
         self._alone_s: dict[Segment, float] = {}
         """Batch key -> the reference time of one row."""
@@ -115,6 +119,7 @@ class Scheduler:
             if not rows:  # their requests have ended
                 self._queue.finished(worker)
                 continue
+            # Other jobs run or wait, so this one must leave the other cores to them.
             if self._queue.num_workers > 1 and (len(self._queue.running) > 1 or self._queue.num_waiting):
                 rows = tuple(msgspec.structs.replace(row, worker=worker, is_alone=False) for row in rows)
             self._started[worker] = rows[0]
@@ -249,6 +254,7 @@ class Scheduler:
             for (tier, _), delay_s in zip(self._above, up.delays_s, strict=False)
             if manifest.get_stage_range(decision, tier)[0] < end
         ]
+        # The next tier and the one after it. The zeros stand for tiers that do not take part.
         delay_s, next_delay_s = (*delays_s, 0.0, 0.0)[:2]
         work_s, next_work_s = (*self.estimate_work_above_s(hosted, decision, up), 0.0, 0.0)[:2]
         return estimate_min_answer_s(delay_s, work_s, next_delay_s, next_work_s)
@@ -258,6 +264,7 @@ class Scheduler:
         hosted = task.hosted
         if stop == hosted.manifest.end(decision) or (up := self._peers.find_connection(task)) is None:
             return 0.0
+        # A cascade that begins here has an answer even if the one from above comes too late.
         if self._identity.tier == "device" and hosted.manifest.has_own_answer(decision):
             return 0.0
         return up.estimate_sending_s(self._sizes.estimate_bytes(hosted, decision, stop), at_s) + self.estimate_time_above_s(

@@ -5,6 +5,10 @@
 
 With one tenant and no batches it is a bounded first-come, first-served queue.
 It serves one or more workers, whose jobs cannot be interrupted.
+
+A job is one request's computation on this node. Each tenant has a lane, in which its jobs wait in the order of their arrival.
+A job expires at its request's deadline. It is due earlier, by the time that the request needs afterwards.
+The pace is the measured duration of this node's jobs divided by their expected duration.
 """
 
 from __future__ import annotations
@@ -83,7 +87,7 @@ class TenantQueue:
             return refusal
         self._quotas[tenant].take(expected_s, at_s)
         if len(self.running) < self.num_workers and not self._fair.num_waiting:
-            self._fair.rest()
+            self._fair.rest()  # the queue was idle, so no tenant is held back for its earlier use
         item = Waiting(
             job=job,
             expected_s=expected_s,
@@ -215,7 +219,8 @@ class TenantQueue:
             return None
         wait_s = self.estimate_wait_s(tenant, at_s)
         pace = self._pace.estimate_least(at_s)
-        if wait_s and not pace:  # only an idle worker tries whether the node has become faster
+        # Without a recent measurement the pace may be 0. Only a job that need not wait profits, and shows if the node has become faster.
+        if wait_s and not pace:
             pace = self._pace.usual
         return refuse_if_late(wait_s, pace * expected_s, left_s)
 
@@ -244,15 +249,16 @@ class TenantQueue:
         num_waiting = self._fair.num_waiting
         if num_waiting < num_idle:
             return 0.0
+        # If all running jobs take far longer than expected, the node is slower than its measured pace says.
         overruns = (self._pace.follow_overrun(at_s - started_at_s, expected_s) for started_at_s, expected_s in self.running.values())
         pace = max(self._pace.estimate(at_s), min(overruns, default=0.0))
         reserve = pace * self._pace.deviation
-        rests_s = [max(0.0, pace * job_s - (at_s - started_at_s)) + reserve * job_s for started_at_s, job_s in self.running.values()]
+        free_in_s = [max(0.0, pace * job_s - (at_s - started_at_s)) + reserve * job_s for started_at_s, job_s in self.running.values()]
         ahead_s *= pace * self._find_batched_share()
         if num_idle:  # jobs are about to start there
-            rests_s.append(ahead_s / num_waiting)
-            ahead_s -= num_idle * rests_s[-1]
-        return min(rests_s) + max(0.0, ahead_s) / self.num_workers
+            free_in_s.append(ahead_s / num_waiting)
+            ahead_s -= num_idle * free_in_s[-1]
+        return min(free_in_s) + max(0.0, ahead_s) / self.num_workers
 
     def _find_batched_share(self) -> float:
         """Time of the waiting jobs in batches, divided by their time one by one. Adjacent jobs of a lane with one key form a batch."""

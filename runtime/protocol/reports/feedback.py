@@ -38,15 +38,16 @@ class Feedback:
     def __init__(self) -> None:
         self._waiting: list[_Waiting] = []
         self.due_at_s = 0.0
+        """When the next report is due; 0 means at once."""
 
     def add(self, ended: Ended, origin: DecisionOrigin | None, observed_at_s: float) -> None:
-        """A request has ended. `origin`: None if it had no observation."""
+        """A request has ended. `origin`: the observation and the reason behind its decision; None if it had no observation."""
         self._waiting.append(_Waiting(ended, origin, observed_at_s))
         if len(self._waiting) >= MAX_ENDED:
             self.due_at_s = 0.0
 
     def take(self, at_s: float, period_s: float) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
-        """The requests of the next report, and their origins."""
+        """Remove and return the requests of the next report, and their origins. `period_s`: the time until the report after it."""
         ended: list[Ended] = []
         origins: list[DecisionOrigin] = []
         num_bytes = 0
@@ -72,7 +73,7 @@ class Outbox:
     def __init__(self) -> None:
         self.held: deque[tuple[float, DeviceReport]] = deque(maxlen=MAX_HELD)
         self._asked_at_s = math.inf
-        """When the first unanswered report was sent."""
+        """When the first unanswered report was sent. inf: all are answered. -inf: the connection has ended, so the controller is away."""
 
     def on_answer(self) -> None:
         """The controller has answered."""
@@ -83,7 +84,10 @@ class Outbox:
         self._asked_at_s = -math.inf
 
     def pass_on(self, report: DeviceReport, at_s: float) -> list[DeviceReport]:
-        """The reports to send now. Each has the device's state from the new `report`, and no request is sent twice."""
+        """The reports to send now. Each has the device's state from the new `report`, and no request is sent twice.
+
+        While the controller is away, the result is one report without requests. Its answer shows that the controller is back.
+        """
         self._asked_at_s = min(self._asked_at_s, at_s)
         if report.ended:
             self.held.append((at_s, report))

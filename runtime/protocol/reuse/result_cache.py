@@ -1,4 +1,7 @@
-"""The result cache of a node, by request.
+"""The result cache of a node: `inspect` has a request's input fingerprinted, `recall` looks its answer up, and `keep` stores one.
+
+An entry's key has two parts. The question is all that determines an answer besides the input, such as model, variant and exit.
+The fingerprint is a digest of the input, and perhaps a sketch: a few bits that are alike for similar inputs.
 
 Raw inputs may be answered with results of similar inputs, within the configured distance. The tensors of a cut are answered only with
 results of equal tensors, because that distance is calibrated on pictures.
@@ -43,7 +46,8 @@ class RequestCache:
     def add(self, hosted: HostedModel) -> None:
         """Cache the answers of this version of a model too."""
         manifest = hosted.manifest
-        if self._by_similarity and (manifest.pictures is not None or not manifest.own_inputs):  # sketches ignore scale and offset
+        # Sketches ignore scale and offset, so a user's own network gets them only for pictures.
+        if self._by_similarity and (manifest.pictures is not None or not manifest.own_inputs):
             self._sketchers[hosted.key] = Sketcher(manifest.inputs)
 
     def drop(self, hosted: HostedModel) -> None:

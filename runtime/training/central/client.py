@@ -1,7 +1,8 @@
 """The client in centralised training: uploads its examples in chunks, as the server requests them.
 
 Join ──Wanted──► PackExamples ──► PackedExamples ──► Upload ──Wanted──► ... ──Wanted (all)──► Uploaded
-The client keeps no state about sent chunks. After a loss it joins again, and the server's answer says where to continue.
+`_join_at_s`, the time of the next Join, also serves as the time limit for the server's answer to a chunk.
+The client keeps no state about sent chunks. If a message is lost, it joins again, and the server's answer says where to continue.
 """
 
 from __future__ import annotations
@@ -26,8 +27,11 @@ class CentralClient(RoleBase):
         self._pending: int | None = None
         """First example of the chunk being packed or sent."""
         self._transfer: int | None = None
+        """The transfer id of the last chunk sent."""
         self._num_held = 0
+        """Number of examples that the server has, by its last Wanted."""
         self._joules = 0.0
+        """Energy of the upload that the server has not been told yet."""
 
     # ------------------------------------------------------------ events
 
@@ -39,7 +43,7 @@ class CentralClient(RoleBase):
         self._num_held = message.first
         if message.first >= self._num_examples:
             return self._on_complete(event.at_s)
-        if message.first == self._pending and event.at_s < self._join_at_s:
+        if message.first == self._pending and event.at_s < self._join_at_s:  # this chunk is under way, and not overdue
             return []
         self._pending = message.first
         self._join_at_s = event.at_s + self._job.step_deadline_s
@@ -52,7 +56,7 @@ class CentralClient(RoleBase):
         message = Upload(request_id=0, job=self._job.name, client=self._ports.name, first=result.first, total=self._num_examples)
         sent = self._ports.up(message, result.payload, at_s)
         if sent is None:
-            self._note_loss(at_s)
+            self._rejoin_soon(at_s)
             return []
         self._transfer = sent.transfer_id
         self._join_at_s = at_s + self._job.step_deadline_s + 4 * sent.sending_s  # two links, there and back
@@ -67,13 +71,13 @@ class CentralClient(RoleBase):
 
     def on_upstream_lost(self, at_s: float) -> list[Instruction]:
         """The current chunk may be lost."""
-        self._note_loss(at_s)
+        self._rejoin_soon(at_s)
         return []
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """The chunk was not sent."""
         if transfer_id == self._transfer:
-            self._note_loss(at_s)
+            self._rejoin_soon(at_s)
         return []
 
     @property
@@ -97,6 +101,6 @@ class CentralClient(RoleBase):
         self._joules = 0.0 if sent else self._joules
         return sent
 
-    def _note_loss(self, at_s: float) -> None:
+    def _rejoin_soon(self, at_s: float) -> None:
         self._pending = None
         self._join_at_s = min(self._join_at_s, at_s + REJOIN_S)

@@ -1,7 +1,7 @@
 """Examples uploaded by clients, at the server of a centralised job.
 
-Each client's examples are stored from the first on without a gap. With a folder, every chunk is a file, so that a restarted server resumes
-the uploads.
+A client sends its examples in chunks. Each chunk names the index of its `first` example, and the `total` that the client has.
+The examples are stored from the first on without a gap. With a folder, every chunk is a file, so a restarted server resumes the uploads.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class ReceivedExamples:
         self._like = like
         self._num_classes = num_classes
         self._folder = folder
-        self._segments: dict[str, list[Examples]] = {}
+        self._chunks: dict[str, list[Examples]] = {}
         self._totals: dict[str, int] = {}
         if folder is not None and folder.is_dir():
             for path in sorted(folder.iterdir()):
@@ -38,41 +38,41 @@ class ReceivedExamples:
 
     def count_held(self, client: str) -> Held:
         """Number of examples received from a client, and its total."""
-        num = sum(len(segment.labels) for segment in self._segments.get(client, ()))
+        num = sum(len(chunk.labels) for chunk in self._chunks.get(client, ()))
         return Held(num=num, total=self._totals.get(client, 0))
 
     def count_all_held(self) -> dict[str, Held]:
         """Client -> its number of received examples and its total, for every client that has sent examples."""
-        return {client: self.count_held(client) for client in self._segments}
+        return {client: self.count_held(client) for client in self._chunks}
 
-    def add(self, client: str, first: int, total: int, segment: Examples) -> int:
-        """Store a chunk if it is the next one. Returns the number of new bytes, 0 for a chunk that was already stored.
+    def add(self, client: str, first: int, total: int, chunk: Examples) -> int:
+        """Store a chunk if it is the next one. Returns the number of new bytes, 0 for any other chunk.
 
         If the client's total has changed, its data have changed, and its old examples are dropped.
         Raises InvalidTensor for another shape or dtype, OSError if the disk is full.
         """
-        self._check(segment, first, total)
+        self._check(chunk, first, total)
         if self._totals.get(client, total) != total:
             self._forget(client)
         if first != self.count_held(client).num:
             return 0
         if self._folder is not None:
-            tensors = {"images": segment.array, "labels": segment.labels, "total": np.array(total)}
+            tensors = {"images": chunk.array, "labels": chunk.labels, "total": np.array(total)}
             write_atomically(self._folder / _make_folder_name(client) / f"{first}{SUFFIX}", save(tensors))
-        self._segments.setdefault(client, []).append(segment)
+        self._chunks.setdefault(client, []).append(chunk)
         self._totals[client] = total
-        return segment.array.nbytes + segment.labels.nbytes
+        return chunk.array.nbytes + chunk.labels.nbytes
 
     def join_examples(self, clients: tuple[str, ...]) -> Examples:
         """All examples of these clients, in this order."""
-        segments = [segment for client in clients for segment in self._segments[client]]
+        chunks = [chunk for client in clients for chunk in self._chunks[client]]
         return Examples(
-            images=np.concatenate([segment.images for segment in segments]), labels=np.concatenate([segment.labels for segment in segments])
+            images=np.concatenate([chunk.images for chunk in chunks]), labels=np.concatenate([chunk.labels for chunk in chunks])
         )
 
-    def _check(self, segment: Examples, first: int, total: int) -> None:
-        images = segment.images
-        labels = segment.labels
+    def _check(self, chunk: Examples, first: int, total: int) -> None:
+        images = chunk.images
+        labels = chunk.labels
         like = self._like.images
         if images.dtype != like.dtype or images.shape[1:] != like.shape[1:] or labels.dtype != np.int64:
             raise InvalidTensor(
@@ -87,7 +87,7 @@ class ReceivedExamples:
             raise InvalidTensor("examples have infinities or NaN")
 
     def _forget(self, client: str) -> None:
-        self._segments.pop(client, None)
+        self._chunks.pop(client, None)
         self._totals.pop(client, None)
         if self._folder is not None:
             for path in (self._folder / _make_folder_name(client)).glob(f"*{SUFFIX}"):
@@ -99,12 +99,12 @@ class ReceivedExamples:
         while (file := path / f"{self.count_held(client).num}{SUFFIX}").is_file():
             try:
                 tensors = load(file.read_bytes())
-                segment = Examples(images=tensors["images"], labels=tensors["labels"])
+                chunk = Examples(images=tensors["images"], labels=tensors["labels"])
                 total = int(tensors["total"])
-                self._check(segment, self.count_held(client).num, total)
+                self._check(chunk, self.count_held(client).num, total)
             except (SafetensorError, KeyError, TypeError, InvalidTensor, msgspec.ValidationError):
                 return
-            self._segments.setdefault(client, []).append(segment)
+            self._chunks.setdefault(client, []).append(chunk)
             self._totals[client] = total
 
 

@@ -4,6 +4,7 @@ joining ──all uploaded, or a quorum at the deadline──► training ──
 upload:   Join ─► Wanted ─► Upload ─► StoreExamples ─► StoredExamples ─► Wanted ─► ... until the client has no more
 a round:  CentralSteps ─► CentralDone ─► record ─► Save ─► next
 
+Wanted tells a client from which example on it must send. StoreExamples, CentralSteps and Save are tasks for the node's trainer.
 Clients that finish their upload later are included from the next round on. The first record includes the upload.
 """
 
@@ -29,10 +30,12 @@ class _Since:
     """Measurements since the last record."""
 
     at_s: float
+    """Time of the last record, or of the server's start."""
     uploaded_at_s: float = 0.0
     """Arrival of the last chunk before the first round."""
     up_bytes: int = 0
     raw_bytes: int = 0
+    """Size of the newly stored examples. `up_bytes` counts the messages that carried uploads."""
     joules: float = 0.0
     refused: int = 0
 
@@ -46,12 +49,15 @@ class CentralServer(RoleBase):
         self._expected = clients
         self._weights: np.ndarray = prepared.weights
         self._held = dict(prepared.held)
+        """Client -> how many of its examples the server has stored, and how many it has in all."""
         self._peers: dict[str, bytes] = {}
         self._tau = job.tau.tau
         self._attempt = prepared.attempt
+        """Number of the last round that was begun. Failed rounds count too."""
         self._progress = ServerProgress(job, prepared.records, at_s)
         self._since = _Since(at_s=at_s)
-        self._running: tuple[str, ...] = ()
+        self._round_clients: tuple[str, ...] = ()
+        """The clients on whose examples the current round trains; empty while no round runs."""
 
     # ------------------------------------------------------------ events
 
@@ -93,7 +99,7 @@ class CentralServer(RoleBase):
 
     @property
     def next_tick_at_s(self) -> float:
-        """Deadline for uploads."""
+        """Deadline for uploads; at once if all uploads are complete, as after a restart."""
         if self._progress.phase != "joining":
             return math.inf
         if len(self._list_complete()) < len(self._expected):
@@ -125,7 +131,7 @@ class CentralServer(RoleBase):
             return []
         self._held[stored.client] = stored.held
         self._since.raw_bytes += stored.new_bytes
-        if self._progress.phase == "joining":
+        if self._progress.phase == "joining":  # the deadline moves on while uploads make progress
             self._since.uploaded_at_s = at_s
             self._progress.join_by_s = max(self._progress.join_by_s, at_s + self._job.round_deadline_s)
         want = [self._want(stored.client)] if stored.client in self._peers else []
@@ -151,18 +157,18 @@ class CentralServer(RoleBase):
     def _begin_round(self) -> Instruction:
         self._attempt += 1
         self._tau = self._progress.choose_tau(otherwise=self._tau)
-        self._running = self._list_complete()
+        self._round_clients = self._list_complete()
         return CentralSteps(
             job=self._job.name,
             round=self._attempt,
             tau=self._tau,
             weights=self._weights,
-            clients=self._running,
+            clients=self._round_clients,
             evaluate=self._progress.next_is_evaluated,
         )
 
     def _on_steps(self, done: CentralDone, at_s: float) -> list[Instruction]:
-        running = self._running
+        running = self._round_clients
         if not running or done.round != self._attempt:
             return []
         if done.weights is None:
@@ -173,14 +179,14 @@ class CentralServer(RoleBase):
         state = TauState(tau=self._tau)
         save = Save(job=self._job.name, weights=self._weights, records=self._progress.records, attempt=self._attempt, tau=state)
         if self._progress.is_over:
-            self._running = ()
+            self._round_clients = ()
             return [save]
         return [save, self._begin_round()]
 
     def _retry(self, reason: str) -> list[Instruction]:
         if self._progress.try_again(reason):
             return [self._begin_round()]
-        self._running = ()
+        self._round_clients = ()
         return []
 
     def _record(self, clients: tuple[str, ...], done: CentralDone, at_s: float) -> RoundRecord:

@@ -60,12 +60,13 @@ class CentralTrainer:
         self._received = ReceivedExamples(
             data.test, len(self._job.data.classes), self._folder / "examples" if self._folder is not None else None
         )
-        self._steps: LocalTrainer | None = None
+        self._local: LocalTrainer | None = None
+        """Takes the gradient steps on the examples of `_clients`; None before the first round."""
         self._clients: tuple[str, ...] = ()
         weights = flat.to_vector(self.network)
         untrained = Prepared(job=self._job.name, num_parameters=weights.size, weights=weights, held=self._received.count_all_held())
         self.prepared = resume_prepared(untrained, self._folder)
-        self._saved_steps = self._read_steps()
+        self._optimiser_state = self._read_optimiser_state()
 
     def store(self, task: StoreExamples) -> StoredExamples:
         """Store a chunk of examples. If it is malformed or the disk is full, the result has an error."""
@@ -97,11 +98,11 @@ class CentralTrainer:
 
     def save(self, task: Save) -> Saved:
         """Write a checkpoint with the optimiser's state, if the job has a folder. Raises OSError."""
-        if self._folder is not None and self._steps is not None:
-            save_checkpoint(self._folder, task, {}, {OPTIMISER_NAME: self._steps.save()})
+        if self._folder is not None and self._local is not None:
+            save_checkpoint(self._folder, task, {}, {OPTIMISER_NAME: self._local.save()})
         return Saved(job=task.job)
 
-    def _read_steps(self) -> bytes:
+    def _read_optimiser_state(self) -> bytes:
         """The optimiser's state from an earlier start of the job; empty if there is none."""
         if self._folder is None or not self.prepared.records:
             return b""
@@ -112,12 +113,12 @@ class CentralTrainer:
 
     def _get_trainer(self, clients: tuple[str, ...]) -> LocalTrainer:
         """The trainer on these clients' examples. The optimiser's state is kept when examples of more clients arrive."""
-        if self._steps is None or clients != self._clients:
-            if self._steps is not None:
-                self._saved_steps = self._steps.save()
+        if self._local is None or clients != self._clients:
+            if self._local is not None:
+                self._optimiser_state = self._local.save()
             spec = msgspec.structs.replace(self._job.local, batch_size=self._job.local.batch_size * len(clients))
-            self._steps = LocalTrainer(self.network, self._received.join_examples(clients), spec)
+            self._local = LocalTrainer(self.network, self._received.join_examples(clients), spec)
             self._clients = clients
-            if self._saved_steps:
-                self._steps.load(self._saved_steps)
-        return self._steps
+            if self._optimiser_state:
+                self._local.load(self._optimiser_state)
+        return self._local

@@ -1,4 +1,9 @@
-"""A job's files in the folder of a node: the server's checkpoint, and a peer's weights after its last round."""
+"""A job's files in the folder of a node: the server's checkpoint, and a peer's weights after its last round.
+
+rounds.json                  the ServerCheckpoint, from which a restarted server continues
+ATTEMPT.state.safetensors    the weights of that checkpoint
+trained.safetensors          the weights of a peer, which is a client of a gossip or `local` job
+"""
 
 from __future__ import annotations
 
@@ -27,6 +32,7 @@ class ServerCheckpoint(msgspec.Struct, frozen=True, kw_only=True):
 
     records: tuple[RoundRecord, ...]
     attempt: int
+    """Number of the last round that the server has begun. A repeated round gets a new number, so it rises with each checkpoint."""
     tau: TauState
     weights_name: str
     """The weights' file. A crash between the two writes leaves the older pair valid."""
@@ -48,7 +54,7 @@ def save_checkpoint(folder: Path, task: Save, arrays: Mapping[str, np.ndarray], 
 
 
 def resume_prepared(prepared: Prepared, folder: Path | None) -> Prepared:
-    """`prepared` with the weights and records of the folder's checkpoint, if there is one. Raises InvalidCheckpoint."""
+    """A server's initial state `prepared`, continued from the folder's checkpoint if there is one. Raises InvalidCheckpoint."""
     if folder is None or not (folder / RECORDS_NAME).is_file():
         return prepared
     kept = _read_records(folder)

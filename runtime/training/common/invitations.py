@@ -82,7 +82,11 @@ class Invitations:
         """Connection -> the device's answer, the latest last. A restarted device has another connection, so it is invited again."""
 
     def invite(self, session: bytes, invite: FitInvite) -> list[Instruction]:
-        """Pass the invitation on to the devices without a final answer to it, and tell the session all answers so far."""
+        """Pass the invitation on to the devices without a final answer to it, and tell the session all answers so far.
+
+        `session`: the connection of the trainer's process that runs the job. An answer is final if the device is ready or has refused.
+        A newly signed invitation goes to all devices again. A FitReport marks the end of the answers.
+        """
         below = self._ports.below
         known = self._answers if invite.terms == self._terms else {}
         self._job = invite.job

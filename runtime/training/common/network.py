@@ -2,6 +2,8 @@
 
 It is the factory's network, so its state dict is the one that plain PyTorch loads. Hooks, which keep the names of the weights, let it take
 the examples as they are stored, and return logits.
+
+Only the trainer's host has the job's model. So each node builds the network from its own code, and checks it against `job.model_facts`.
 """
 
 from __future__ import annotations
@@ -48,6 +50,7 @@ def make_job_network(job: FitJob) -> nn.Module:
     if facts.layout and hash_layout(network) != facts.layout:
         raise InvalidModel(f"{job.network.factory} has other layers here than on the trainer's host; copy its code from there")
     network = return_logits(take_examples(network, facts), facts)
+    # The probe is what the network answered on the trainer's host with made-up weights.
     if facts.probe and not is_same_answer(probe_network(network, facts.input), facts.probe):
         raise InvalidModel(
             f"{job.network.factory} has the same layers here as on the trainer's host, but gives other answers; copy its code from there"
@@ -63,7 +66,7 @@ def make_server_network(prepare: Prepare) -> nn.Module:
 
 
 def load_weights(network: nn.Module, weights: np.ndarray, frozen: np.ndarray) -> None:
-    """Write float32 [P] and the frozen values float32 [F] into the network. Raises InvalidTensor."""
+    """Write the P trained values and running statistics, and the F frozen values, both float32, into the network. Raises InvalidTensor."""
     if tensors := flat.list_frozen(network):
         flat.fill(tensors, frozen)
     elif frozen.size:
@@ -156,6 +159,7 @@ def compute_logits(network: nn.Module, examples: Examples, after: Callable[[], N
     batches = []
     with torch.no_grad():
         for rows in slice_evaluation_batches(examples):
+            # Each example is stored as a batch of one, and the index 0 removes that axis.
             outputs = network(torch.tensor(examples.array[rows, 0], device=get_device(network)))
             batches.append((outputs[-1] if isinstance(outputs, (list, tuple)) else outputs).cpu())
             after()
@@ -173,8 +177,9 @@ def evaluate_network(network: nn.Module, examples: Examples) -> tuple[float, flo
 
 
 def count_outcomes(old: torch.Tensor, new: torch.Tensor, labels: np.ndarray, new_classes: list[int]) -> np.ndarray:
-    """The Outcomes of each class, int64 [C, 4], from the logits [N, C] of two versions.
+    """Compare two versions by their logits [N, C]. Returns int64 [C, 4], a row for each class.
 
+    The columns count the examples that get the right answer from: neither version, only the new one, only the old one, both.
     The old version never answers with one of `new_classes`. Their logits come from random weights.
     """
     old = old.clone()

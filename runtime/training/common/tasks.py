@@ -1,4 +1,8 @@
-"""Tasks of the training thread that all architectures have, and their results. Weights are float32 [P]."""
+"""Tasks that a node gives its training thread in every kind of job (federated, split, gossip and others), and their results.
+
+A job begins with `Prepare` and ends with `Forget`. In between, its server may `Save` its state.
+The weights are one vector float32 [P] of the values that training changes. The base is a vector float32 [F] of the frozen values.
+"""
 
 from __future__ import annotations
 
@@ -55,12 +59,13 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
     node: str
     """Name of the node and of its folder."""
     client: int
+    """Index of the client, which selects its part of the data; -1 for other roles."""
     slowdown: float
     """Duration of a local step relative to this host."""
     number: int = 0
-    """Number of the start request at this node."""
+    """Identifies the request to start the job at this node. `Prepared` repeats it."""
     start: Payload = NO_PAYLOAD
-    """At the server, the tensors of the session's Weights."""
+    """At the server: the initial weights and the base, from the program that starts the job."""
     hardware: Hardware = ONE_CORE
 
     @property
@@ -120,6 +125,7 @@ class Save(TrainingTask, frozen=True, kw_only=True):
     weights: np.ndarray
     records: tuple[RoundRecord, ...]
     attempt: int
+    """Number of the last round that has begun. A round that failed counts too."""
     tau: TauState
 
 

@@ -1,4 +1,8 @@
-"""Aggregation at a node: new weights from a round's updates."""
+"""Aggregation at a node: new weights from a round's updates.
+
+A release is here one noisy sum that the server publishes under differential privacy, and not a release of a site. Each one spends privacy,
+so the server counts them, also on its disk. A `task` is a piece of work for the training thread.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ class Aggregation:
         num_clients = job.data.num_clients
         is_coded = stragglers is not None and stragglers.rule == "coded"
         self._code = make_encoding(num_clients, stragglers.tolerated) if stragglers is not None and is_coded else None
+        """The gradient code, which gives the sum of all updates although some clients are late; None if the job has none."""
         self._air_rng = np.random.default_rng([job.seed, AIR_SEED])
         self._noise = np.random.default_rng()  # not from job.seed: every node has it, and a restart would repeat the noise
 
@@ -63,6 +68,7 @@ class Aggregation:
         Under differential privacy, the release is counted in `folder` before the weights are returned, because a round repeated after a
         crash spends privacy twice. Raises OSError if the count cannot be written; nothing is released then.
         """
+        # Adaptive tau needs an estimate of the shape of the loss, which the clients' own estimates give.
         surface = combine_estimates(task.estimates, task.gradients) if task.estimates else None
         privacy = self._job.privacy
         if privacy is None:
@@ -80,7 +86,10 @@ class Aggregation:
         return Aggregated(job=task.job, weights=weights, surface=surface, epsilon=epsilon)  # drift would reveal more about single updates
 
     def _receive_updates(self, task: Aggregate) -> tuple[Sequence[Update], AirCost | None]:
-        """The updates that the aggregator gets. With a gradient code, or over the air, it gets only their sum."""
+        """The updates that the aggregator gets, and the radio's cost. With a gradient code, or over the air, it gets only their sum.
+
+        Over the air, all clients send at once on a modelled radio channel, which adds up their signals.
+        """
         if self._code is not None:
             return [decode(task.updates, task.places, self._code)], None
         if self._job.air is None:

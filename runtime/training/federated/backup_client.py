@@ -1,4 +1,7 @@
-"""The client of a job with backup copies: after its own update, it repeats its neighbours' tasks until the next round begins.
+"""The client of a federated job with backup copies, in which a fast client does the work of a slow one.
+
+Each client owns one part of the data, and has copies of the next clients' parts. After its own update, it trains on these copies, until
+the next round begins. `LocalSteps.copy` says which part it trains on: 0 is its own, 1 that of the next client, and so on.
 
 Round ──► LocalSteps ──► Contribution ──► LocalSteps of the next part ──► Contribution in its owner's name ──► ...
 The server takes the first update for each part.
@@ -27,8 +30,8 @@ class BackupClient(FederatedClient):
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the update, and begin the next copy."""
-        if self._round is not None:
-            out = super().on_done(result, at_s)
+        if self._round is not None:  # the client still trains on its own part
+            out = super().on_done(result, at_s)  # sets `_round` to None if that part is done
             return [*out, *self._copy_next()] if self._round is None else out
         if not isinstance(result, LocalDone) or self._steps is None or result.round != self._steps.round or result.header is None:
             return []
@@ -39,11 +42,13 @@ class BackupClient(FederatedClient):
         return [*([sent.send] if sent is not None else []), *self._copy_next()]
 
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
+        """Begin a round with the client's own part, and cancel the work on a copy from the last round."""
         last = self._steps
         self._steps = steps
         return [*([CancelLocal(round=last.round)] if last is not None and last.copy else []), steps]
 
     def _copy_next(self) -> list[Instruction]:
+        """The task to train on the next copy; none after the last one."""
         spec = self._job.stragglers
         assert spec is not None
         if self._steps is None or self._steps.copy >= spec.copies:

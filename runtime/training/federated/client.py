@@ -2,6 +2,9 @@
 
 Join (repeated) ──Round──► LocalSteps ──► LocalDone ──► Contribution or Declined
                                    └── deadline passed, or a newer round ──► CancelLocal
+
+Join, Contribution (the update) and Declined go up to the aggregator, which sends Round. LocalSteps and CancelLocal go to this node's
+training thread, which answers with LocalDone. A Join says that the client is ready, or during a round that it is alive.
 """
 
 from __future__ import annotations
@@ -36,17 +39,20 @@ class FederatedClient(RoleBase):
         """The round in progress; None between rounds."""
         self._arrived_at_s = 0.0
         self._num_rounds = 0
+        """Number of rounds in which the client has computed an update."""
         self._last_round = -1
         """Number of the last round that has ended here, with or without an update."""
         self._transfer: int | None = None
+        """Id of the transfer of the last update that was sent."""
         self._sent_round = -1
         """Round of the last update, or -1 if it was not sent. The compressor keeps its state only after an update that was sent."""
-        self._answer: tuple[Contribution, Payload] | None = None
+        self._last_update: tuple[Contribution, Payload] | None = None
         """The last update. It is sent again if it may be lost (`_is_lost`) and the aggregator repeats its round."""
         self._is_lost = False
         self._sent_bytes = 0
         self._sending_s = 0.0
         self._base_digest = prepared.base_digest
+        """Digest of the frozen pretrained weights that the client has. Joins carry it, so that the aggregator sends them only if needed."""
         self.job_view = ClientJobView()
         """Progress of the job, for decisions about requests on this node."""
 
@@ -96,7 +102,7 @@ class FederatedClient(RoleBase):
         self.job_view.advance(number, tau)
         self._last_round = number
         self._join_at_s = at_s + REJOIN_S
-        if result.header is None:
+        if result.header is None:  # the local steps gave no update
             return [*out, *self._decline(number, result.error)]
         return [*out, *self._contribute(result, at_s)]
 
@@ -142,10 +148,11 @@ class FederatedClient(RoleBase):
     # ------------------------------------------------------------ details
 
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
-        """First instructions of a round."""
+        """First instructions of a round. Subclasses override it."""
         return [steps]
 
     def _score(self, message: Round, done: LocalDone) -> list[Instruction]:
+        """Send the results on the held-back examples, if the round has any."""
         if done.tally is None and not done.outcomes:
             return []
         score = Score(job=self._job.name, client=self._name, num_rounds=message.num_rounds, tally=done.tally, outcomes=done.outcomes)
@@ -178,7 +185,7 @@ class FederatedClient(RoleBase):
         )
 
     def _send(self, message: Contribution, payload: Payload, at_s: float) -> list[Instruction]:
-        self._answer = message, payload
+        self._last_update = message, payload
         sent = self._ports.up(message, payload, at_s)
         self._sent_round = message.header.round if sent is not None else -1
         self._is_lost = sent is None
@@ -191,6 +198,6 @@ class FederatedClient(RoleBase):
 
     def _send_again(self, at_s: float) -> list[Instruction]:
         """Repeat the last update if it may be lost. The aggregator accepts only one."""
-        if self._answer is None or not self._is_lost or self._answer[0].header.round != self._last_round:
+        if self._last_update is None or not self._is_lost or self._last_update[0].header.round != self._last_round:
             return []
-        return self._send(*self._answer, at_s)
+        return self._send(*self._last_update, at_s)

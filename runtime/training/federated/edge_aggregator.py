@@ -41,21 +41,24 @@ class EdgeAggregator(RoleBase):
         self._outer: Round | None = None
         """The cloud's round in progress; None between rounds."""
         self._arrived_at_s = 0.0
-        self._base: np.ndarray | None = None
+        self._cloud_weights: np.ndarray | None = None
         """The cloud's weights, from which the edge's update is the difference. The frozen base model is `_rounds.base`."""
         self._weights: np.ndarray | None = None
         """The weights from which the next inner round starts."""
-        self._inner = 0
-        """Finished inner rounds of the outer round. `_failed` counts the failed ones."""
-        self._failed = 0
-        self._num_done = 0
+        self._num_inner_done = 0
+        """Counts from the start of the outer round, as does `_num_inner_failed`."""
+        self._num_inner_failed = 0
+        self._num_outer_done = 0
         self._last_round = -1
+        """The last outer round that the edge has answered or declined."""
         self._collected: Collected | None = None
         """The inner round that the trainer is aggregating."""
         self._sums: dict[str, float] = {}
+        """The measurements of the outer round so far, for the cloud."""
         self._join_at_s = math.inf
-        self._transfer: int | None = None
+        self._transfer_id: int | None = None
         self._sent_round = -1
+        """The outer round of the last update, or -1 if that was not sent. The compressor keeps its state only after a sent update."""
 
     # ------------------------------------------------------------ events
 
@@ -99,7 +102,7 @@ class EdgeAggregator(RoleBase):
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
         """The update was not sent, so the compressor's state after it is discarded."""
-        if transfer_id == self._transfer:
+        if transfer_id == self._transfer_id:
             self._sent_round = -1
         return []
 
@@ -110,8 +113,8 @@ class EdgeAggregator(RoleBase):
 
     def report(self, request_id: int, since_round: int) -> FitReport:
         """The joined devices, and the number of cloud rounds completed."""
-        phase: FitPhase = "training" if self._num_done or self._outer is not None else "joining"
-        return FitReport(request_id=request_id, job=self._job.name, phase=phase, round=self._num_done, joined=self._rounds.joined)
+        phase: FitPhase = "training" if self._num_outer_done or self._outer is not None else "joining"
+        return FitReport(request_id=request_id, job=self._job.name, phase=phase, round=self._num_outer_done, joined=self._rounds.joined)
 
     # ------------------------------------------------------------ rounds
 
@@ -130,8 +133,8 @@ class EdgeAggregator(RoleBase):
             return [*out, *self._give_up(message, reason, event.at_s)]
         self._outer = message
         self._arrived_at_s = event.at_s
-        self._base = self._weights = weights
-        self._inner = self._failed = 0
+        self._cloud_weights = self._weights = weights
+        self._num_inner_done = self._num_inner_failed = 0
         self._sums = {}
         self._collected = None
         self._join_at_s = math.inf
@@ -150,11 +153,12 @@ class EdgeAggregator(RoleBase):
         """Open the next inner round, with an equal share of the time that is left."""
         assert self._outer is not None
         assert self._weights is not None
-        number = self._outer.round * ATTEMPTS_PER_ROUND + self._inner + self._failed
-        num_shares = self._job.edge_rounds - self._inner + 1  # one for the update to the cloud
+        number = self._outer.round * ATTEMPTS_PER_ROUND + self._num_inner_done + self._num_inner_failed
+        num_shares = self._job.edge_rounds - self._num_inner_done + 1  # one for the update to the cloud
         within_s = (self._arrived_at_s + self._outer.reply_within_s - at_s) / num_shares
         message = msgspec.structs.replace(self._outer, round=number, reply_within_s=max(0.0, within_s), compare=False)
-        message = msgspec.structs.replace(message, scoring="no") if self._inner else message  # these are not the server's weights
+        # Devices score only the cloud's weights, which only the first inner round has.
+        message = msgspec.structs.replace(message, scoring="no") if self._num_inner_done else message
         return self._rounds.open(message, self._weights, at_s)
 
     def _advance(self, at_s: float) -> list[Instruction]:
@@ -162,22 +166,22 @@ class EdgeAggregator(RoleBase):
         if self._outer is None or self._weights is None or self._collected is not None:
             return []
         if self._rounds.phase == "failed":
-            self._failed += 1
-            if self._failed < self._job.max_failed_rounds and not self._rounds.only_scores:
+            self._num_inner_failed += 1
+            if self._num_inner_failed < self._job.max_failed_rounds and not self._rounds.only_scores:
                 return self._open(at_s)
             outer = self._outer
             self._outer = None
-            return self._give_up(outer, f"{self._failed} rounds of its devices failed: {self._rounds.failure}", at_s)
+            return self._give_up(outer, f"{self._num_inner_failed} rounds of its devices failed: {self._rounds.failure}", at_s)
         if self._rounds.phase != "closed":
             return []
         self._collected = self._rounds.take(at_s)
-        last = self._inner + 1 >= self._job.edge_rounds
+        last = self._num_inner_done + 1 >= self._job.edge_rounds
         task = Aggregate(
             job=self._job.name,
             weights=self._weights,
             updates=self._collected.updates,
             upwards=self._make_header(self._collected) if last else None,
-            base=self._base,
+            base=self._cloud_weights,
             sent_round=self._sent_round,
         )
         out: list[Instruction] = []
@@ -196,8 +200,8 @@ class EdgeAggregator(RoleBase):
             return self._give_up(outer, result.error, at_s)
         self._count(collected)
         self._weights = result.weights
-        self._inner += 1
-        if result.header is None:
+        self._num_inner_done += 1
+        if result.header is None:  # only the last inner round gives an update for the cloud
             return self._open(at_s)
         return self._contribute(result, at_s)
 
@@ -229,7 +233,7 @@ class EdgeAggregator(RoleBase):
         self._last_round = self._outer.round
         self._outer = None
         self._join_at_s = at_s + REJOIN_S
-        self._num_done += 1
+        self._num_outer_done += 1
         metrics = self._sums | {"dwell_s": at_s - self._arrived_at_s}
         message = Contribution(
             request_id=0,
@@ -239,7 +243,7 @@ class EdgeAggregator(RoleBase):
             parameters=result.parameters,
         )
         sent = self._ports.up(message, result.payload, at_s)
-        self._transfer = sent.transfer_id if sent is not None else None
+        self._transfer_id = sent.transfer_id if sent is not None else None
         self._sent_round = result.header.round if sent is not None else -1
         return [sent.send] if sent is not None else []
 

@@ -1,5 +1,6 @@
 """The trainer of clients that hold copies of other clients' data, for rounds that do not wait for the slowest client.
 
+The data are divided into one part for each client. A client holds its own part (copy 0), and the following ones (copy 1, 2, ...).
 The update of a part must not depend on the client that computes it, so its minibatches follow from the number of the round.
 """
 
@@ -17,7 +18,7 @@ from drlctl.runtime.training.federated.trainer import ClientTrainer
 
 
 class RedundantTrainer(ClientTrainer):
-    """Trains on the client's own part and on the next ones: all in one combination (`coded`), or one at a time (`backup`)."""
+    """With the rule `backup`, trains on the one copy that the task names. With `coded`, trains on all, and returns a weighted sum."""
 
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
         super().__init__(prepare, after_step)
@@ -26,16 +27,17 @@ class RedundantTrainer(ClientTrainer):
         data = load_job_data(self._job)
         assert spec is not None
         num_clients = self._job.data.num_clients
-        self._held = [(client + copy) % num_clients for copy in range(spec.copies + 1)]
-        self._trainers: list[LocalTrainer] = [self._make_local(data.part(part), part) for part in self._held]
+        self._held_parts = [(client + copy) % num_clients for copy in range(spec.copies + 1)]
+        self._trainers: list[LocalTrainer] = [self._make_local(data.part(part), part) for part in self._held_parts]
         sizes = np.array([len(part) for part in data.partition])
         self._factors = make_encoding(num_clients, spec.tolerated)[client] * sizes / sizes.sum() if spec.rule == "coded" else None
+        """For each part, its factor in the gradient code times its share of the examples; None with the rule `backup`."""
 
     def _train(self, weights: np.ndarray, task: LocalSteps) -> LocalResult:
         if self._factors is None:
             return self._train_part(task.copy, weights, task)
-        results = [self._train_part(copy, weights, task) for copy in range(len(self._held))]
-        combined = self._factors[self._held] @ np.stack([result.update for result in results]).astype(np.float64)
+        results = [self._train_part(copy, weights, task) for copy in range(len(self._held_parts))]
+        combined = self._factors[self._held_parts] @ np.stack([result.update for result in results]).astype(np.float64)
         return msgspec.structs.replace(
             results[0], update=combined.astype(np.float32), loss=float(np.mean([result.loss for result in results]))
         )

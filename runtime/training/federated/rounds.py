@@ -1,6 +1,7 @@
 """Runs federated rounds one at a time: sends weights to the clients, and collects their updates until a quorum or the deadline.
 
 `FederatedServer` and `EdgeAggregator` each own a `Rounds`. It keeps the joined clients, and a `RoundState` for the current round.
+In transfer learning, the base is the frozen part of the network. A client gets it along with a round, and only if it lacks it.
 
 join ──► [joined] ──open──► [open] ──closed──► take ──► Collected
                               │ Contribution ─Ack─► Decode ─► Decoded ─► RoundState
@@ -44,6 +45,7 @@ class Member:
     """A client that has joined."""
 
     peer: bytes = b""
+    """The connection over which it has joined. It changes when the client connects anew."""
     num_examples: int = 0
     alive_at_s: float = 0.0
     """Arrival time of the client's last Join or contribution."""
@@ -64,12 +66,16 @@ class Collected(msgspec.Struct, frozen=True, kw_only=True):
     sampled: float
     """Share of the joined clients that were sampled."""
     estimates: tuple[ClientEstimate, ...]
+    """For adaptive tau: the clients' estimates of their losses, in the same order as `gradients`. Else both are empty."""
     gradients: tuple[np.ndarray, ...]
     clients: tuple[str, ...]
+    """The senders of `updates`."""
     missing: tuple[str, ...]
+    """The sampled clients without an accepted update."""
     left_out: dict[str, str]
     """Client -> reason why the round has no update from it."""
     refused: dict[str, int]
+    """Reason -> number of refused updates."""
     loss: float
     compute_s: float
     """Duration of the local steps of the last client to answer."""
@@ -92,6 +98,7 @@ class _OpenRound:
     up_bytes: int = 0
     down_bytes: int = 0
     decoding: set[str] = field(default_factory=set)
+    """The clients whose updates have arrived, and are still being decoded."""
     estimates: dict[str, tuple[ClientEstimate, np.ndarray]] = field(default_factory=dict)
     left_out: dict[str, str] = field(default_factory=dict)
     """Client -> why it has declined, or its update was refused."""
@@ -108,6 +115,7 @@ class Rounds:
         self._members: dict[str, Member] = {}
         self._open: _OpenRound | None = None
         self._has_edges = job.architecture == "hierarchical" and not is_edge
+        """Whether the clients here are edge aggregators, and not devices."""
         self._notices_absence = job.data.is_own and not self._has_edges
         """Whether rounds stop waiting for silent clients. Only devices send heartbeats; edges do not."""
         self._attempts = (0, 0)
@@ -266,6 +274,7 @@ class Rounds:
         if declined.client in self._members and not self.only_scores:
             self._members[declined.client].base_digest = ""
         if self._open is not None and declined.round == self._open.state.config.round:
+            # The names of an edge's devices are unknown here, so their number is limited instead.
             is_behind_edge = self._has_edges and len(self._open.left_out) < self._job.data.num_clients
             if self._open.state.is_waiting_for(declined.client) or is_behind_edge:
                 self._open.left_out[declined.client] = declined.message[:MAX_REASON_CHARS]

@@ -61,27 +61,31 @@ class FederatedServer(RoleBase):
         self._initial_loss = prepared.initial_loss
         self._rounds = self._make_rounds(clients, prepared.num_parameters)
         self._rounds.base = BaseModel.from_vector(prepared.base) if prepared.base is not None else None
-        self._controller = _make_controller(job)
+        self._tau_rule = _make_controller(job)
         self._asks_for_estimates = job.tau.rule == "adaptive" and job.architecture != "hierarchical"
         """Whether clients estimate their loss surface for adaptive tau. Edge aggregators do not forward gradients."""
-        self._tau = prepared.tau or self._controller.start()
+        self._tau = prepared.tau or self._tau_rule.start()
+        """The current tau, and the state of the rule that chooses it."""
         if job.tau.rule == "fixed":  # the checkpoint may be from a start with another tau
             self._tau = msgspec.structs.replace(self._tau, tau=job.tau.tau)
         self._waits_for_evaluation = job.target_accuracy is not None or job.tau.rule == "decided"
         """Whether the next round waits for the evaluation of the last one."""
         unsaved = UNSAVED_ROUNDS * job.max_failed_rounds if prepared.records else 0
         self._attempt = max(prepared.attempt + unsaved, int(at_s))  # above the numbers of an earlier start, with or without a folder
+        """The id of the last Round message. Every attempt gets a new one, so it is not the number of the round in the records."""
         self._progress = ServerProgress(job, prepared.records, at_s, finished=self._tau.finished)
         self._collected: Collected | None = None
         """The round that is being aggregated."""
         self._unsaved: Save | None = None
-        """Task to save the round that is being evaluated."""
+        """Task to save the round that is being evaluated. So it is not None exactly while an evaluation is outstanding."""
         self._scores: dict[str, Tally] = {}
         """Client -> its score of the current weights."""
         self._first_weights = prepared.first_weights
+        """The weights with which the job began, also after a restart."""
         self._is_comparing = False
         """Whether the final round has begun, in which clients compare the job's first weights with its last."""
         self._by_client: dict[str, Outcomes] = {}
+        """Client -> numbers of its examples that get the right answer from: neither weights, only the last, only the first, both."""
         self._by_class: np.ndarray = np.zeros((len(job.data.classes), 4), np.int64)
         """Outcomes of each class, summed over the clients. The per-class Outcomes of a single client are not kept."""
         self._gathered_at_s = at_s + GATHER_S if job.data.is_own else math.inf
@@ -159,11 +163,11 @@ class FederatedServer(RoleBase):
         if self._progress.phase != "training" or self._collected is not None:
             return []
         if self._job.data.is_own and self._unsaved is not None and rounds.phase in {"closed", "failed"}:
-            return self._on_scored(at_s)
-        if rounds.only_scores:
+            return self._on_scored(at_s)  # the round has ended, and has brought the scores that the last record waits for
+        if rounds.only_scores:  # such a round has no updates, so it is neither aggregated nor repeated
             return []
         if rounds.phase == "closed":
-            if self._unsaved is None:
+            if self._unsaved is None:  # else the updates wait for the last round's evaluation
                 return self._aggregate(at_s)
             return []
         if rounds.phase == "failed":
@@ -201,7 +205,10 @@ class FederatedServer(RoleBase):
         return self._rounds.open(message, self._weights, at_s)
 
     def _choose_scoring(self) -> Scoring:
-        """What clients with their own data measure in the next round. `first`: they score the weights first, and then train."""
+        """What clients with their own data measure in the next round.
+
+        `first`: they score the weights, and then train. `only`: they do not train. `compare`: the final round. `no`: nothing.
+        """
         if self._job.data.is_own and not self._progress.num_rounds:
             return "first"
         if not self._job.data.is_own or self._unsaved is None:
@@ -266,7 +273,7 @@ class FederatedServer(RoleBase):
             _, self._initial_loss = pool_tallies(self._scores.values())
         self._scores = {}
         others_s = collected.transfer_s + record.waiting_s
-        self._tau = self._controller.next(self._tau, make_round_report(record.tau, collected.compute_s, others_s, result.surface))
+        self._tau = self._tau_rule.next(self._tau, make_round_report(record.tau, collected.compute_s, others_s, result.surface))
         if not self._tau.discard:
             self._weights = result.weights
         else:
@@ -278,7 +285,7 @@ class FederatedServer(RoleBase):
         if not evaluated:
             return [*self._open_next(at_s), save]
         self._unsaved = save
-        if self._job.data.is_own:
+        if self._job.data.is_own:  # the clients evaluate, so a round opens even after the last one
             return self._open(at_s)
         evaluate = Evaluate(job=self._job.name, weights=self._weights)
         if self._waits_for_evaluation:

@@ -21,20 +21,25 @@ if TYPE_CHECKING:
 
 
 class ServerTrainer:
-    """Aggregation at the server or at an edge. Only the server evaluates and writes checkpoints."""
+    """Aggregation at the server or at an edge. Only the server, whose role is `root`, evaluates and writes checkpoints.
+
+    An edge of a hierarchical job aggregates its own clients, and sends the result up as one update.
+    """
 
     def __init__(self, prepare: Prepare) -> None:
         job = prepare.job
         self._folder = prepare.folder
-        self._tested: ServerNetwork | None = None
+        self._test_network: ServerNetwork | None = None
+        """The network with the test data. None at an edge, and if the clients have their own data."""
         self.num_trained = job.model_facts.num_trained
         """Number of values in the weights that have gradients."""
         self.prepared = _take_first_weights(prepare, job.model_facts.num_parameters)
+        """The result of `prepare`. Only at the server does it have weights."""
         if self.prepared.weights is not None and not job.data.is_own:
             from drlctl.runtime.training.common.network import ServerNetwork  # imports torch
 
-            self._tested = ServerNetwork(prepare)
-            _, loss = self._tested.evaluate(self.prepared.weights)
+            self._test_network = ServerNetwork(prepare)
+            _, loss = self._test_network.evaluate(self.prepared.weights)
             self.prepared = msgspec.structs.replace(self.prepared, initial_loss=loss)
         self._codec = UpdateCodec(job, self.prepared.num_parameters, self.num_trained, derive_codec_seed(prepare))
         self._aggregation = Aggregation(job, self.prepared.num_parameters, prepare.role, self.num_trained)
@@ -54,6 +59,7 @@ class ServerTrainer:
         Raises the errors of `Aggregation.combine` and compressors, and OSError.
         """
         done = self._aggregation.combine(task, self._folder)
+        # Only an edge has `upwards`, the header of its own update, and `base`, the weights that the update is relative to.
         if task.upwards is None or task.base is None or done.weights is None:
             return done
         update = np.subtract(done.weights, task.base, dtype=np.float32)
@@ -64,8 +70,8 @@ class ServerTrainer:
 
     def evaluate(self, task: Evaluate) -> Evaluated:
         """Accuracy and loss on the test split."""
-        assert self._tested is not None, "clients evaluate if they have their own data"
-        accuracy, loss = self._tested.evaluate(task.weights)
+        assert self._test_network is not None, "clients evaluate if they have their own data"
+        accuracy, loss = self._test_network.evaluate(task.weights)
         return Evaluated(job=task.job, accuracy=accuracy, test_loss=loss)
 
     def save(self, task: Save) -> Saved:
@@ -76,6 +82,7 @@ class ServerTrainer:
 
 
 def _take_first_weights(prepare: Prepare, num_parameters: int) -> Prepared:
+    """The result of `prepare` before any checkpoint is read. Its `base` has the frozen values, which the clients do not train."""
     if prepare.role != "root":
         return Prepared(job=prepare.job.name, num_parameters=num_parameters)
     weights, frozen = prepare.read_start_weights()

@@ -1,4 +1,8 @@
-"""Tasks of federated learning and their results. Weights are float32 [P]."""
+"""The work that federated learning gives to a node's training thread, and its results.
+
+Clients get `LocalSteps`. A node that aggregates gets `Decode` for each contribution, which is a client's encoded update, and then
+`Aggregate`. Weights are float32 [P], where P is the number of values that the job exchanges.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ class LocalSteps(TrainingTask, frozen=True, kw_only=True):
     weights: Payload
     """The weights as one tensor, followed by a second tensor if the frozen base model is sent too."""
     compare: bool
+    """For adaptive tau: whether the client estimates its loss surface, by comparing its own weights with these."""
     sent_round: int
     """Round of the last update that was sent, -1 for none. Compressor state of later updates is discarded."""
     sealed: dict[int, bytes] = msgspec.field(default_factory=dict)
@@ -30,6 +35,8 @@ class LocalSteps(TrainingTask, frozen=True, kw_only=True):
     copy: int = 0
     """In a job with backup copies: 0 is the client's own part of the data, 1 the next one, and so on."""
     scoring: Scoring = "no"
+    """Whether the client scores the weights on its held-back examples: before its steps (`first`), or in their place (`only`).
+    With "compare", these are the job's initial weights. The client takes no steps, and compares them with those that it scored last."""
 
 
 class LocalDone(TrainingResult, frozen=True, kw_only=True):
@@ -38,16 +45,18 @@ class LocalDone(TrainingResult, frozen=True, kw_only=True):
     round: int
     header: UpdateHeader | None = None
     parameters: bytes = b""
+    """The compressor's header for `payload`, as msgpack."""
     payload: Payload = Payload()
     estimate: tuple[float, float] | None = None
+    """For adaptive tau: the Lipschitz constants of the client's loss and of its gradient."""
     base_digest: str = ""
-    """Digest of the base used, if there is one."""
+    """Digest of the frozen base model that the client used, if there is one."""
     compute_s: float = 0.0
     """Duration of the local steps, without compression and disk access."""
     tally: Tally | None = None
     """Score of the round's weights on the held-back examples. None if the task did not ask for it or there are no such examples."""
     outcomes: list[Outcomes] = msgspec.field(default_factory=list)
-    """In a round that compares, the Outcomes of the initial and the final weights for each class."""
+    """With the scoring "compare", for each class: how many examples neither, one or both of the initial and final weights get right."""
 
 
 class CancelLocal(TrainingTask, frozen=True, kw_only=True):
@@ -108,6 +117,7 @@ class Aggregate(TrainingTask, frozen=True, kw_only=True):
     upwards: UpdateHeader | None = None
     """At an edge aggregator, the header of its own update. The update is the difference from `base`, encoded for the node above."""
     base: np.ndarray | None = None
+    """The weights from which the edge aggregator's update is counted; not the frozen base model."""
     sent_round: int = -1
     """Round of the last update that was sent, -1 for none. Compressor state of later updates is discarded."""
     places: tuple[int, ...] = ()
@@ -123,7 +133,7 @@ class Aggregated(TrainingResult, frozen=True, kw_only=True):
     drift: float | None = None
     air: AirCost | None = None
     outcomes: np.ndarray | None = None
-    """With secure aggregation: the Outcomes of each class over all clients, int64 [C, 4]. Zeros unless the round compares."""
+    """With secure aggregation: the Outcomes of each class over all clients, int64 [C, 4]. Zeros unless the scoring is "compare"."""
     header: UpdateHeader | None = None
     parameters: bytes = b""
     payload: Payload = Payload()

@@ -2,6 +2,10 @@
 
 In a round, `local_steps` loads the frozen base model if it was sent, scores the weights if asked to, trains, and encodes the update.
 `MaskingTrainer` and `RedundantTrainer` override single steps.
+
+The base is the frozen part of a pretrained network. If only the head is trained, the base may compute each example once, as `Features`.
+Two things are called compare. `task.compare` asks for the estimates of adaptive tau. The scoring "compare" ends a job: the client takes
+no steps, and compares the job's first weights with its last ones.
 """
 
 from __future__ import annotations
@@ -108,7 +112,8 @@ class ClientTrainer:
         written = self._write(result.update, gradient, task)
         if self._folder is not None:
             self._codec.save(self._folder)
-        if self._folder is not None and (self._job.local.momentum or not self._job.data.is_own):  # a model may have 100 MB
+        # A user's model may have 100 MB, so a job on the clients' own data saves this state only for the velocities of momentum.
+        if self._folder is not None and (self._job.local.momentum or not self._job.data.is_own):
             write_atomically(self._folder / LOCAL_NAME, self._local.save())
         header = UpdateHeader(
             client=self._node,
@@ -163,7 +168,10 @@ class ClientTrainer:
         return None
 
     def _compare(self, first_weights: np.ndarray, task: LocalSteps, after: Callable[[], None]) -> np.ndarray:
-        """The Outcomes of each class, int64 [C, 4]. Raises InvalidInput if this client has not measured the job's last weights."""
+        """For each class, count the examples that neither, only the last, only the first, or both weights get right: int64 [C, 4].
+
+        Raises InvalidInput if this client has not measured the job's last weights.
+        """
         if task.num_rounds not in self._logits:
             raise InvalidInput("it has not measured the last weights")
         flat.from_vector(self._network, first_weights)

@@ -1,7 +1,10 @@
 """The observer of gossip learning: sends all peers the same initial weights, measures them, and keeps the records.
 
-It forwards messages between peers, but does not average their weights. A peer that joins late starts from the mean
-of the last known weights. The first weights of a `local` job do not count as its traffic, because a device has the model that it serves.
+The peers are the clients that train. The observer forwards messages between them, but does not average their weights. A peer that joins
+late starts from the mean of the last known weights. A peer's `vector` holds its network's weights, and `weight` is its share in that mean.
+To assess a round, the training thread evaluates the reported vectors. `Assess` asks for that, and `on_done` gets the result.
+
+In a `local` job each peer trains alone. Its first weights do not count as traffic, because a device has the model that it serves.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ class _RoundStates:
     states: dict[str, PeerState] = field(default_factory=dict)
     vectors: dict[str, np.ndarray] = field(default_factory=dict)
     unreadable: set[str] = field(default_factory=set)
-    """Peers whose weights or measurements are invalid. The observer does not wait for them."""
+    """Peers whose weights or measurements for this round are invalid. The observer does not wait for them."""
 
 
 class GossipObserver(RoleBase):
@@ -43,6 +46,7 @@ class GossipObserver(RoleBase):
         super().__init__(job, ports)
         assert prepared.weights is not None, "the observer needs initial weights"
         self._names = peers
+        """All peers of the job, whether they have joined or not."""
         self._num_parameters = prepared.num_parameters
         self._start: np.ndarray = prepared.weights
         self._latest: dict[str, GossipState] = {}
@@ -54,8 +58,9 @@ class GossipObserver(RoleBase):
         self._rounds: dict[int, _RoundStates] = {}
         """Round -> the states reported for it so far. Peers do not wait for each other, so several rounds can be incomplete."""
         self._failed: set[str] = set()
-        """Peers whose last report had no valid weights or measurements."""
+        """Peers whose last report, of any round, had no valid weights or measurements. Later rounds do not wait for them either."""
         self._assessing: _RoundStates | None = None
+        """The round that the training thread is evaluating."""
         self._next_round = min(job.evaluate_every, job.rounds)
         """The next round that gets a record."""
         self._received_bytes = self._sent_bytes = 0
@@ -119,12 +124,12 @@ class GossipObserver(RoleBase):
     # ------------------------------------------------------------ details
 
     def _on_join(self, name: str, peer: bytes, at_s: float) -> list[Instruction]:
-        is_other = self._peers.get(name) != peer
+        is_new_connection = self._peers.get(name) != peer
         self._peers[name] = peer
         if self._progress.phase != "training":
             return self._begin(at_s)
         timer = self._timers.get(name)
-        if is_other or timer is None:  # peers that have begun send no Join, so this one was restarted
+        if is_new_connection or timer is None:  # peers that have begun send no Join, so this one was restarted
             return [self._start_peer(name, at_s)]
         if at_s < timer.due_at_s:
             return []

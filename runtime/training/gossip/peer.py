@@ -2,8 +2,9 @@
 
     Join ──Round (initial weights)──► GossipSteps ──► GossipDone ──► Gossip to a peer, PeerState to the observer ──► next
 
-No peer waits for another. The nodes above only forward messages. In a `local` job, a peer sends messages
-only to the observer.
+A gossip weight is one number: how much a model counts when a peer averages it. `GossipState` has it, and the model as `vector`.
+The observer is the server that hands out the initial weights and measures the peers. It does not average their models for them.
+No peer waits for another. The nodes above only forward gossip. In a `local` job, each peer trains alone and only reports to the observer.
 Source: Blot et al., "Gossip training for deep learning", 2016, algorithm 1 (GoSGD); on a ring, each peer sends to the next one.
 """
 
@@ -28,7 +29,7 @@ MAX_WAITING = 64
 
 
 class GossipPeer(RoleBase):
-    """A peer of one job."""
+    """A peer of one job. `peers`: the names of all peers, with this one. `ports` sends its messages."""
 
     def __init__(self, job: FitJob, peers: tuple[str, ...], prepared: Prepared, ports: Ports) -> None:
         super().__init__(job, ports)

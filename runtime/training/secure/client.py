@@ -2,7 +2,8 @@
 
 Round ──► MaskKeys ─ KeyBook ──► KeyShares ─ SealedShares ──► LocalSteps ─ Contribution ─ Survivors ──► Revealed
 
-The trainer creates all masking messages (AnswerMasking), because only it has the secrets.
+The server sends Round, KeyBook, SealedShares and Survivors, and the client answers each. Shares are parts of a client's secrets, with
+which the server removes the masks from the sum. The trainer creates all masking messages (AnswerMasking), because only it has the secrets.
 """
 
 from __future__ import annotations
@@ -25,14 +26,16 @@ class SecureClientRole(FederatedClient):
     def __init__(self, job: FitJob, prepared: Prepared, ports: Ports) -> None:
         super().__init__(job, prepared, ports)
         self._steps: LocalSteps | None = None
+        """The round's local steps, which wait until the other clients' shares arrive."""
         self._done: set[type[Message]] = set()
+        """The kinds of masking messages that have been handled in this round."""
 
     def on_message(self, event: Received) -> list[Instruction]:
         """Masking messages and rounds."""
         message = event.message
         if not isinstance(message, KeyBook | SealedShares | Survivors):
             return super().on_message(event)
-        if isinstance(message, Survivors):
+        if isinstance(message, Survivors):  # it comes after the update was sent, which has ended the round here
             number = self._last_round
         else:
             number = self._round.round if self._round is not None else -1
@@ -59,6 +62,7 @@ class SecureClientRole(FederatedClient):
         return []
 
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
+        """Begin a round with the exchange of keys, where the base class would begin the local steps."""
         assert self._round is not None
         self._steps = steps
         self._done = set()

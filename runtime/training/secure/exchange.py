@@ -3,6 +3,9 @@
     keys ──all, or enough in time──► shares ──all, or enough in time──► updates ──ask()──► revealing ──threshold──► revealed
       └──────────────── fewer than the threshold in time ─────────────────┴──────────────────┴──► lost, with a reason
 
+Each client splits the secrets of its masks into shares, and seals (encrypts) a share for each other client. The survivors are the clients
+whose updates arrive. When `threshold` of them have revealed their shares, the server can remove the masks from the sum.
+
 A client that misses a step is out of the round, and so is one that restarts during it, because its secrets are lost. Repeated messages and
 those of another step or round are ignored.
 Source: Bonawitz et al., CCS 2017, figure 4.
@@ -35,10 +38,14 @@ from drlctl.runtime.transport.frames import count_frame_bytes
 
 ExchangePhase = Literal["keys", "shares", "updates", "revealing", "revealed", "lost"]
 Loss = Literal["too_few_keys", "too_few_shares", "too_few_revealed"]
+"""The reason why an exchange has failed."""
 
 
 class MaskExchange:
-    """The server's side of one round. `examples` lists the sampled clients in order; `peer_of` returns a client's current connection."""
+    """The server's side of one round.
+
+    `number`: the round. `examples`: each sampled client -> its number of examples. `peer_of` returns a client's current connection.
+    """
 
     def __init__(
         self,

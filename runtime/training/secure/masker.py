@@ -1,10 +1,14 @@
 """Masking of weighted updates over several rounds, and unmasking of their mean.
 
+In secure aggregation, each client hides its vector under random masks, which the server can remove only from the sum.
+The clients of a round have numbers. They exchange keys, and secret shares that are sealed (encrypted) for each other.
+The survivors are the clients whose masked vectors arrive. They reveal the shares with which the server removes the masks.
+
 Each client adds w_i x_i, its update times its weight in (0, 1]. The weighted mean is the sum over the survivors divided by the sum of their
 weights. In 32-bit fixed point, a client declines unless |w_i x_i| <= LARGEST. With K clients the rounding error of one summand is about
 LARGEST K / 2^32, 3e-8 for 8 clients.
 
-Running statistics have the scale of the data, so each travels as several digits, whose sums are exact.
+The running statistics of batch normalisation can exceed LARGEST, so each travels as several digits, whose sums are exact.
 
 A client's `MaskingTrainer` (trainer.py) uses `Masker`. The server's `UnmaskingTrainer` uses `read_masked` and `unmask_mean`.
 """
@@ -38,7 +42,10 @@ PLACES = 2.0 ** np.array([40, 20, 0, -20, -40])
 
 
 def count_masked(job: FitJob, num_parameters: int, num_trained: int) -> tuple[int, int, int]:
-    """The lengths of the three parts of a masked vector: outcomes of the classes, trained weights, digits of running statistics."""
+    """The lengths of the three parts of a masked vector: outcomes of the classes, trained weights, digits of running statistics.
+
+    A class has four outcomes. They count its examples by whether the model is right before the job, and whether it is after the job.
+    """
     return 4 * len(job.data.classes), num_trained, len(PLACES) * (num_parameters - num_trained)
 
 
@@ -65,33 +72,33 @@ class Masker:
         """The next message to the server. A `Round` creates new secrets."""
         job = message.job
         client = message.client
-        number = message.round
+        round_number = message.round
         match message:
             case Round():
-                return MaskKeys(job=job, client=client, round=number, keys=self._begin(message))
+                return MaskKeys(job=job, client=client, round=round_number, keys=self._begin(message))
             case KeyBook():
-                return KeyShares(job=job, client=client, round=number, sealed=self._get_client(number).share_keys(message.keys))
+                return KeyShares(job=job, client=client, round=round_number, sealed=self._get_client(round_number).share_keys(message.keys))
             case Survivors():
-                answer = self._get_client(number).unmask(message.numbers)
+                answer = self._get_client(round_number).unmask(message.numbers)
                 return Revealed(
                     job=job,
                     client=client,
-                    round=number,
+                    round=round_number,
                     mask_keys={owner: share.y for owner, share in answer.mask_keys.items()},
                     own_seeds={owner: share.y for owner, share in answer.own_seeds.items()},
                 )
 
-    def mask(self, update: Vector, number: int, sealed: Mapping[int, bytes], num_statistics: int = 0) -> Payload:
-        """The update of round `number`, weighted and masked, with its last `num_statistics` values as digits.
+    def mask(self, update: Vector, round_number: int, sealed: Mapping[int, bytes], num_statistics: int = 0) -> Payload:
+        """The update of a round, weighted and masked, with its last `num_statistics` values as digits.
 
-        The payload is int32 with the bits of uint32.
+        `sealed`: the shares that the other clients have sent to this one. The payload is int32 with the bits of uint32.
         """
         values, rest = np.split(update.astype(np.float64) * self._weight, [update.size - num_statistics])
         digits = []
         for place in PLACES:
             digits.append(np.trunc(rest / place) * UNIT)
             rest = np.fmod(rest, place)
-        masked = self._get_client(number).mask(np.concatenate([values, *digits]), sealed)
+        masked = self._get_client(round_number).mask(np.concatenate([values, *digits]), sealed)
         return pack_weights([masked.view(np.int32)])
 
     def _begin(self, message: Round) -> KeyPair:
@@ -105,9 +112,9 @@ class Masker:
         self._weight = place.weight
         return self._client.get_public_keys()
 
-    def _get_client(self, number: int) -> SecureClient:
-        if self._client is None or number != self._round:
-            raise InvalidInput(f"this client has no secrets of round {number}")
+    def _get_client(self, round_number: int) -> SecureClient:
+        if self._client is None or round_number != self._round:
+            raise InvalidInput(f"this client has no secrets of round {round_number}")
         return self._client
 
 

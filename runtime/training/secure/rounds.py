@@ -1,4 +1,8 @@
-"""Rounds with secure aggregation: clients exchange keys and shares first, and the server unmasks the closed round's sum."""
+"""Rounds with secure aggregation: clients exchange keys and shares first, and the server unmasks the closed round's sum.
+
+Each client hides its update under random masks, and gives the other clients shares of its secrets. From enough shares, the server can
+remove the masks from the sum, also if some clients drop out. `Rounds` collects the updates, and `MaskExchange` the keys and shares.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from drlctl.runtime.training.secure.exchange import MaskExchange
 
 
 class SecureRounds(Rounds):
-    """Rounds with masked updates. `exchange` is the masking protocol of the current round.
+    """Rounds with masked updates. `exchange` is the masking protocol of the current round; None if it masks nothing.
 
     Every step needs a threshold of clients: more than half of them, and at least MIN_HIDDEN.
     """
@@ -30,10 +34,10 @@ class SecureRounds(Rounds):
     @property
     def failure(self) -> str:
         """Reason for the failed round."""
-        loss = self.exchange.loss if self.exchange is not None else None
-        if loss is None:
+        reason = self.exchange.loss if self.exchange is not None else None
+        if reason is None:
             return super().failure
-        return f"secure aggregation failed: {loss}"
+        return f"secure aggregation failed: {reason}"
 
     @property
     def deadline_at_s(self) -> float:
@@ -65,11 +69,12 @@ class SecureRounds(Rounds):
     # ------------------------------------------------------------ differences from other rounds
 
     def _on_drawn(self, message: Round, drawn: Sequence[str], at_s: float) -> None:
-        if message.scoring == "only":
+        """Begin the masking protocol with the clients that were drawn for this round, before they get the weights."""
+        if message.scoring == "only":  # the clients only evaluate the weights, and send no update
             self.exchange = None
             return
         examples = cap_claimed_examples({name: self._members[name].num_examples for name in drawn}, self._job.max_claim)
-        if message.scoring == "compare":  # outcomes are summed without weights
+        if message.scoring == "compare":  # the clients send counts of right answers in place of updates, and all count equally
             examples = dict.fromkeys(drawn, 1)
         threshold = self._quorum(len(drawn))
         self.exchange = MaskExchange(
@@ -77,6 +82,7 @@ class SecureRounds(Rounds):
         )  # fmt: skip
 
     def _masking(self, client: str) -> Masking | None:
+        """The masking settings that the client gets with the round: its number and weight, the number of clients, and the threshold."""
         if self.exchange is None:
             return None
         return self.exchange.place(client)
@@ -85,6 +91,7 @@ class SecureRounds(Rounds):
         return max(super()._quorum(num_drawn), num_drawn // 2 + 1, MIN_HIDDEN)
 
     def _leave_out(self, at_s: float) -> None:
+        """Let the open round stop waiting for the clients that have dropped out of the masking protocol."""
         if self.exchange is not None and self._open is not None:
             for name in self.exchange.gone:
                 self._open.state.give_up_on(name, at_s)

@@ -1,6 +1,12 @@
 """The server with secure aggregation: between a round's last update and its aggregation, clients unmask the sum.
 
 a round:  open ─► closed ─► Survivors ─► Revealed from a threshold ─► Unmask ─► record ─► Save ─► next
+
+Clients mask their updates, and hold shares of each other's secrets. The server names the Survivors, whose updates count. When a
+threshold of clients has Revealed their shares, it can remove the masks from the sum.
+
+A job on the clients' own data ends with a round in which they compare its first weights with its last (`_is_comparing`). That round sums
+outcomes in place of updates: for each class, the numbers of examples that both, one or neither of the two versions get right.
 """
 
 from __future__ import annotations
@@ -29,12 +35,12 @@ class SecureServer(FederatedServer):
         """Handle masking messages, and pass all others to FederatedServer."""
         if isinstance(event.message, MaskKeys | KeyShares | Revealed):
             if event.source == "down":
-                return [*self._masked.on_masking(event), *self._advance(event.at_s)]
+                return [*self._secure_rounds.on_masking(event), *self._advance(event.at_s)]
             return []
         return super().on_message(event)
 
     @property
-    def _masked(self) -> SecureRounds:
+    def _secure_rounds(self) -> SecureRounds:
         assert isinstance(self._rounds, SecureRounds)
         return self._rounds
 
@@ -42,7 +48,8 @@ class SecureServer(FederatedServer):
         return SecureRounds(self._job, clients, num_parameters, self._ports)
 
     def _advance(self, at_s: float) -> list[Instruction]:
-        exchange = self._masked.exchange
+        """While an aggregation is held back, follow the round's exchange of keys and shares. Its phase `lost` means that it has failed."""
+        exchange = self._secure_rounds.exchange
         waiting = self._waiting
         if waiting is None or exchange is None:
             return super()._advance(at_s)
@@ -53,11 +60,15 @@ class SecureServer(FederatedServer):
             self._waiting = self._collected = None
             if self._is_comparing:
                 return self._on_scored(at_s)
-            return self._retry(at_s, self._masked.failure)
+            return self._retry(at_s, self._secure_rounds.failure)
         return []
 
     def _on_scored(self, at_s: float) -> list[Instruction]:
-        """Unmask the summed outcomes first. Try only once, because two sums over different clients would reveal their difference."""
+        """Go on after the clients have evaluated the weights. In the comparing round, first unmask the sum of their outcomes.
+
+        This method then runs again when the unmasking has ended. A failed one is not repeated, because two sums over different clients
+        would reveal their difference.
+        """
         if self._is_comparing and self._rounds.phase == "closed":
             return self._aggregate(at_s)
         return super()._on_scored(at_s)
@@ -73,18 +84,18 @@ class SecureServer(FederatedServer):
         """Hold the aggregation back, and ask the clients whose updates count to reveal their shares."""
         (task,) = super()._aggregate(at_s)
         assert isinstance(task, Aggregate)
-        assert self._masked.exchange is not None
+        assert self._secure_rounds.exchange is not None
         assert self._collected is not None
         self._waiting = task
-        return self._masked.exchange.ask(self._collected.clients, at_s)
+        return self._secure_rounds.exchange.ask(self._collected.clients, at_s)
 
     def _record(self, collected: Collected, result: Aggregated, at_s: float) -> RoundRecord:
         """The record of the round, with the cost of masking. Its bytes are added to (uplink, WAN) in both directions."""
         record = super()._record(collected, result, at_s)
-        assert self._masked.exchange is not None
-        cost = self._masked.exchange.get_cost()
+        assert self._secure_rounds.exchange is not None
+        cost = self._secure_rounds.exchange.get_cost()
         by_wan = self._job.root == "cloud"
-        up, down = ((uplink + more, wan + more if by_wan else 0) for (uplink, wan), more in (
+        up, down = ((uplink + added, wan + added if by_wan else 0) for (uplink, wan), added in (
             (record.up_bytes, cost.up_bytes), (record.down_bytes, cost.down_bytes)
         ))  # fmt: skip
         return msgspec.structs.replace(record, masking=cost, up_bytes=up, down_bytes=down)

@@ -1,4 +1,8 @@
-"""The trainer of a client with secure aggregation, which masks its updates."""
+"""The trainer of a client with secure aggregation, which masks its updates.
+
+The last round of a job may compare the trained weights with the first ones. The client then sends "outcomes" in place of an update: for
+each class, how many of its held-back examples get the right answer from neither version, only the new one, only the old one, or both.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +24,14 @@ class MaskingTrainer(ClientTrainer):
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
         super().__init__(prepare, after_step)
         self._sizes = count_masked(prepare.job, self.prepared.num_parameters, flat.count_trainable(self._network))
-        """Lengths of the parts of a masked vector: (outcomes, trained weights, digits of running statistics)."""
+        """Lengths of the parts of a masked vector: (outcomes, trained weights, digits of running statistics).
+
+        A running statistic may be too large for one masked value, so `Masker` splits it into several digits.
+        """
         self._masker = Masker(sum(self._sizes))
 
     def answer_masking(self, task: AnswerMasking) -> MaskingAnswered:
-        """The next masking message. Raises the errors of `Masker`."""
+        """The client's answer to the server's next step of the masking protocol. Raises the errors of `Masker`."""
         return MaskingAnswered(job=task.job, round=task.round, message=self._masker.answer(task.message))
 
     def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:
@@ -35,6 +42,7 @@ class MaskingTrainer(ClientTrainer):
 
     def _report_outcomes(self, outcomes: np.ndarray, task: LocalSteps) -> LocalDone:
         """Mask the outcomes like an update, because they reveal how many examples of each class this client has."""
+        # UNIT scales the counts down into the range that can be masked, and keeps them exact.
         values = np.pad(outcomes.ravel() * UNIT, (0, sum(self._sizes) - outcomes.size))
         return LocalDone(
             job=task.job,

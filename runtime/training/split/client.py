@@ -1,7 +1,9 @@
 """The client in split learning: runs the layers before the cut, and exchanges activations and gradients.
 
 Join ──part──► SplitTask ─► activations ──gradients──► SplitTask ─► activations of the next step ──► ... ─► part ──done
-Each message is called a leg. The `part` is the weights of the layers before the cut. split/tasks.py lists the answer to each leg.
+The field `leg` of a message is its kind. A `part` has the weights of the layers before the cut. A SplitTask asks the training thread
+for the answer to a message, and has that message's leg as its `segment`.
+If the labels stay on the device, the server answers `activations` with `logits`, and gets `logit_gradients` before it sends `gradients`.
 
 A message without an answer is sent again unchanged, and the server computes it once. The client accepts only the answer to its last
 message, so no gradient is applied twice.
@@ -38,10 +40,13 @@ class _ClientRound:
     resend_at_s: float = math.inf
     give_up_at_s: float = math.inf
     transfer: int = -1
+    """The transfer id of the last message; -1 if it could not be sent."""
     compute_s: float = 0.0
     transfer_s: float = 0.0
+    """Sum of the waits for the server's answers, without the time that the server held each message (its `dwell_s`)."""
     sent_bytes: int = 0
     sending_s: float = 0.0
+    """Sum of the times in which the radio sent, for the energy."""
 
 
 class SplitClient(RoleBase):
@@ -73,9 +78,10 @@ class SplitClient(RoleBase):
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the computed answer."""
         current = self._current
-        if not isinstance(result, SplitDone) or current is None or current.sent is not None or not _answers(result, current.heard):
+        if not isinstance(result, SplitDone) or current is None or current.sent is not None or not _is_result_for(result, current.heard):
             return []
         current.compute_s += result.compute_s
+        # None is an error, and "weights" and "update" occur only at the server.
         if result.answer is None or result.answer == "weights" or result.answer == "update":  # noqa: PLR1714  # mypy narrows by these
             return self._give_up(current, result.error or f"unexpected result {result.answer}", at_s)
         current.sent = SplitStep(
@@ -187,7 +193,7 @@ class SplitClient(RoleBase):
         return {"compute_s": current.compute_s, "transfer_s": current.transfer_s, "dwell_s": at_s - current.began_at_s, "joules": joules}
 
 
-def _answers(done: SplitDone, heard: SplitStep) -> bool:
+def _is_result_for(done: SplitDone, heard: SplitStep) -> bool:
     return (done.round, done.segment, done.step) == (heard.round, heard.leg, heard.step)
 
 

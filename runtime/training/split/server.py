@@ -3,7 +3,9 @@
 server ──Round (all weights)──► SplitTask ─► part down ──activations──► SplitTask ─► gradients down ──► ... ──part──► SplitTask
        ◄────────────────────────────── Contribution (the update of all) ◄── update ◄──────────────────────────────────────┘
 A leg is one message between a client and the split server. The `part` is the weights of the stages before the cut. The split server sends
-it down at the start of a round, and gets it back trained at the end. split/tasks.py lists the answer to each leg.
+it down at the start of a round, and gets it back trained at the end. In each step it answers `activations` with `gradients`.
+If the labels stay on the client, `logits` go down and `logit_gradients` come up in between.
+A `Segment` is here the kind of a SplitTask's input or answer: a leg, the round's `weights`, or its `update`.
 
 The server above sees ordinary federated clients with whole networks. If a client falls silent, or one of its steps fails, Declined is sent
 up and down.
@@ -39,20 +41,23 @@ class SplitSession:
     round: Round
     weights: Payload
     arrived_at_s: float
+    """Arrival of the Round from the server above."""
     busy: bool = True
     """Whether the trainer is processing the last message."""
     heard: tuple[int, Segment] = (0, "weights")
-    """Step and segment of the last message received."""
+    """Step and segment of the last message given to the trainer. At first that is the Round with its weights."""
     heard_at_s: float = 0.0
     due: tuple[int, Leg] = (0, "activations")
     """Step and leg of the next expected message."""
     reply: SplitStep | None = None
+    """The last answer to the client, kept for a repetition."""
     reply_payload: Payload = NO_PAYLOAD
     alive_at_s: float = 0.0
     """Time of the last message from the client, or of the last answer to it."""
     sent_at_s: float = 0.0
+    """Time at which `reply` was last sent."""
     handed_at_s: float = 0.0
-    """Time at which the client's part of the weights was sent."""
+    """Time at which the client's part of the weights was first sent."""
     losses: dict[int, float] = field(default_factory=dict)
     compute_s: float = 0.0
     up_bytes: int = 0
@@ -112,6 +117,7 @@ class SplitSession:
 
         Transfers are those between the client and the split server. The compute time is the sum of both sides.
         """
+        # The time that the part spent on the link, down and back up. `dwell_s` is the time that the client had it.
         handing_s = max(0.0, self.heard_at_s - self.handed_at_s - self.device.get("dwell_s", 0.0))
         return {
             "loss": float(np.mean(list(self.losses.values()))) if self.losses else float("nan"),
@@ -224,7 +230,7 @@ class SplitServerRole(RoleBase):
         session = self._sessions.get(message.client)
         if message.round == (session.round.round if session is not None else client.finished):
             return out  # a repeated message of the current or last round
-        self._num_rounds = max(self._num_rounds, message.round)
+        self._num_rounds = message.num_rounds + 1
         return [*out, self._begin(message.client, message, event.payload, event.at_s)]
 
     def _begin(self, client: str, message: Round, weights: Payload, at_s: float) -> Instruction:

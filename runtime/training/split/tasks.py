@@ -1,10 +1,15 @@
-"""Tasks of split learning: process one message (leg) of the exchange between client and split server.
+"""Tasks for the training thread in split learning. Each task takes one message between client and split server, and computes the answer.
 
-         input                 output                        input                 output
-server   weights (all)         part                 device   part                  activations of step 0
-server   activations           gradients, or logits device   gradients             activations of the next step, or part
-server   logit_gradients       gradients            device   logits                logit_gradients
-server   part                  update (all)
+Such a message is a leg. The client trains the layers before the cut, and the leg `part` has their weights.
+
+    side     message            answer
+    server   weights            part
+    client   part               activations of step 0
+    server   activations        gradients; logits if the labels stay on the client
+    client   logits             logit_gradients
+    server   logit_gradients    gradients
+    client   gradients          activations of the next step; part after the last step
+    server   part               update
 """
 
 from __future__ import annotations
@@ -16,7 +21,8 @@ from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.transport.codecs.payload import Payload
 
 Segment = Leg | Literal["weights", "update"]
-"""A leg, or one end of a client's round at the split server: the whole network's `weights` come in, and its `update` goes out."""
+"""Here the kind of a message, not stages of a network. It is a leg, or one end of a client's round at the split server: the whole network's
+`weights` come in, and its `update` goes out."""
 
 
 class SplitTask(TrainingTask, frozen=True, kw_only=True):
@@ -41,6 +47,7 @@ class SplitDone(TrainingResult, frozen=True, kw_only=True):
     answer: Segment | None = None
     """None after an error."""
     answer_step: int = 0
+    """The step to which the answer belongs. It is `step` + 1 for the answer to `gradients`."""
     payload: Payload = Payload()
     parameters: bytes = b""
     """The compressor's header as msgpack, if the answer is `update`."""

@@ -3,6 +3,14 @@
 Every client starts a round with the same weights and its own velocities, on both sides, and the updates of all clients are averaged. This
 is SplitFedV1, and step by step equivalent to FedAvg with the same clients and whole networks. A repeated round restarts from the velocities
 and examples of its first attempt, so that no step counts twice.
+
+A task's `segment` is the kind of its input, and not a range of stages. `part` is the weights of the layers before the cut. In a round:
+    server   weights of the whole network -> part
+    device   part -> activations                    then, tau times:
+    server   activations -> gradients               if the labels stay on the device: by way of logits and logit_gradients
+    device   gradients -> activations               after the last step: -> the trained part
+    server   part -> update of the whole network
+
 Source: Thapa et al., "SplitFed: When Federated Learning Meets Split Learning", AAAI 2022 (arXiv:2004.12088), algorithm 1.
 """
 
@@ -161,14 +169,14 @@ class _ServedClient:
         self._network = make_job_network(job)
         self._front, self._back = split_model(self._network, job.cut)
         self._half = SplitHalf(self._back, job.local, path)
-        self._start = np.zeros(0, dtype=np.float32)
+        self._first_weights = np.zeros(0, dtype=np.float32)
 
     def answer(self, task: SplitTask) -> SplitDone:
         tensors = tuple(unpack(task.payload).tensors)
         match task.segment:
             case "weights":
-                self._start = _get_only_tensor(tensors)
-                flat.from_vector(self._network, self._start)
+                self._first_weights = _get_only_tensor(tensors)
+                flat.from_vector(self._network, self._first_weights)
                 self._half.begin(task.round, flat.to_vector(self._back))
                 return make_answer(task, "part", pack_weights([flat.to_vector(self._front)]))
             case "activations" if self._job.labels_stay:
@@ -187,7 +195,7 @@ class _ServedClient:
     def _update(self, task: SplitTask, part: np.ndarray) -> SplitDone:
         """The round's update of the whole network, encoded for a Contribution."""
         flat.from_vector(self._front, part)
-        update = flat.to_vector(self._network) - self._start
+        update = flat.to_vector(self._network) - self._first_weights
         written = self._codec.write(update, None, number=task.round, sent_round=-1)  # split jobs use stateless compressors
         self._half.save()
         return msgspec.structs.replace(make_answer(task, "update", written.payload), parameters=written.parameters)

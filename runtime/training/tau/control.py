@@ -1,4 +1,8 @@
-"""Controllers of the local steps per round (tau), as pure functions of state and round report."""
+"""Controllers of the local steps per round (tau), as pure functions of state and round report.
+
+The loss surface is three estimates from the clients: how steep the loss is, how curved, and how much the clients' gradients differ.
+From them, `compute_objective` gives G(t), a bound on the final loss if each round has t local steps.
+"""
 
 from __future__ import annotations
 
@@ -82,22 +86,18 @@ def _spend(state: TauState, report: RoundReport, budget: float, reserve: float, 
 
 
 class FixedTau(msgspec.Struct, frozen=True, kw_only=True):
-    """The baseline controller, which keeps tau fixed. Only the last round may be shorter, to stay within the budget.
-
-    A decision may replace the tau in the state.
-    """
+    """The baseline controller, which keeps tau fixed. A decision may replace the tau in the state."""
 
     tau: int
-    budget: float = math.inf
 
     def start(self) -> TauState:
         """The configured tau."""
         return TauState(tau=self.tau)
 
     def next(self, state: TauState, report: RoundReport) -> TauState:
-        """The same tau as long as the budget lasts. Discards a diverged round."""
+        """The same tau. Discards a diverged round."""
         discard = report.surface is not None and not report.surface.is_finite()
-        return _spend(msgspec.structs.replace(state, discard=discard), report, self.budget, 0.0, state.tau)
+        return msgspec.structs.replace(state, discard=discard, spent=state.spent + report.spent)
 
 
 class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):

@@ -140,6 +140,7 @@ def test_a_source_that_cannot_be_read_is_an_error_without_its_password(tmp_path:
         next(follow_frames(address))
     others = ("http://a/b?user=me@x.org&pwd=s3c", "rtsp://a/user=me&password=s3c", "RTMPS://me:s3c/ret@a/b")
     assert "s3c" not in str(refused.value) + "".join(map(hide_password, (address, *others)))
+    assert hide_password("rtsp://admin:1234#x@camera/live") == "rtsp://..."
     write_video(tmp_path / "private.mkv", [tomato()])
     (tmp_path / "playlist.mp4").write_text("ffconcat version 1.0\nfile private.mkv\n")
     for name in ("playlist.mp4", "missing.mp4"):

@@ -1,4 +1,10 @@
-"""The client in secure aggregation: key exchange, secret sharing, masking and unmasking."""
+"""The client in secure aggregation: key exchange, secret sharing, masking and unmasking.
+
+A client adds masks to its vector of P values: one from its own seed, and one for each other client, on which the two agree by their
+mask keys. The masks of a pair cancel in the sum. The survivors are the clients whose masked vectors have reached the server.
+Each client also gives the others Shamir shares of its seed and its mask key, so that the server can remove the masks that remain.
+These shares pass the server, so they are sealed (encrypted) for their recipient. __init__.py has the whole protocol and its source.
+"""
 
 from __future__ import annotations
 
@@ -78,15 +84,15 @@ class SecureClient:
         self._mask_key = entropy(KEY_BYTES)
         self._own_seed = entropy(KEY_BYTES)
         self._keys: dict[int, KeyPair] = {}
-        self._kept: dict[int, SharePair] = {}
-        self._due = "share_keys"
+        self._held_shares: dict[int, SharePair] = {}
+        self._due_step = "share_keys"
 
     def get_public_keys(self) -> KeyPair:
         """Return this client's public keys, which the server relays to all clients."""
         return KeyPair(seal=derive_public_key(self._seal_key), mask=derive_public_key(self._mask_key))
 
     def share_keys(self, keys: Mapping[int, KeyPair]) -> dict[int, bytes]:
-        """Seal shares for each other client that sent keys (U1). Raises RoundFailed if U1 is below the threshold."""
+        """Seal shares for each other client that sent keys. Raises RoundFailed if fewer clients than the threshold sent keys."""
         self._advance("share_keys", next_step="mask")
         self._require(keys, "sent keys")
         self._keys = dict(keys)
@@ -94,17 +100,17 @@ class SecureClient:
         of_key = split_secret(self._mask_key, config.num_clients, config.threshold, self._entropy)
         of_seed = split_secret(self._own_seed, config.num_clients, config.threshold, self._entropy)
         pairs = {number: SharePair(mask_key=of_key[number - 1], own_seed=of_seed[number - 1]) for number in keys}
-        self._kept[self._number] = pairs.pop(self._number)
+        self._held_shares[self._number] = pairs.pop(self._number)
         return {
             peer: seal(self._derive_seal_key(peer), msgspec.msgpack.encode(pair), sender=self._number, recipient=peer)
             for peer, pair in pairs.items()
         }
 
     def mask(self, vector: np.ndarray, sealed: Mapping[int, bytes]) -> Masked:
-        """The masked vector y_u, uint32 [P]. `sealed` has the shares that each other client of U2 sealed for this one.
+        """The masked vector, uint32 [P]. `sealed` has the shares that other clients sealed for this one, by sender.
 
-        Raises RoundFailed if U2 is below the threshold, MalformedMessage for shares that cannot be decrypted, InvalidTensor for a bad
-        vector.
+        Raises RoundFailed if fewer clients than the threshold have shared their keys, MalformedMessage for shares that cannot be
+        decrypted, InvalidTensor for a bad vector.
         """
         if vector.shape != (self._config.num_parameters,):
             raise InvalidTensor(f"vector to mask has shape {vector.shape}, expected ({self._config.num_parameters},)")
@@ -112,8 +118,8 @@ class SecureClient:
         for peer, box in sealed.items():
             if peer == self._number or peer not in self._keys:
                 raise MalformedMessage(f"got shares from client {peer}, expected only other clients that sent keys")
-            self._kept[peer] = self._open(peer, box)
-        self._require(self._kept, "shared their keys")
+            self._held_shares[peer] = self._open(peer, box)
+        self._require(self._held_shares, "shared their keys")
         total: Masked = self._config.make_fixed_point().quantise(vector) + expand(self._own_seed, self._config.num_parameters)
         for peer in sealed:
             mask = expand(agree(self._mask_key, self._keys[peer].mask, b"mask"), self._config.num_parameters)
@@ -121,14 +127,16 @@ class SecureClient:
         return total
 
     def unmask(self, survivors: Collection[int]) -> Unmasking:
-        """Reveal shares of the survivors' own seeds and of the other clients' mask keys. Raises RoundFailed for too few survivors (U3)."""
+        """Reveal shares of the survivors' own seeds and of the other clients' mask keys. Raises RoundFailed for too few survivors."""
         self._advance("unmask", next_step="no further step")
-        if not set(survivors) <= set(self._kept):
-            raise MalformedMessage(f"survivors must be among the clients that shared keys, {sorted(self._kept)}; got {sorted(survivors)}")
+        if not set(survivors) <= set(self._held_shares):
+            raise MalformedMessage(
+                f"survivors must be among the clients that shared keys, {sorted(self._held_shares)}; got {sorted(survivors)}"
+            )
         self._require(survivors, "sent a masked vector")
         return Unmasking(
-            mask_keys={peer: pair.mask_key for peer, pair in self._kept.items() if peer not in survivors},
-            own_seeds={peer: pair.own_seed for peer, pair in self._kept.items() if peer in survivors},
+            mask_keys={peer: pair.mask_key for peer, pair in self._held_shares.items() if peer not in survivors},
+            own_seeds={peer: pair.own_seed for peer, pair in self._held_shares.items() if peer in survivors},
         )
 
     def _derive_seal_key(self, peer: int) -> bytes:
@@ -145,9 +153,9 @@ class SecureClient:
         return pair
 
     def _advance(self, step: str, *, next_step: str) -> None:
-        if self._due != step:
-            raise InvalidInput(f"secure client {self._number}: expected {self._due}, got {step}; create a new client for each round")
-        self._due = next_step
+        if self._due_step != step:
+            raise InvalidInput(f"secure client {self._number}: expected {self._due_step}, got {step}; create a new client for each round")
+        self._due_step = next_step
 
     def _require(self, members: Collection[int], what: str) -> None:
         if len(members) < self._config.threshold or self._number not in members:

@@ -1,4 +1,9 @@
-"""The server in secure aggregation: removes the masks from the sum of the clients' vectors."""
+"""The server in secure aggregation: removes the masks from the sum of the clients' vectors.
+
+Each client adds a mask from its own seed, and one mask for each other client, which cancels against that client's in the sum. It has given
+the others secret shares of its seed and of its mask key. The survivors are the clients whose masked vectors have arrived.
+From the shares that they reveal, the server rebuilds each survivor's seed, and the key of each dropped client, whose masks did not cancel.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +28,8 @@ def remove_masks(
 ) -> np.ndarray:
     """The sum of the survivors' vectors, float64 [P], exact for their quantised values.
 
-    `keys` are the clients' public keys (U1), and `sharers` are the clients that sent shares (U2). `masked` has the vectors of the
-    survivors (U3, a subset of U2), and `revealed` has the shares from the survivors that answered.
+    `keys` are the clients' public keys, and `sharers` are the clients that sent shares. `masked` has the vectors of the
+    survivors, and `revealed` has the shares from the survivors that answered.
     Raises RoundFailed for fewer than `threshold` masked vectors or answers, MalformedMessage for shares that do not give a key.
     """
     if min(len(masked), len(revealed)) < config.threshold:

@@ -115,14 +115,7 @@ def test_what_a_surface_takes_is_no_step_s() -> None:
     assert make_round_report(4, 10.0, 3.0, surface) == RoundReport(step_cost=2.0, aggregation_cost=5.0, spent=13.0, surface=surface)
 
 
-def test_fixed_tau_stays_until_its_budget_ends() -> None:
-    """5, 5, then the 3 steps that the budget still allows, then the end."""
-    controller = FixedTau(tau=5, budget=16.0)
-    state, seen = controller.start(), []
-    while not state.finished:
-        seen.append(state.tau)
-        state = controller.next(state, report_of(None, spent=state.tau * 1.0 + 1.0, step=1.0, aggregation=1.0))
-    assert seen == [5, 5, 3]
+def test_fixed_tau_has_no_budget() -> None:
     assert not FixedTau(tau=5).next(FixedTau(tau=5).start(), report_of(spent=1e9)).finished
 
 
