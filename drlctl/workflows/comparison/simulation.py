@@ -11,6 +11,7 @@ names the policy that decides the requests.  LEARNED stands there for the given 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
@@ -126,14 +127,18 @@ def evaluate_simulated(
     save_profile(profile, folder.profile)
     simulator, results = simulate_parts(_split_episodes(whole) if ray else [whole], ray=ray, progress=progress)
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
-    if scenario.goals.has_prices:
-        catalogue = build_catalogue_costs(scenario, profile)  # as after a release with these goals
-        # The goals are checked with the first bundle, or else with the generalist, which is the pretrained agent.
-        bundle = next(iter(whole.bundles.values()), make_generalist(catalogue).bundle)
-        policy = BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, catalogue)))
-        summary = msgspec.structs.replace(summary, goals=tuple(check_goals(evaluated, profile, policy, progress)))
+    if scenario.goals.has_prices or scenario.allowance.watched_share:
+        make_policy = partial(_make_released_policy, next(iter(whole.bundles.values()), None), profile)
+        summary = msgspec.structs.replace(summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress)))
     write_json(folder.summary, summary)
     return folder, summary
+
+
+def _make_released_policy(bundle: Bundle | None, profile: Profile, scenario: Scenario) -> BundlePolicy:
+    """The bundle, or else the generalist, as it decides after a release with the scenario's goals."""
+    catalogue = build_catalogue_costs(scenario, profile)
+    bundle = bundle or make_generalist(catalogue).bundle
+    return BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, catalogue)))
 
 
 def simulate_parts(

@@ -1,12 +1,13 @@
 """The check of goals in the simulator: whether a policy meets them, and what each goal costs.
 
 `check_goals` simulates the policy with the scenario's goals.  It then changes one goal at a time: it leaves the goal out, or multiplies
-a budget by each of `FACTORS`.  `report_goals` shows these rows in the report of a simulated comparison.
+its limit by each of `FACTORS`.  `report_goals` shows these rows in the report of a simulated comparison.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import itertools
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,14 +18,14 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.goal_prices import run_goals
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Block, Grid, Plot, Text
-from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, summarise_goals
+from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, GoalView, summarise_goals
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-BUDGETS = ("traffic_bytes", "energy_joules")
+LIMITS = ("changed_answers", "traffic_bytes", "energy_joules")
 FACTORS = (0.25, 0.5, 2.0, 4.0)
 FIRST_SEED = 750_000
 
@@ -42,21 +43,29 @@ class GoalRow(msgspec.Struct, frozen=True):
     """Goal -> state -> the number of simulated devices in that state."""
 
 
-def check_goals(scenario: Scenario, profile: Profile, policy: BatchPolicy, progress: Progress) -> list[GoalRow]:
-    """A row for the given goals, and then one for each change."""
-    goals = scenario.goals
-    changes = [("in_time", 0.0), *((name, factor) for name in BUDGETS for factor in (*FACTORS, 0.0))]
-    cases = {("", 1.0): goals}
-    cases |= {
-        (name, factor): replace(goals, **{name: factor * limit or None}) for name, factor in changes if (limit := getattr(goals, name))
-    }
+def check_goals(scenario: Scenario, profile: Profile, make_policy: Callable[[Scenario], BatchPolicy], progress: Progress) -> list[GoalRow]:
+    """A row for the given goals, and then one for each change.
+
+    The limit on changed answers counts as met, because a policy has only the choices whose evidence keeps it.
+    """
+    cases = {("", 1.0): scenario} | _vary_goals(scenario)
     rows: list[GoalRow] = []
     for change, changed in cases.items():
         progress("checking the goals", len(rows) / len(cases))
-        run = run_goals(replace(scenario, goals=changed), profile, policy, FIRST_SEED)
-        summaries = summarise_goals({str(index): views for index, views in enumerate(run.devices)})
+        run = run_goals(changed, profile, make_policy(changed), FIRST_SEED)
+        kept = (GoalView("changed_answers", "met", share, 0.0),) if (share := changed.allowance.watched_share) else ()
+        summaries = summarise_goals({str(index): views + kept for index, views in enumerate(run.devices)})
         rows.append(GoalRow(*change, run.latency_s, run.in_time, {one.worst.name: one.num_devices for one in summaries}))
     return rows
+
+
+def _vary_goals(scenario: Scenario) -> dict[tuple[str, float], Scenario]:
+    cases = {}
+    for name, factor in (("in_time", 0.0), *itertools.product(LIMITS, (*FACTORS, 0.0))):
+        limit = getattr(scenario.goals, name)
+        if limit and (name != "changed_answers" or max(limit, factor * limit) < 1):
+            cases[name, factor] = replace(scenario, goals=replace(scenario.goals, **{name: factor * limit or None}))
+    return cases
 
 
 def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
@@ -77,8 +86,8 @@ def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
         rows=tuple(_list_cells(row, given) for row in rows),
         name="goals",
     )
-    caption = "Mean latency and missed deadlines with smaller and larger budgets."
-    return [Text(lines), grid, Plot(name="goals", title="What the budgets cost", caption=caption, draw=partial(_draw, rows))]
+    caption = "Mean latency and missed deadlines with smaller and larger limits."
+    return [Text(lines), grid, Plot(name="goals", title="What the limits cost", caption=caption, draw=partial(_draw, rows))]
 
 
 def _list_cells(row: GoalRow, given: GoalRow) -> tuple[str, ...]:
@@ -92,7 +101,7 @@ def _draw(rows: Sequence[GoalRow]) -> Figure | None:
 
     figure = Figure(figsize=(COLUMN_INCHES, 3.2))
     latency, misses = figure.subplots(2, sharex=True)
-    for name in filter(rows[0].states.__contains__, BUDGETS):
+    for name in filter(rows[0].states.__contains__, LIMITS):
         line = sorted((row for row in rows if row.factor and row.changed in ("", name)), key=lambda row: row.factor)
         factors = [row.factor for row in line]
         latency.plot(factors, [1e3 * row.latency_s for row in line], marker="o", label=name)
@@ -100,7 +109,7 @@ def _draw(rows: Sequence[GoalRow]) -> Figure | None:
     if not latency.lines:
         return None
     latency.set(ylabel="latency, ms")
-    misses.set(xlabel="budget, as a multiple of the given one", ylabel="missed, %", xscale="log", ylim=(0, None))
+    misses.set(xlabel="limit, as a multiple of the given one", ylabel="missed, %", xscale="log", ylim=(0, None))
     label_log_axis(misses.xaxis)
     add_legend_below(figure, *latency.get_legend_handles_labels())
     return figure
