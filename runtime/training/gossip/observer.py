@@ -196,6 +196,7 @@ class GossipObserver(RoleBase):
         all_reported = len(received.unreadable.union(received.states, self._failed)) == len(self._names)
         if not received.states or (not all_reported and at_s < received.first_at_s + self._job.round_deadline_s):
             return []
+        received.unreadable |= self._failed.difference(received.states)
         self._assessing = self._rounds.pop(self._next_round)
         self._rounds = {number: other for number, other in self._rounds.items() if number > self._next_round}
         states = tuple(GossipState(weight=state.weight, vector=received.vectors[name]) for name, state in sorted(received.states.items()))
