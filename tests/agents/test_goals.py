@@ -96,3 +96,12 @@ def test_an_evaluation_shows_what_the_limit_on_changed_answers_gains(tmp_path: P
     latency_s = {row.factor: row.latency_s for row in summary.goals}
     assert latency_s[4] == latency_s[1] < latency_s[0.5] == latency_s[0]
     assert "changed_answers is met on 4 of 4 devices; it means -" in report_goals(summary.goals)[0].lines[1]
+
+
+def test_a_loss_that_is_allowed_by_name_puts_the_limit_at_risk(tmp_path: Path) -> None:
+    settings = ["goals.changed_answers=0.005", 'workload.allow_lossy=["int8"]']
+    scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
+    profile = replace(profile, evidence={"int8": EVIDENCE})
+    _, summary = evaluate_simulated(scenario, profile, names=["greedy"], num_episodes=2, root=tmp_path, progress=ignore_progress)
+    at_risk = {row.factor: row.states["changed_answers"]["at risk"] for row in summary.goals if row.factor}
+    assert at_risk == {0.25: 4, 0.5: 4, 1: 4, 2: 0, 4: 0}

@@ -18,7 +18,8 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.goal_prices import run_goals
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Block, Grid, Plot, Text
-from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, GoalView, summarise_goals
+from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, GoalView, GoalViews, summarise_goals
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 
@@ -44,19 +45,25 @@ class GoalRow(msgspec.Struct, frozen=True):
 
 
 def check_goals(scenario: Scenario, profile: Profile, make_policy: Callable[[Scenario], BatchPolicy], progress: Progress) -> list[GoalRow]:
-    """A row for the given goals, and then one for each change.
-
-    The limit on changed answers counts as met, because a policy has only the choices whose evidence keeps it.
-    """
+    """A row for the given goals, and then one for each change."""
     cases = {("", 1.0): scenario} | _vary_goals(scenario)
     rows: list[GoalRow] = []
     for change, changed in cases.items():
         progress("checking the goals", len(rows) / len(cases))
-        run = run_goals(changed, profile, make_policy(changed), FIRST_SEED)
-        kept = (GoalView("changed_answers", "met", share, 0.0),) if (share := changed.allowance.watched_share) else ()
-        summaries = summarise_goals({str(index): views + kept for index, views in enumerate(run.devices)})
+        policy = make_policy(changed)
+        run = run_goals(changed, profile, policy, FIRST_SEED)
+        judged = _judge_changed_answers(changed.allowance.watched_share, profile, policy)
+        summaries = summarise_goals({str(index): views + judged for index, views in enumerate(run.devices)})
         rows.append(GoalRow(*change, run.latency_s, run.in_time, {one.worst.name: one.num_devices for one in summaries}))
     return rows
+
+
+def _judge_changed_answers(limit: float, profile: Profile, policy: BatchPolicy) -> GoalViews:
+    """At risk if `workload.allow_lossy` gives the policy a choice whose evidence does not keep the limit.  Empty without a limit."""
+    if not limit:
+        return ()
+    is_kept = all(Allowance(limit).allows(profile, decision) for decision in policy.decisions)
+    return (GoalView("changed_answers", "met" if is_kept else "at risk", limit, 0.0),)
 
 
 def _vary_goals(scenario: Scenario) -> dict[tuple[str, float], Scenario]:
