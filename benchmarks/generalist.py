@@ -18,12 +18,13 @@ import numpy as np
 
 from benchmarks.goals import load_worlds, on_uplink, read_uplinks
 from drlctl.agents.heuristics.generalist import make_generalist
-from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.model import remove_tuning
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import override_settings
 from drlctl.envs.simulation.compiled.simulator import VectorSim

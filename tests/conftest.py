@@ -68,7 +68,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.xdist_group("timed"))
     if item.get_closest_marker("live"):
         item.add_marker(pytest.mark.flaky(reruns=MAX_REPEATS, condition=lambda: is_disturbed(item.stash[STEAL].fraction())))
-    if needs_model(item) or "tiny_cache" in getattr(item, "fixturenames", ()):
+    if needs_model(item) or item.get_closest_marker("long") or "tiny_cache" in getattr(item, "fixturenames", ()):
         item.add_marker(pytest.mark.slow)
     if not item.get_closest_marker("xdist_group"):
         item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))

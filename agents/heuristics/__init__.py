@@ -15,11 +15,11 @@ from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.neurosurgeon import Neurosurgeon, NeurosurgeonExtended
 from drlctl.agents.heuristics.one_tier import make_one_tier
-from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.random_choice import RandomChoice
 from drlctl.agents.heuristics.receding_horizon import RecedingHorizon
 from drlctl.agents.policy import Policy
-from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.model import CostModel, remove_tuning
 
 HeuristicFactory = Callable[[CostModel, CostModel], Policy]
 """Makes a policy from two cost models: one of all valid decisions, and one of the catalogue (the learned policy's candidates)."""

@@ -12,12 +12,11 @@ from pathlib import Path
 import numpy as np
 from safetensors.numpy import load_file
 
-from drlctl.agents.heuristics.queue_price import remove_tuning
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.catalogue import hash_decisions
-from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.features.encoder import (
     CANDIDATE_FIELDS,
     PRIOR_INDEX,

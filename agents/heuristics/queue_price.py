@@ -19,13 +19,11 @@ problem with queue-specific job sizes", European Journal of Operational Research
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Rule
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
 
 
 class QueuePrice(Rule):
@@ -38,8 +36,3 @@ class QueuePrice(Rule):
         """[D, N] predicted costs for this request and later ones; infinite for decisions that make no sense."""
         timeline = self.predictor.run(raw)
         return np.where(self.predictor.find_sensible(raw, timeline), self.predictor.compute_queue_cost(timeline), np.inf)
-
-
-def remove_tuning(cost_model: CostModel) -> CostModel:
-    """The cost model with the default queue factors and fleet factors."""
-    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)

@@ -29,12 +29,12 @@ from safetensors.numpy import save as pack_tensors
 from drlctl.agents.learned.hardware import Hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork
 from drlctl.envs.cost.catalogue import hash_decisions
-from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.job_config import JobConfig
-from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, Scenario
+from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.files import encode_json, open_regular, replace_directory
@@ -292,7 +292,7 @@ def _reduce_to_rule(manifest: BundleManifest, files: BundleFiles) -> Bundle:
     size = len(list_state_fields(manifest.cost_model))
     manifest = replace(
         manifest,
-        cost_model=replace(manifest.cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None),
+        cost_model=remove_tuning(manifest.cost_model),
         network=replace(manifest.network, state_size=size, candidate_size=len(CANDIDATE_FIELDS), prior_index=PRIOR_INDEX),
         tau_network=manifest.tau_network and replace(manifest.tau_network, state_size=size),
         feature_schema=get_schema(manifest.cost_model),

@@ -12,9 +12,10 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.model import remove_tuning
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator

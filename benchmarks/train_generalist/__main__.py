@@ -29,7 +29,7 @@ from benchmarks.train_generalist.mixed_env import MixedEnv
 from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
 from drlctl.agents.heuristics.generalist import WEIGHTS
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.algorithms import PairedPPO, fit_inputs, get_scorer, make_ppo
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
@@ -37,7 +37,7 @@ from drlctl.agents.training.eval_callback import make_network_chooser
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards, VectorStep
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, STATE_FIELDS, USUAL_COST, Encoder, Features
 from drlctl.envs.features.view import AllFeatures

@@ -63,7 +63,7 @@ def command(
         bool,
         typer.Option("--site", help="Evaluate a site's policy in its recorded world and on its machines; run it on the controller's host."),
     ] = False,
-    simulated: Annotated[bool, typer.Option("--simulated", help="Simulate hundreds of episodes in seconds, and start no nodes.")] = False,
+    simulated: Annotated[bool, typer.Option("--simulated", help="Only simulate, with hundreds of episodes, and start no nodes.")] = False,
     episodes: Annotated[
         int | None,
         typer.Option(
@@ -134,6 +134,7 @@ def command(
         from drlctl.workflows.comparison.on_site import choose_seeds, evaluate_site, plan_comparison, simulate_site
 
         found = measure_site(scenario[0] if scenario else "", model, settings, only_connected=not simulated)
+        note(*found.notices)
         world = override_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests)
         with ProgressLine() as progress:
             progress("tuning the rules", 0.0)

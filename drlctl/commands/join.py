@@ -174,7 +174,7 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
         save_machine(folder, machine)
     with contextlib.suppress(OSError):
         (folder / FIRST_BOOT_NAME).unlink()
-    note(f"this machine is in the site at {machine.controller_host}, as {machine.membership.tier} with the name {machine.membership.name}")
+    note(f"this machine is the site's {machine.membership.tier} {machine.membership.name}; its controller is at {machine.controller_host}")
     if pages is not None and machine.membership.tier == "device":
         note(f"it takes requests at http{'s' if pages.keys else ''}://{pages.address}/v2/models/NAME/infer")
     return machine

@@ -11,6 +11,7 @@ from drlctl.runtime.artifacts.losses import CODEC_SUFFIX
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.inference.quality import KINDS
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.extras import is_installed
 from drlctl.runtime.models.spec.settings import ASSUMED
 from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.workflows.modelling.building import Built, VariantReport, report
@@ -68,10 +69,12 @@ def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     _print_lossy_choices(built, wide)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
-    if any(variant.accuracy for variant in built.variants.values()):
+    if not any(variant.accuracy for variant in built.variants.values()):
+        print_text(f"next: drlctl up --model {built.name}; to train a policy, add it again with --data or --unlabelled")
+    elif is_installed("train"):
         print_text(f"next: drlctl train --model {built.name}")
     else:
-        print_text(f"next: drlctl up --model {built.name}; to train a policy, add it again with --data or --unlabelled")
+        print_text(f"next: drlctl up --model {built.name}")
 
 
 def _print_description(built: Built, wide: bool) -> None:

@@ -25,9 +25,9 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
-from drlctl.agents.heuristics.queue_price import QueuePrice, remove_tuning
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.comparison import RequestComparer, Times
-from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.ranges import LinkRange
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.observation_batch import RawState

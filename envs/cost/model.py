@@ -319,6 +319,11 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return {decision: index for index, decision in enumerate(self.decisions)}
 
 
+def remove_tuning(cost_model: CostModel) -> CostModel:
+    """The cost model with the default queue factors and fleet factors."""
+    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)
+
+
 def list_allowed_decisions(profile: Profile, scenario: Scenario, allowance: Allowance | None = None) -> tuple[Decision, ...]:
     """The valid decisions that change no more answers, and send no more of a picture, than the scenario allows.  Raises InvalidConfig."""
     allowance = allowance or scenario.allowance

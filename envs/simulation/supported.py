@@ -25,7 +25,7 @@ def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
     features = [text for tier in TIERS for text in _list_tier_features(scenario, tier)]
     if not has_numba():
-        features.append("a missing package (numba, of the extra `train`)")
+        features.append("a missing package (numba, of the extra `site`)")
     return tuple(features)
 
 

@@ -141,7 +141,7 @@ def read_records(path: Path) -> list[Record]:
     try:
         lines = path.read_bytes().splitlines(keepends=True)
     except OSError as exc:
-        raise InvalidInput(f"cannot read records {path}: {exc.strerror}") from exc
+        raise InvalidInput(f"cannot read records {path}: {exc.strerror}; a run that ended before its first episode has none") from exc
     records = []
     for number, line in enumerate(lines, start=1):
         try:

@@ -54,15 +54,23 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
     def describe(self) -> str:
         """The figures, and what the goal costs, in words."""
         if self.name == "in_time":
-            text = f"{self.value:.2%} of at least {self.limit:.2%}; a miss counts {1 + self.price:.3g} times"
+            price = _describe_price(self.price, f"a miss weighs {1 + self.price:.3g} times as much")
+            text = f"{self.value:.2%} of at least {self.limit:.2%}; {price}"
         elif self.name == "changed_answers":
             text = f"{self.value:.2%} of at most {self.limit:.2%}"
         else:
             unit, size = ("MB", 1e6) if self.name == "traffic_bytes" else ("J", 1.0)
-            text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit}; 1 {unit} counts as {self.price * size:,.2f} misses"
+            price = _describe_price(self.price * size, f"1 {unit} weighs as much as {self.price * size:,.2f} misses")
+            text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit}; {price}"
         if self.note:
             return f"{text}; {self.note}"
         return text
+
+
+def _describe_price(misses: float, effect: str) -> str:
+    if round(misses, 2) == 0:
+        return "its price is about zero"
+    return f"to keep it, {effect}"
 
     @property
     def severity(self) -> tuple[int, float]:
