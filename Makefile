@@ -16,7 +16,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick pages soak providers servers arm lowest lock kept check bench docs clean install
+.PHONY: help demo test long quick pages soak providers servers arm lowest lock kept check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -27,11 +27,15 @@ demo: $(STAMP)  ## the main job: train an agent for a link that fails, compare i
 	@echo "== drlctl demo $(ARGS)"
 	@$(BIN)/drlctl demo $(ARGS)
 
-test: $(STAMP)  ## every test
+test: $(STAMP)  ## all tests but the long ones
 	@echo "== pytest $(ARGS)"
 	@# The tests start hundreds of processes, which would each compile drlctl where PYTHONDONTWRITEBYTECODE is set.
 	@$(BIN)/python -m compileall -q drlctl agents envs experiments runtime
-	@$(BIN)/python -m pytest -n 2 $(ARGS)
+	@$(BIN)/python -m pytest -n 2 -m "not long" $(ARGS)
+
+long: $(STAMP)  ## the other tests: whole tasks on live sites, the README's commands, trainings, and more random cases
+	@echo "== pytest with the long tests $(ARGS)"
+	@$(BIN)/python -m pytest -n 2 -m long $(ARGS)
 
 quick: $(STAMP)  ## the tests that are neither slow nor live, with fewer random examples; about a minute
 	@echo "== pytest without slow and live tests $(ARGS)"

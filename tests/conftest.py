@@ -130,11 +130,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _operators_are_parsed_once() -> None:
-    """torch's exporter parses the source of all its operators for every export, which takes longer than exporting a small network."""
+    """torch's exporter parses and registers all its operators for every export, which takes longer than exporting a small network."""
     if "torch" in sys.modules:
         from onnxscript import TracedOnnxFunction
+        from torch.onnx._internal.exporter._registration import ONNXRegistry
 
         TracedOnnxFunction.function_ir = property(functools.cache(TracedOnnxFunction.function_ir.fget))
+        ONNXRegistry.from_torchlib = staticmethod(functools.cache(ONNXRegistry.from_torchlib))
 
 
 @functools.cache

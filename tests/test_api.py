@@ -48,7 +48,7 @@ def test_a_class_of_ones_own_takes_part(tmp_path: Path) -> None:
     assert drlctl.load_summary(tmp_path / summary.run).policies["mine"].cost_mean == summary.policies["mine"].cost_mean
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_trained_policy_is_loaded_and_compared(algo: str, tmp_path: Path) -> None:
     scenario = drlctl.load_scenario("congested", settings=SHORT)

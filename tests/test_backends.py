@@ -21,6 +21,7 @@ from tests.triton import run_triton, skip_without_triton
 NET = f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, order) }}"
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_answers_stay_right_while_triton_is_frozen_killed_and_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     skip_without_triton()

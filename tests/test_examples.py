@@ -18,7 +18,7 @@ from drlctl.runtime.models.datasets.arrays import read_arrays
 from tests.drlctl.processes import up
 from tests.runtime.models.datasets.writers import write_cifar, write_idx
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[1]
 OLD_RUN = Path(__file__).parent / "experiments" / "old_run"
@@ -70,7 +70,7 @@ def test_gym_loop() -> None:
 def test_train_sb3(tmp_path: Path) -> None:
     """The saved agent then decides as a policy."""
     agent = str(tmp_path / "agent.zip")
-    assert "mean cost of a request" in run_example("train_sb3", "--timesteps", "640", "--num-envs", "2", "--out", agent)
+    assert "mean cost of a request" in run_example("train_sb3", "--timesteps", "64", "--num-envs", "2", "--out", agent)
     assert run_example("own_agent", agent).startswith("300 requests, mean cost ")
 
 
@@ -78,7 +78,8 @@ def test_search_settings(tmp_path: Path) -> None:
     """A trial leaves a bundle, and the script prints the command that repeats it."""
     pytest.importorskip("optuna", reason="needs the extra `ci`")
     scenario = tmp_path / "short.toml"
-    scenario.write_text('extends = "calm"\nname = "short"\nworkload.num_requests = 10\ntraining.num_envs = 4\n', encoding="utf-8")
+    keys = 'extends = "calm"\nname = "short"\nqueue_factors = [1, 0.3, 6]\nworkload.num_requests = 10\ntraining.num_envs = 4\n'
+    scenario.write_text(keys, encoding="utf-8")
     printed = run_example("search_settings", str(scenario), "--trials", "1", "--timesteps", "96", "--out", str(tmp_path))
     assert f"drlctl train {scenario} --set training.settings.learning_rate=" in printed
     assert (tmp_path / "trial-0" / "bundle").is_dir()

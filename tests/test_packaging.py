@@ -65,7 +65,7 @@ def unzipped(clone: Path, tmp_path: Path) -> Path:
     return tmp_path / "unzipped"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_wheels_of_a_clone_a_zip_and_the_sdist_are_equal_and_complete(clone: Path, unzipped: Path, tmp_path: Path) -> None:
     wheel = build(clone, "wheel")
     files = content(wheel)

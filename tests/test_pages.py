@@ -1,4 +1,4 @@
-"""The commands in a page's `sh` blocks run from top to bottom in one folder.  `make test` runs the README, and `make pages` all pages.
+"""The commands in a page's `sh` blocks run from top to bottom in one folder.  `make long` runs the README, and `make pages` all pages.
 
 A block in an HTML comment prepares what the page assumes, such as a running site.
 """
@@ -22,7 +22,7 @@ from tests.drlctl.processes import ENVIRONMENT, until
 from tests.runtime.models.onnx_files import COLOURS, EYE, write
 
 LIMIT_S = 600.0
-pytestmark = [pytest.mark.timed, pytest.mark.timeout(2 * LIMIT_S)]
+pytestmark = [pytest.mark.long, pytest.mark.timed, pytest.mark.timeout(2 * LIMIT_S)]
 
 ROOT = Path(__file__).parents[1]
 BLOCK = re.compile(r"^```sh\n(.*?)^```", re.MULTILINE | re.DOTALL)
@@ -32,6 +32,7 @@ READY = re.compile(r'until Ctrl-C|"ready": ?true')
 PAGES = [page for page in sorted((ROOT / "docs").rglob("*.md")) if BLOCK.search(page.read_text(encoding="utf-8"))]
 SERVERS = ("drlctl up", "drlctl init")
 SMALLER = {
+    "drlctl train --model classifier$": "-n 256 --set training.num_envs=8 --set queue_factors=[1,0.3,6] --set workload.num_requests=20",
     "drlctl train": "-n 256 --set training.num_envs=8 --set queue_factors=[1,0.3,6]",
     "drlctl evaluate .*--simulated": "--episodes 2 --requests 10",
     "drlctl evaluate": "--seeds 1 --requests 5",

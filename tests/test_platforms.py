@@ -64,6 +64,7 @@ sys.addaudithook(hide_proc)
 """
 
 SEVEN = Path(__file__).parents[1] / "examples" / "seven.png"
+SHORT = ("--set", "workload.num_requests=10", "--set", "evaluation.num_requests=10", "--set", "training.num_envs=4")
 
 Python = Callable[..., subprocess.CompletedProcess[str]]
 
@@ -90,7 +91,7 @@ def test_posix_is_gone(python: Python) -> None:
     assert python("-c", "import os; print(hasattr(os, 'getuid'))").stdout == "False\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_environments_play(python: Python) -> None:
     code = """
 import drlctl, gymnasium
@@ -102,14 +103,14 @@ for env in gymnasium.make("drlctl/OffloadSim-v0"), gymnasium.make_vec("drlctl/Of
     assert python("-c", code).stdout.splitlines() == ["True", "[ True  True]"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_command_line_starts(python: Python) -> None:
     assert "evaluate" in python("-m", "drlctl", "--help").stdout
     joining = "import pathlib, drlctl.operate.services, drlctl.operate.joined_node, drlctl.site.machine as machine"
     assert python("-c", f"{joining}; machine.ensure_own_key(pathlib.Path())").stderr == "", "a person can get a key"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_policies_are_compared_in_the_simulator(python: Python) -> None:
     done = python(
         "-m",
@@ -130,14 +131,14 @@ def test_policies_are_compared_in_the_simulator(python: Python) -> None:
     assert "greedy" in json.dumps(json.loads(done.stdout))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(not is_installed("train"), reason="needs the extra `train`")
 def test_a_policy_is_trained_and_loaded(python: Python, tmp_path: Path) -> None:
-    python("-m", "drlctl", "train", "calm", "--n-timesteps", "2048")
+    python("-m", "drlctl", "train", "calm", "--n-timesteps", "96", *SHORT)
     python("-c", "import pathlib, drlctl.agents.learned.bundle as b; b.load_bundle(pathlib.Path('runs/train/bundle'))")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["up calm", "init digits-cnn", "serve", "demo"])
 def test_nodes_say_what_they_need(python: Python, command: str) -> None:
     done = python("-m", "drlctl", *command.split(), exit_code=InvalidConfig.exit_code)
@@ -145,6 +146,7 @@ def test_nodes_say_what_they_need(python: Python, command: str) -> None:
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_the_client_gets_an_answer(python: Python, digits_model: Path) -> None:
     with launch_nodes(Topology(), digits_model) as nodes:

@@ -29,6 +29,7 @@ SCENARIO = f'name = "my"\nmodel = "{MODEL}"\ntopology.peer_timeout_s = 1.0\nsite
 """A peer may be silent for a second, because the host may be busy.  The buffer holds four."""
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.parametrize(("story", "ip_version"), [("deep_buffer", 6), ("far_controller", 4)])
 def test_a_real_link(digits_model: Path, tmp_path: Path, story: str, ip_version: int) -> None:

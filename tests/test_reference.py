@@ -70,12 +70,14 @@ def test_every_scenario_key_has_a_meaning() -> None:
     assert [f"{found.path}.{key.name}" for found in scenario_tables().values() for key in keys_of(found) if not key.meaning] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("example", [section.example for section in SECTIONS if section.example])
 def test_examples_run(example: str, tmp_path: Path) -> None:
     """Each runs in a process of its own, as a script of a user would."""
     subprocess.run([sys.executable, "-c", example], check=True, cwd=tmp_path)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(importlib.util.find_spec("furo") is None, reason="needs Sphinx: `make docs` installs it")
 def test_the_site_builds_without_the_net(tmp_path: Path) -> None:
     """Without a warning, with every page in the navigation, and with nothing that a browser loads from another host."""

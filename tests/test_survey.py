@@ -61,8 +61,9 @@ def read_commands() -> dict[str, str]:
 
 
 @pytest.fixture
-def run(run_here: RunHere, tmp_path: Path) -> Run:  # noqa: F811
+def run(run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:  # noqa: F811
     """Runs a command of the page with further arguments, and returns its JSON."""
+    monkeypatch.setattr("drlctl.runtime.profiling.profiler.LEAKAGE_EXAMPLES", 20)
     (tmp_path / "tiny.toml").write_text(TINY, encoding="utf-8")
 
     def run_command(command: str, more: str) -> Any:
@@ -87,6 +88,7 @@ def test_each_technique_has_a_command_and_each_command_a_test() -> None:
     assert not [command for command in read_commands() if f'run("{command}"' not in text]
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_levels(run: Run) -> None:
     """Each level uses its links, for the same pictures, with the network that it has trained."""
@@ -100,6 +102,7 @@ def test_levels(run: Run) -> None:
     assert len({tuple(record.example for record in records) for records in load_records().values()}) == 1
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_training(run: Run) -> None:
     result = run("study fit", "tiny.toml")
@@ -121,6 +124,7 @@ def test_training(run: Run) -> None:
     assert not jobs
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_inference(run: Run) -> None:
     effects = {effect["technique"]: effect for effect in run("study techniques", "tiny.toml --seeds 5 --requests 15")}
@@ -137,6 +141,7 @@ def test_inference(run: Run) -> None:
         assert len(records[f"{name}: on"]) == 15
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
@@ -162,6 +167,7 @@ def test_video(run: Run, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.
     assert 0 < fixed["cost"]["uplink_bytes"] < golden["cost"]["uplink_bytes"] / 2
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_on_a_site(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The architectures of inference, a migration, and the switch for discovery, which tests/drlctl/operate/test_move.py tries."""

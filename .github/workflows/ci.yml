@@ -49,7 +49,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.12"
-      - run: make test ARGS="tests/test_platforms.py tests/test_packaging.py tests/agents tests/envs tests/conformance"
+      - run: make test long ARGS="tests/test_platforms.py tests/test_packaging.py tests/agents tests/envs tests/conformance"
 
   windows:
     name: windows, without nodes

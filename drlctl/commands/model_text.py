@@ -9,9 +9,9 @@ from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import describe_saving
 from drlctl.runtime.artifacts.losses import CODEC_SUFFIX
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
+from drlctl.runtime.extras import is_installed
 from drlctl.runtime.inference.quality import KINDS
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.extras import is_installed
 from drlctl.runtime.models.spec.settings import ASSUMED
 from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.workflows.modelling.building import Built, VariantReport, report

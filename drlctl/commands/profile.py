@@ -139,6 +139,12 @@ def _print_variants(profile: Profile, wide: bool) -> None:
         times = [f"{1e3 * variant.sum_whole_s(tier):.1f}" for tier in tiers]
         rows.append((name, *times, f"{variant.accuracy['test'][-1]:.1%}", f"{variant.size_bytes / 1e6:.2f}"))
     print_table(("variant", *(f"{tier} ms" for tier in tiers), "accuracy", "MB on disk"), rows, wide=wide)
+    _explain_accuracy(profile)
+
+
+def _explain_accuracy(profile: Profile) -> None:
+    if all(accuracy == 1 for info in profile.variants.values() for accuracy in info.accuracy["test"]):
+        print_text("every answer counts as right, as it does without labels")
 
 
 def _profile_from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:
@@ -164,8 +170,7 @@ def _profile_from_table(table: Path, model: str, out: Path | None, *, wide: bool
         ]
         rows.append((name, *whole, f"{info.accuracy['test'][-1]:.1%}"))
     print_table(("variant", "device ms", "edge ms", "cloud ms", "accuracy"), rows, wide=wide)
-    if all(accuracy == 1 for info in profile.variants.values() for accuracy in info.accuracy["test"]):
-        print_text("the table has no accuracies, so every answer counts as right")
+    _explain_accuracy(profile)
     print_text(f"next: drlctl train SCENARIO --profile {path} --out runs/{profile.model}")
 
 

@@ -37,7 +37,7 @@ def command(
     """Show a running system on one screen, and what is down.
 
     That is its nodes, links, queues, models, decisions and controller.  The first lines say what does not work, and then the exit code
-    is 1.  With --json and --watch, each line is a JSON value.
+    is 1.  With --json and --watch, each line is a JSON value with the counts since the start.
     """
     from drlctl.operate.status import Questions
     from drlctl.operate.status_screen import print_status
@@ -71,9 +71,10 @@ def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
             print_line(status)
         else:
             screen = io.StringIO()
-            print_status(
-                subtract_status(status, earlier[0]) if earlier else status, screen, "in the last 10 s" if earlier else "since the start"
-            )
+            if earlier:
+                print_status(subtract_status(status, earlier[0]), screen, f"in the last {len(earlier) * PERIOD_S:g} s")
+            else:
+                print_status(status, screen, "since the start")
             clear = "\x1b[H\x1b[J" if sys.stdout.isatty() else ""
             sys.stdout.write(f"{clear}{time.strftime('%H:%M:%S')}  {screen.getvalue()}\n")
             sys.stdout.flush()

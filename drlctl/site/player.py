@@ -30,7 +30,7 @@ from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import BundleFiles, open_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_rule
-from drlctl.agents.policy import Policy
+from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import LiveSystem
@@ -40,7 +40,7 @@ from drlctl.experiments.running.rollout import PlayedEpisode, run_episode
 from drlctl.policy.choosers import PATIENCE_S, ChooserProcess, name_chooser
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import MalformedMessage, SystemFailure
+from drlctl.runtime.errors import InvalidDecision, MalformedMessage, SystemFailure
 from drlctl.runtime.messages import Decision, DeviceCall, Observation, Outcome, StatusQuery, StatusReport
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.session import Session
@@ -114,7 +114,11 @@ class _AllowedPolicy(msgspec.Struct):
         """Does nothing."""
 
     def decide(self, observation: Observation) -> Decision:
-        return self.process.decide(observation, {})
+        """Raises NoDecision wherever a release would let the fallback decide."""
+        try:
+            return self.process.decide(observation, {})
+        except (InvalidDecision, TimeoutError) as exc:
+            raise NoDecision(str(exc)) from exc
 
     def observe(self, outcome: Outcome) -> None:
         self.process.outcomes.append(outcome)

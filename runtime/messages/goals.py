@@ -66,16 +66,16 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
             return f"{text}; {self.note}"
         return text
 
+    @property
+    def severity(self) -> tuple[int, float]:
+        """A key by which the worst device comes last."""
+        return GOAL_STATES.index(self.state), self.price or self.value
+
 
 def _describe_price(misses: float, effect: str) -> str:
     if round(misses, 2) == 0:
         return "its price is about zero"
     return f"to keep it, {effect}"
-
-    @property
-    def severity(self) -> tuple[int, float]:
-        """A key by which the worst device comes last."""
-        return GOAL_STATES.index(self.state), self.price or self.value
 
 
 GoalViews = Annotated[tuple[GoalView, ...], msgspec.Meta(max_length=len(GOAL_NAMES))]

@@ -81,7 +81,7 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     np.testing.assert_allclose(seen[mask], np.minimum(predictor.run(raw).cost + risk + others, BOUND)[mask, 0], rtol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_usual_factors_keep_64_devices_from_rushing_to_one_server() -> None:
     held_out = HeldOut(*fleet("grocery", 64, 40), None, num_episodes=3)
     usual, alone = (held_out.evaluate_policy(rule(held_out.cost_model)).mean() for rule in (QueuePrice, IgnoresOthers))
@@ -118,7 +118,7 @@ def test_advantages_follow_each_device() -> None:
     np.testing.assert_allclose(estimate_advantages(steps, -steps.costs, values, gamma=0.5, gae_lambda=0.8)[:, 0], [first, 0, second, 0, 0])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_fleet_trains_one_policy_and_resumes(algo: Algorithm, tmp_path: Path) -> None:
     scenario, profile = fleet("congested", 3, 20)

@@ -17,7 +17,7 @@ from drlctl.cli import app
 from drlctl.envs.cost.catalogue import build_catalogue_costs, sample_states
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.make import resolve
-from drlctl.envs.scenario import load_scenario, override_settings
+from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario, override_settings
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.experiments.studies.policies.goals import report_goals
@@ -29,6 +29,7 @@ from tests.drlctl.policy.test_allowance import EVIDENCE
 pytestmark = pytest.mark.slow
 
 MONTHLY = ["goals.in_time=0.97", "goals.traffic_bytes=2.6e10"]
+NO_TUNING = f"queue_factors={list(USUAL_QUEUE_FACTORS)}"
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +51,7 @@ def test_a_policy_sees_prices_as_it_sees_weights_in_any_unit() -> None:
         np.testing.assert_allclose(found, wanted, atol=1e-3)
 
 
-@pytest.mark.parametrize("budget", ["traffic_bytes=1.3e11", "energy_joules=3e6"])
+@pytest.mark.parametrize("budget", ["traffic_bytes=1.3e11", pytest.param("energy_joules=3e6", marks=pytest.mark.long)])
 def test_both_simulators_use_a_budget_and_keep_it(budget: str) -> None:
     scenario, profile = resolve(load_scenario("congested", settings=[f"goals.{budget}", "workload.num_requests=600"]), None)
     used = []
@@ -73,16 +74,17 @@ def test_an_environment_tells_the_costs_of_the_constraints() -> None:
     assert sum(info["costs"]["uplink_bytes"] for info in infos) == sum(outcome.link_bytes[0] for outcome in outcomes) > 0
 
 
-@pytest.mark.parametrize("algo", ["ppo", "dqn"])
-def test_a_training_uses_the_prices_and_its_bundle_leaves_them_to_the_device(tmp_path: Path, algo: str) -> None:
+@pytest.mark.long
+def test_a_training_uses_the_prices_and_its_bundle_leaves_them_to_the_device(tmp_path: Path) -> None:
     scenario, profile = resolve(load_scenario("congested", settings=MONTHLY), None)
     assert goal_prices.fix_prices(scenario, profile).objective.uplink_per_byte > 0
-    trained = train(scenario, profile, algo=algo, timesteps=2000, out_dir=tmp_path, num_evaluations=1, num_held_out=4)
+    trained = train(scenario, profile, timesteps=2000, out_dir=tmp_path, num_evaluations=1, num_held_out=4)
     assert trained.bundle.manifest.cost_model.objective == scenario.objective
 
 
+@pytest.mark.long
 def test_an_evaluation_says_that_a_goal_is_out_of_reach(tmp_path: Path) -> None:
-    settings = ["--set", "goals.in_time=0.99", "--set", "goals.energy_joules=1e5"]
+    settings = ["--set", "goals.in_time=0.99", "--set", "goals.energy_joules=1e5", "--set", NO_TUNING]
     done = CliRunner().invoke(app, ["evaluate", "--simulated", "--policy", "greedy", "--episodes", "2", "--out", str(tmp_path), *settings])
     assert "in_time is out of reach on 4 of 4 devices" in done.output, done.exception
     assert list(tmp_path.glob("*/plots/goals.png"))
@@ -90,7 +92,7 @@ def test_an_evaluation_says_that_a_goal_is_out_of_reach(tmp_path: Path) -> None:
 
 def test_an_evaluation_shows_what_the_limit_on_changed_answers_gains(tmp_path: Path) -> None:
     """The evidence allows int8 from a limit of 1 %."""
-    scenario, profile = resolve(load_scenario("grocery", settings=["goals.changed_answers=0.01"]), None)
+    scenario, profile = resolve(load_scenario("grocery", settings=["goals.changed_answers=0.01", NO_TUNING]), None)
     profile = replace(profile, evidence={"int8": EVIDENCE})
     _, summary = evaluate_simulated(scenario, profile, names=["greedy"], num_episodes=2, root=tmp_path, progress=ignore_progress)
     latency_s = {row.factor: row.latency_s for row in summary.goals}
@@ -98,8 +100,9 @@ def test_an_evaluation_shows_what_the_limit_on_changed_answers_gains(tmp_path: P
     assert "changed_answers is met on 4 of 4 devices; it means -" in report_goals(summary.goals)[0].lines[1]
 
 
+@pytest.mark.long
 def test_a_loss_that_is_allowed_by_name_puts_the_limit_at_risk(tmp_path: Path) -> None:
-    settings = ["goals.changed_answers=0.005", 'workload.allow_lossy=["int8"]']
+    settings = ["goals.changed_answers=0.005", 'workload.allow_lossy=["int8"]', NO_TUNING]
     scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
     profile = replace(profile, evidence={"int8": EVIDENCE})
     _, summary = evaluate_simulated(scenario, profile, names=["greedy"], num_episodes=2, root=tmp_path, progress=ignore_progress)

@@ -25,7 +25,7 @@ def test_the_bound_by_hand(faults: tuple[Fault, ...], mbit: float, num_done: flo
     assert 20 * compute_bound(Situation(1, 20, faults=faults), arrivals, [mbit], 0.1) == pytest.approx(num_done, abs=0.06)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.live
 def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path) -> None:
     if reason := why_impossible() if shutil.which("haproxy") else "needs haproxy":

@@ -25,6 +25,8 @@ from benchmarks.__main__ import descriptions
 from benchmarks.in_process import Federated
 from benchmarks.network import why_impossible
 from drlctl.cli import app
+from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.runtime.messages import DataSpec, FitJob
@@ -35,7 +37,7 @@ from tests.runtime.models.building.test_combined import BODY, SIGNATURE, add, co
 from tests.runtime.models.learn import test_transfer
 from tests.runtime.models.onnx_files import EYE
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).parents[2]
 TINY = """extends = "calm"
@@ -125,7 +127,11 @@ def test_baselines(run: Run) -> None:
 def test_cascade(run: Run) -> None:
     """The exits of the shipped model take the place of a task's models."""
     settings = "--set workload.num_requests=6 --set evaluation.num_requests=6 --set techniques.picture_codecs=[]"
-    assert run(f"cascade grocery --episodes 2 {settings}").count("the same, or the cascade") == 3
+    printed = run(
+        f"cascade grocery --episodes 2 {settings} --set queue_factors=[1,0.3,6]",
+        build_catalogue_costs=lambda scenario, profile: build_catalogue(build_cost_model(profile, scenario), samples=100),
+    )
+    assert printed.count("the same, or the cascade") == 3
 
 
 def test_codecs(run: Run, digits_model: Path) -> None:
@@ -179,7 +185,8 @@ def test_generalist(run: Run, tiny_worlds: object) -> None:
     assert "| tiny | usual | 1 |" in run("generalist . . --objectives usual --devices 1", load_worlds=tiny_worlds, NUM_CAMERAS=4)
 
 
-def test_goals(run: Run, tiny_worlds: object) -> None:
+def test_goals(run: Run, tiny_worlds: object, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.agents.tuning.goal_prices.NUM_REQUESTS", 20)
     assert "| best weights |" in run("goals .", load_worlds=tiny_worlds, NUM_REQUESTS=20, NUM_DRIVES=2, SHARES={"energy_joules": 0.7})
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from benchmarks.onnx_operators import judge, operator_tests
 
-pytestmark = pytest.mark.slow  # it builds many models
+pytestmark = pytest.mark.long  # it builds many models
 NUM_TESTS = 120
 
 

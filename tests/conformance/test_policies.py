@@ -58,6 +58,12 @@ def policy(request: pytest.FixtureRequest) -> Policy:
     return MAKERS[request.param]()
 
 
+@pytest.fixture(scope="module")
+def observations() -> list[Observation]:
+    """Observations of simulated devices."""
+    return record_observations(100, num_envs=16)
+
+
 def _needs(decision: Decision) -> tuple[bool, bool]:
     """Whether a decision needs the edge, at least as a relay, and the cloud."""
     everything, _ = cost_models()
@@ -70,28 +76,21 @@ def _needs(decision: Decision) -> tuple[bool, bool]:
 @given(observation=OBSERVATIONS)
 @settings(max_examples=80, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_every_observation_gets_a_valid_decision(policy: Policy, observation: Observation) -> None:
-    """A policy returns a valid decision for any observation."""
+    """A policy returns a valid decision for any observation.  Policies that are not static use no unreachable tier."""
     everything, _ = cost_models()
-    everything.find(policy.decide(observation))
-
-
-@pytest.mark.slow
-@given(observation=OBSERVATIONS)
-@settings(max_examples=80, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_unreachable_tiers_are_not_used(policy: Policy, observation: Observation) -> None:
-    """Policies that are not static use no unreachable tier."""
+    decision = policy.decide(observation)
+    everything.find(decision)
     if policy.name in STATIC:
         return
-    needs_edge, needs_cloud = _needs(policy.decide(observation))
+    needs_edge, needs_cloud = _needs(decision)
     _, edge, cloud = observation.nodes
     assert edge.reachable or not needs_edge
     assert (edge.reachable and cloud.reachable) or not needs_cloud
 
 
 @pytest.mark.slow
-def test_decisions_depend_on_the_seed_and_the_observations_alone(policy: Policy) -> None:
+def test_decisions_depend_on_the_seed_and_the_observations_alone(policy: Policy, observations: list[Observation]) -> None:
     """The same seed and observations give the same decisions, also from another instance."""
-    observations = record_observations(300)
     policy.reset(7)
     first = [policy.decide(observation) for observation in observations]
     policy.reset(7)

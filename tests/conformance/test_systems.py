@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -32,6 +33,8 @@ LIVE_SLACK_S = 30.0
 """The same for live nodes, which other processes can delay."""
 SEED, OTHER_SEED = 21, 25
 NUM_REQUESTS = 40
+
+Episode = tuple[str, list[Observation], list[Outcome]]
 
 
 def simulated(scenario: Scenario, profile: Profile, request: pytest.FixtureRequest) -> System:
@@ -98,9 +101,17 @@ def run_episode(system: System, cost_model: CostModel, seed: int = SEED) -> tupl
     return observed, outcomes, decided
 
 
-def test_every_request_has_exactly_one_outcome(system: System, cost_model: CostModel) -> None:
+@pytest.fixture(scope="module", params=SYSTEMS)
+def episode(request: pytest.FixtureRequest, profile: Profile, cost_model: CostModel) -> Episode:
+    """The name of each system in turn, with the observations and outcomes of one episode."""
+    with closing(SYSTEMS[request.param](busy_scenario(NUM_REQUESTS), profile, request)) as system:
+        observed, outcomes, _ = run_episode(system, cost_model)
+    return request.param, observed, outcomes
+
+
+def test_every_request_has_exactly_one_outcome(episode: Episode) -> None:
     """Every request has exactly one outcome, and is observed at most once."""
-    observed, outcomes, _ = run_episode(system, cost_model)
+    _, observed, outcomes = episode
     assert sorted(outcome.request_id for outcome in outcomes) == list(range(NUM_REQUESTS))
     ids = [observation.request_id for observation in observed]
     assert len(set(ids)) == len(ids)
@@ -117,26 +128,26 @@ def test_outcomes_have_their_decisions(system: System, cost_model: CostModel) ->
         assert outcome.decision == decided[outcome.request_id]
 
 
-def test_deadlines_hold(system: System, cost_model: CostModel) -> None:
+def test_deadlines_hold(episode: Episode) -> None:
     """Every request ends by its deadline plus a tolerance, with an answer or a reason."""
-    _, outcomes, _ = run_episode(system, cost_model)
-    slack_s = LIVE_SLACK_S if isinstance(system, LiveSystem) else SLACK_S
+    kind, _, outcomes = episode
+    slack_s = LIVE_SLACK_S if kind == "live" else SLACK_S
     for outcome in outcomes:
         assert outcome.latency_s <= outcome.deadline_s + slack_s
         assert outcome.status == "ok" or outcome.message
         assert (outcome.correct is not None) == (outcome.status == "ok")
 
 
-def test_breakdowns_tile_the_latency(system: System, cost_model: CostModel) -> None:
+def test_breakdowns_tile_the_latency(episode: Episode) -> None:
     """The parts of a breakdown sum to the latency."""
-    _, outcomes, _ = run_episode(system, cost_model)
+    _, _, outcomes = episode
     for outcome in outcomes:
         assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s, abs=1e-6)
 
 
-def test_outcomes_show_the_used_resources(system: System, cost_model: CostModel) -> None:
+def test_outcomes_show_the_used_resources(episode: Episode) -> None:
     """Bytes, compute times, leakage and energy are positive exactly for the links and tiers that a decision uses."""
-    _, outcomes, _ = run_episode(system, cost_model)
+    _, _, outcomes = episode
     for outcome in [outcome for outcome in outcomes if outcome.status == "ok" and outcome.decision is not None]:
         assert outcome.decision is not None
         p, q = outcome.decision.cuts
@@ -146,6 +157,7 @@ def test_outcomes_show_the_used_resources(system: System, cost_model: CostModel)
         assert [seconds > 0 for seconds in outcome.breakdown.compute_s] == [p > 0, q > p, q < 7]
 
 
+@pytest.mark.long
 def test_the_same_seed_is_the_same_workload(system: System, cost_model: CostModel) -> None:
     """The same seed gives about the same arrival times, and another seed gives others."""
     meter = StealMeter()

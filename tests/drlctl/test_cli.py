@@ -122,7 +122,7 @@ IN_A_PROCESS = {"bad scenario", "bad bundle", "nobody there", "no such option"}
 """One case of each exit code runs in a process of its own."""
 
 
-@pytest.mark.parametrize("what", CASES)
+@pytest.mark.parametrize("what", [pytest.param(what, marks=pytest.mark.long) if what in IN_A_PROCESS else what for what in CASES])
 def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunHere) -> None:
     """An error gives its exit code and a message on stderr, without a traceback, and nothing on stdout."""
     bad_scenario = tmp_path / "bad.toml"
@@ -184,6 +184,7 @@ def test_completion_has_all_names(tmp_path: Path, bundle_path: Path, monkeypatch
     assert complete_bundle("") == ["runs/train/bundle"]
 
 
+@pytest.mark.long
 def test_a_shell_completes_without_torch() -> None:
     """As bash asks for it."""
     asked = {"_DRLCTL_COMPLETE": "complete_bash", "COMP_WORDS": "drlctl evaluate --policy gr", "COMP_CWORD": "3"}
@@ -194,11 +195,11 @@ def test_a_shell_completes_without_torch() -> None:
     assert not re.search(r"\| +(torch|gymnasium|onnxruntime)$", done.stderr, re.MULTILINE)
 
 
-def test_a_wrong_key_is_named_with_what_is_allowed(tmp_path: Path) -> None:
+def test_a_wrong_key_is_named_with_what_is_allowed(tmp_path: Path, run_here: RunHere) -> None:
     """The error for an unknown key in a scenario has its table and the allowed keys."""
     path = tmp_path / "bad.toml"
     path.write_text('name = "bad"\n[workload]\nrate = 3\n')
-    done = run_cli("up", str(path))
+    done = run_here("up", str(path), cwd=tmp_path)
     assert done.returncode == 78
     assert "workload" in done.stderr
     assert "rate_per_s" in done.stderr
@@ -230,19 +231,19 @@ def test_doctor_as_json() -> None:
     assert {"python", "packages", "extra report", "loopback", "cache"} <= {check["name"] for check in report["checks"]}
 
 
-def test_doctor_fails_when_the_cache_cannot_be_written(tmp_path: Path) -> None:
+def test_doctor_fails_when_the_cache_cannot_be_written(tmp_path: Path, run_here: RunHere) -> None:
     """`doctor` explains how to correct a cache folder that cannot be written."""
     (tmp_path / "file").write_text("")
-    done = run_cli("doctor", env={"DRLCTL_CACHE": str(tmp_path / "file" / "cache")})
+    done = run_here("doctor", env={"DRLCTL_CACHE": str(tmp_path / "file" / "cache")}, cwd=tmp_path)
     assert done.returncode == 1
     assert "fail: cache: set DRLCTL_CACHE" in done.stdout
 
 
-def test_doctor_counts_builds_of_a_model(digits_model: Path, tmp_path: Path) -> None:
+def test_doctor_counts_builds_of_a_model(digits_model: Path, tmp_path: Path, run_here: RunHere) -> None:
     """`doctor` prints one line for a model with several builds."""
     for number in range(2):
         shutil.copytree(digits_model, tmp_path / "models" / f"{digits_model.name}-{number}")
-    done = run_cli("doctor", env={"DRLCTL_CACHE": str(tmp_path)})
+    done = run_here("doctor", env={"DRLCTL_CACHE": str(tmp_path)}, cwd=tmp_path)
     assert "(fp32, int8) in 2 builds" in done.stdout
 
 
@@ -251,6 +252,7 @@ def test_version() -> None:
     assert re.fullmatch(r"\d+\.\d+\.\d+(\.dev0(\+g[0-9a-f]{8})?)?\n", run_cli("--version").stdout)
 
 
+@pytest.mark.long
 def test_debug_shows_where_it_happened(tmp_path: Path) -> None:
     """DRLCTL_DEBUG=1 adds the traceback to an error."""
     done = run_cli("serve", str(tmp_path / "nothing"), env={"DRLCTL_DEBUG": "1"})
@@ -286,6 +288,7 @@ def test_sigterm_ends_with_143(tmp_path: Path) -> None:
     assert stderr.decode().strip() == "ended by SIGTERM"
 
 
+@pytest.mark.long
 def test_a_reader_that_leaves_is_no_error() -> None:
     """`drlctl models list | head -1` prints no message about the closed pipe."""
     command = [sys.executable, "-m", "drlctl", "models", "list"]

@@ -31,7 +31,7 @@ sys.meta_path.insert(0, Missing())
 """Python runs a module `sitecustomize` at its start, so this also holds for the nodes."""
 LIMIT_S = 200.0
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(autouse=True)

@@ -175,7 +175,7 @@ def output_of(code: str, cwd: Path | None = None) -> list[str]:
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=cwd).stdout.splitlines()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "order",
     [
@@ -196,7 +196,7 @@ def test_importing_drlctl_registers_and_is_light(order: str) -> None:
     assert drlctl.__version__ == importlib.metadata.version("drlctl").partition("+")[0]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_environments_are_made_in_a_project_with_folders_of_the_same_names(tmp_path: Path) -> None:
     """drlctl works in a project that has its own packages `agents` and `envs`."""
     for name in ("agents", "envs", "experiments", "runtime"):
@@ -206,7 +206,7 @@ def test_environments_are_made_in_a_project_with_folders_of_the_same_names(tmp_p
     assert output_of(code, tmp_path) == ["own agents", "own envs"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_vectorised_environment_equals_single_ones(cost_model: CostModel) -> None:
     """The vectorised environment gives the same rewards and observations as single ones with the same seeds.
 
@@ -288,7 +288,7 @@ def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
 @pytest.mark.parametrize("seed", [7, np.int64(7), [7, 8, 9], np.array([7, 8, 9])], ids=["int", "numpy int", "list", "array"])
 def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
     def second_episodes(first: Any) -> list[list[float]]:
-        envs = gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=3, scenario="calm")
+        envs = gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=3, scenario="calm", pool_size=3)
         envs.reset(seed=first)
         return envs.reset()[0]["state"].tolist()
 

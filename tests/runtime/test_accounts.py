@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime import accounts
-from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.messages.goals import Goals, GoalView
 from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
 
 
@@ -108,3 +108,16 @@ def test_a_time_without_a_budget_saves_nothing_up() -> None:
     for goals, at_s in ((budget, 0), (Goals(period_s=100), 200), (budget, 400)):
         ledger.advance(goals, at_s)
     assert accounts.measure_reserve(ledger.balance.traffic) == pytest.approx(0.08)
+
+
+@pytest.mark.parametrize(
+    ("view", "text"),
+    [
+        (GoalView("in_time", "met", 0.99, 0.995), "99.50% of at least 99.00%; its price is about zero"),
+        (GoalView("in_time", "met", 0.99, 0.995, 2.0), "99.50% of at least 99.00%; to keep it, a miss weighs 3 times as much"),
+        (GoalView("traffic_bytes", "met", 2e6, 1e6, 1e-9), "1.00 of 2.00 MB; its price is about zero"),
+        (GoalView("traffic_bytes", "met", 2e6, 1e6, 5e-7), "1.00 of 2.00 MB; to keep it, 1 MB weighs as much as 0.50 misses"),
+    ],
+)
+def test_a_goal_says_what_it_costs(view: GoalView, text: str) -> None:
+    assert view.describe() == text

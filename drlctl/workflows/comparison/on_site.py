@@ -98,7 +98,7 @@ def _find_chooser(chooser: str, names: Sequence[str]) -> str:
 
     A release has only the name and the hash of a file.  So the file must be among `names`, or in the current folder.
     """
-    name = chooser.partition("@")[0]
+    name = chooser.rpartition("@")[0] or chooser
     is_here = name == chooser or Path(name.partition(":")[0]).is_file()
     for target in [*names, name] if is_here else names:
         if name_chooser(target) == chooser:

@@ -28,20 +28,24 @@ def first_worlds() -> list[World]:
     return [each.world for each in itertools.islice(draw_worlds([load_shipped_profile("digits-cnn")], first_seed=0), 3)]
 
 
-WORLDS = first_worlds()
+@pytest.fixture(scope="module")
+def worlds() -> list[World]:
+    return first_worlds()
 
 
-def test_worlds_depend_only_on_their_seed() -> None:
+@pytest.mark.long
+def test_worlds_depend_only_on_their_seed(worlds: list[World]) -> None:
     """The same seed gives the same world, and others differ in machines, links and load."""
-    assert msgspec.json.encode(first_worlds()) == msgspec.json.encode(WORLDS)
-    assert len({world.scenario.workload.deadline_s for world in WORLDS}) == 3
+    assert msgspec.json.encode(first_worlds()) == msgspec.json.encode(worlds)
+    assert len({world.scenario.workload.deadline_s for world in worlds}) == 3
 
 
-def test_a_mixed_environment_joins_its_parts() -> None:
+@pytest.mark.long
+def test_a_mixed_environment_joins_its_parts(worlds: list[World]) -> None:
     """Each part's observations and rewards are those of the part alone, missing candidates are masked, and ended parts go."""
 
     def make(number: int) -> OffloadVectorEnv:
-        scenario, profile, _ = WORLDS[number]
+        scenario, profile, _ = worlds[number]
         return OffloadVectorEnv(scenario, profile, 2, pool_size=2)
 
     mixed, alone = MixedEnv(map(make, itertools.cycle(range(3))), 2, MAX_DECISIONS), make(1)
@@ -61,6 +65,7 @@ def test_a_mixed_environment_joins_its_parts() -> None:
     assert [now is not before for now, before in zip(mixed.envs, first, strict=True)] == ended[::2].tolist()
 
 
+@pytest.mark.long
 def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> None:
     """Both have the same shapes, and give no weight to the ignored features, one of which tells the value network about the world."""
     train_generalist([load_shipped_profile("digits-cnn")], num_steps=2000, num_worlds=2, num_judged=1, seed=0, path=tmp_path / "weights")
@@ -80,6 +85,7 @@ def test_prices_in_other_units_change_no_decision() -> None:
     np.testing.assert_array_equal(make_generalist(model).choose(states), make_generalist(other).choose(states))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["calm", "cellular", "congested"])
 def test_it_is_about_as_good_as_the_rule_anywhere(name: str) -> None:
     """Where it was never trained, it costs at most 2 % more than the queue price with its usual factors."""

@@ -78,7 +78,7 @@ def test_replacing_leaves_exactly_the_new_bundle(path: Path) -> None:
     assert [entry.name for entry in path.parent.iterdir()] == ["bundle"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_flipped_bits_never_change_a_loaded_bundle(path: Path) -> None:
     """A bundle with one flipped bit is refused, or loads unchanged if the bit was in white space."""
     original = load_bundle(path)
@@ -150,7 +150,7 @@ def test_truncated_files_are_refused(path: Path, name: str, size: int) -> None:
         load_bundle(path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(garbage=st.binary(max_size=400) | st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
     lambda children: st.lists(children) | st.dictionaries(st.text(), children),
@@ -169,7 +169,7 @@ def test_garbage_manifests_are_refused(tmp_path_factory: pytest.TempPathFactory,
 _JSON = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.just([]) | st.just({})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(data=st.data())
 @settings(max_examples=150)
 def test_manifests_with_one_wrong_value_are_refused(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:

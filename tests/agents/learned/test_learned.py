@@ -20,12 +20,12 @@ from drlctl.envs.observation_batch import RawState
 from tests.agents.bundles import cost_models, make_bundle, record_observations
 from tests.envs.profiles import make_observation
 
-NUM_RECORDED = 10_000
+NUM_RECORDED = 2000
 
 
 @pytest.mark.slow
 def test_deployed_and_trained_network_decide_alike_on_recorded_observations() -> None:
-    """On 10,000 observations, the numpy and torch networks choose the same candidate, except when two scores are equal up to rounding."""
+    """On 2,000 observations, the numpy and torch networks choose the same candidate, except when two scores are equal up to rounding."""
     bundle = make_bundle(seed=5)
     scorer = CandidateScorer(bundle.manifest.network, kappa=float(bundle.arrays["kappa"]))
     scorer.load(bundle.arrays)

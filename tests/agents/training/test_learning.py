@@ -51,7 +51,7 @@ def test_an_untrained_agent_is_greedy(make) -> None:  # type: ignore[no-untyped-
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [_ppo, _dqn], ids=["ppo", "dqn"])
+@pytest.mark.parametrize("make", [_ppo, pytest.param(_dqn, marks=pytest.mark.long)], ids=["ppo", "dqn"])
 @pytest.mark.timeout(120)
 def test_learning_finds_the_optimum(make) -> None:  # type: ignore[no-untyped-def]
     """A trained agent's cost is within 3 % of the optimum."""

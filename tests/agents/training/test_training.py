@@ -6,6 +6,8 @@ import base64
 import json
 import shutil
 import zipfile
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,6 +26,7 @@ from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NA
 from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
 from drlctl.envs.cost.catalogue import hash_decisions
+from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle, InvalidInput
 from drlctl.runtime.messages import Decision
 from tests.agents.bundles import cost_models, make_bundle, record_observations
@@ -32,6 +35,14 @@ from tests.envs.profiles import make_profile
 
 SMALL_PPO = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02)
 SMALL_DQN = DQNConfig(buffer_size=2000, learning_starts=100, batch_size=32, gradient_steps=1, learning_rate=0.02)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _pool_is_small() -> Iterator[None]:
+    """Drawing the usual number of episodes in advance takes longer than these trainings."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("drlctl.agents.training.train.OffloadVectorEnv", partial(OffloadVectorEnv, pool_size=16))
+        yield
 
 
 def _train(out_dir: Path, algo: Algorithm = "ppo", seed: int = 1, **changes: object) -> TrainResult:
@@ -101,7 +112,7 @@ def test_training_starts_as_the_generalist(run: Run) -> None:
     assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("network", [NetworkConfig(start="rule"), NetworkConfig(hidden_size=8)])
 def test_training_can_start_as_the_queue_price(tmp_path: Path, network: NetworkConfig) -> None:
     """It does on request, and if the generalist's weights do not fit."""
@@ -115,7 +126,7 @@ def _poor_weights(**sizes: int) -> Weights:
     return Weights(shape, arrays | {"kappa": np.array(0.01, np.float32)})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_poor_start_leaves_the_rule(tmp_path: Path, algo: Algorithm) -> None:
     """Training begins with the given weights.  They never beat the queue price, so the saved bundle decides as that rule."""
@@ -142,7 +153,7 @@ def test_scores_name_the_static_policies(run: Run) -> None:
     assert np.isfinite(list(scores.values())).all()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None:
     """The same seed gives the same curve, and another seed another one."""
     again, other = (_train(tmp_path / str(seed), run.algo, seed=seed).curve for seed in (1, 2))
@@ -178,7 +189,7 @@ class Crash(Exception):
     """Raised in place of an interruption."""
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
     """A resumed run continues from the last checkpoint, without missing or repeated evaluations."""
@@ -198,7 +209,7 @@ def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
     assert load_bundle(tmp_path / BUNDLE_NAME).manifest == result.bundle.manifest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_checkpoint_needs_no_module_of_drlctl(run: Run, tmp_path: Path) -> None:
     """A run is resumed if its checkpoint names a module that does not exist.  A damaged checkpoint is a typed error."""
     shutil.copytree(run.folder, tmp_path, dirs_exist_ok=True)

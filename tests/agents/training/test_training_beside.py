@@ -63,7 +63,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_it_starts_with_the_best_fixed_tau(folder: Path) -> None:
     """Training starts with the fixed tau that costs least with the queue price."""
     bundle, curve = load_bundle(folder / BUNDLE_NAME), (folder / "curve.jsonl").read_text().splitlines()
@@ -76,7 +76,7 @@ def test_it_starts_with_the_best_fixed_tau(folder: Path) -> None:
     assert bundle.manifest.scores["learned"] <= bundle.manifest.scores["queue-price"] + 1e-12
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_policy_decides_a_tau_when_one_is_due(folder: Path) -> None:
     """The learned policy decides a tau exactly when an observation asks for one."""
     policy, system = BundlePolicy(load_bundle(folder / BUNDLE_NAME)), EventSystem(*scenario_and_profile())
@@ -90,7 +90,7 @@ def test_the_policy_decides_a_tau_when_one_is_due(folder: Path) -> None:
     assert with_tau > 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_another_action_set_is_refused(folder: Path) -> None:
     """A bundle is refused for a scenario with other values of tau, or without a job."""
     bundle = load_bundle(folder / BUNDLE_NAME)
@@ -101,7 +101,7 @@ def test_another_action_set_is_refused(folder: Path) -> None:
         bundle.check_taus(msgspec.structs.replace(BESIDE, taus=(1, 5)).traits)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_tau_network_needs_a_job(folder: Path, tmp_path: Path) -> None:
     """A bundle must have a tau network if and only if its cost model has a job."""
     bundle = load_bundle(folder / BUNDLE_NAME)
@@ -117,7 +117,7 @@ def save_at(bundle: Bundle, path: Path) -> Path:
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_both_phases_are_one_run(folder: Path, tmp_path: Path) -> None:
     """The phases for requests and for tau form one curve, and a run can be resumed after either of them."""
     curve = [msgspec.json.decode(line, type=CurvePoint).timesteps for line in (folder / "curve.jsonl").read_text().splitlines()]
@@ -132,7 +132,7 @@ def test_both_phases_are_one_run(folder: Path, tmp_path: Path) -> None:
     assert again.curve[-1].timesteps == curve[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
     """With DQN for requests, the bundle also has a tau network, which PPO trains."""
     bundle = run(tmp_path, "dqn", timesteps=256).bundle
@@ -140,7 +140,7 @@ def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
     assert bundle.build_tau_network() is not None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_first_update_imitates_the_rule() -> None:
     """The rule wants the least tau in quiet times and the greatest in busy ones.  The job begins with neither."""
     inner = OffloadVectorEnv(*scenario_and_profile(), 16 * GROUP_SIZE, expected_error=True)
@@ -176,6 +176,7 @@ def test_only_the_last_tau_of_a_round_is_a_sample() -> None:
     assert sorted(find_last_of_rounds(np.array([0, 1, 0, 1, 0]), np.array([0, 0, 0, 1, 1])).tolist()) == [1, 2, 3, 4]
 
 
+@pytest.mark.long
 def test_a_bundle_that_takes_a_network_for_tau_scores_requests_as_before(folder: Path, tmp_path: Path) -> None:
     plain = make_bundle()
     source = load_bundle(folder / BUNDLE_NAME)

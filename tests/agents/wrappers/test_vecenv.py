@@ -27,7 +27,7 @@ NUM_ENVS, NUM_REQUESTS = 4, 20
 
 def _make(**options: Any) -> SB3VecEnv:
     scenario = short_scenario(NUM_REQUESTS)
-    env = drlctl.make_sb3_vec(scenario, NUM_ENVS, profile=make_profile(scenario), **options)
+    env = drlctl.make_sb3_vec(scenario, NUM_ENVS, profile=make_profile(scenario), pool_size=NUM_ENVS, **options)
     env.seed(1)
     return env
 
@@ -111,7 +111,7 @@ def test_other_algorithms_run() -> None:
     contrib.MaskablePPO("MultiInputPolicy", _make(), n_steps=8, batch_size=16, device="cpu").learn(64)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_plain_ppo_becomes_cheaper_than_greedy() -> None:
     """With the settings of examples/train_sb3.py, after a fifth of its decisions."""

@@ -14,16 +14,18 @@ from drlctl.client.client import Client
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import up
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.long]
 
 SCENARIO = """
 name = "texts"
 model = "digits-cnn"
+queue_factors = [1, 1, 1]
 [topology]
 telemetry_period_s = 0.05
 decision_budget_s = 1.0
 [workload]
 deadline_s = 7.0
+num_requests = 30
 [training]
 timesteps = 256
 num_envs = 8
@@ -59,6 +61,8 @@ def test_a_foreign_model_needs_four_commands(tmp_path: Path, run_here: RunHere, 
     Both inputs arrive, by the command and by the Python interface, and the answer's tensors can be saved.
     """
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr("drlctl.agents.training.train.NUM_HELD_OUT", 8)
+    monkeypatch.setattr("drlctl.envs.simulation.calibration.NUM_REQUESTS", 24)
     save_classifier(tmp_path / "texts.onnx")
     ids = np.random.default_rng(0).integers(0, 4, (30, 6)) * 3 + np.arange(30)[:, None] % 3
     mask = np.int64(np.arange(6) < 2) * np.ones((30, 1), np.int64)

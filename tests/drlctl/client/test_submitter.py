@@ -159,6 +159,7 @@ def test_a_client_follows_a_system_to_a_new_address_and_version(tmp_path: Path) 
     ]
 
 
+@pytest.mark.long
 def test_a_request_survives_a_device_that_is_killed_under_it(tmp_path: Path) -> None:
     address = f"ipc://@drlctl-test-{os.getpid()}" if os.uname().sysname == "Linux" else f"ipc://{tmp_path}/device"
     process = launch_node(replace(node("device", add()), listen=address), tmp_path)

@@ -134,6 +134,7 @@ def test_malformed_messages_are_counted(shared: DaemonProcess, peer: Asker, what
     assert shared.page("/livez")[0] == 200
 
 
+@pytest.mark.long
 def test_it_stops_on_sigterm_and_starts_again_small_and_without_a_runtime_for_networks(running: DaemonProcess) -> None:
     running.signal(signal.SIGTERM)
     assert running.process.wait(ANSWER_LIMIT_S) == 0
@@ -145,6 +146,7 @@ def test_it_stops_on_sigterm_and_starts_again_small_and_without_a_runtime_for_ne
     assert not [name for name in ("torch", "onnxruntime", "matplotlib") if f"/{name}/" in mapped]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", ["drlctl.controller.daemon", "drlctl.operate.node"])
 def test_its_modules_import_no_learning_framework(module: str) -> None:
     """Importing all that the daemon or a node needs loads no learning framework, no rich, and nothing that could unpickle a policy."""
@@ -165,6 +167,7 @@ def test_idle_http_connections_do_not_block(shared: DaemonProcess, peer: Asker) 
             connection.close()
 
 
+@pytest.mark.long
 def test_it_ends_with_its_parent(running: DaemonProcess) -> None:
     running.process.stdin.close()
     assert running.process.wait(ANSWER_LIMIT_S) == 0

@@ -108,7 +108,7 @@ def test_the_guard_looks_at_many_connections_rarely_unless_the_process_grows(mon
     assert numbers == [1, 1, 2, 2, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.live
 def test_a_real_controller_follows_the_devices_of_the_benchmark(monkeypatch: pytest.MonkeyPatch) -> None:
     """The benchmark fails unless all devices get each release, and the controller notices those that are slow or broken."""

@@ -160,6 +160,7 @@ def test_the_file_is_taken_while_the_device_is_away(models: dict[str, Path], tmp
             until(lambda: plugin.detect() == [pytest.approx(FOUND)], LIMIT_S)
 
 
+@pytest.mark.long
 def test_frigate_gets_replies_before_the_device_starts_and_while_it_hangs(models: dict[str, Path], tmp_path: Path) -> None:
     address = f"ipc://{tmp_path}/device"
     with detector(address, timeout_s=0.5) as plugin:

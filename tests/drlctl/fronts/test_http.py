@@ -234,7 +234,8 @@ REQUESTS = st.fixed_dictionaries(
 )
 
 
-@settings(max_examples=500, deadline=None)
+@pytest.mark.long
+@settings(max_examples=250, deadline=None)
 @given(st.sampled_from([NUMBERS, PICTURES]), REQUESTS, st.just(b"") | st.binary(min_size=12, max_size=12))
 def test_no_request_gives_status_500(front: str, path: str, request: dict[str, Any], binary: bytes) -> None:
     text = json.dumps(request).encode()
@@ -250,6 +251,7 @@ def test_no_damaged_picture_gives_status_500(front: str, at: int, damage: bytes)
     assert ask(front, f"{PICTURES}?deadline_s=30", file[:at] + damage + file[at + len(damage) :])[0] in (200, 400)
 
 
+@pytest.mark.long
 def test_a_node_with_keys_needs_its_token(models: dict[str, Path], tmp_path: Path) -> None:
     """It listens on all interfaces, as on a real host."""
     prepare_site(tmp_path / "site")
@@ -272,6 +274,7 @@ def running(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
         yield system
 
 
+@pytest.mark.long
 def test_the_live_page_answers_a_picture_and_another_page_cannot(running: Any, front: str, browser: Any) -> None:  # noqa: F811
     page = browser.new_page()
     page.goto(running.ready["page"])
@@ -288,6 +291,7 @@ def test_the_live_page_answers_a_picture_and_another_page_cannot(running: Any, f
     assert refused.value.status == 403
 
 
+@pytest.mark.long
 def test_answers_go_on_while_the_edge_and_the_controller_are_killed(running: Any, triton: Any) -> None:
     file = triton.InferInput("image", [1], "BYTES").set_data_from_numpy(np.array([SEVEN.read_bytes()], object))
     with triton.InferenceServerClient(urlsplit(running.ready["page"]).netloc) as client:

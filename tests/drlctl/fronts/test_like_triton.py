@@ -109,8 +109,9 @@ def test_the_client_of_ultralytics_finds_its_metadata(places: tuple[str, str]) -
     assert ast.literal_eval(config["parameters"]["metadata"]["string_value"]) == METADATA | {"args": {"dynamic": False}}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("model", GRAPHS)
-@settings(deadline=None, phases=[Phase.generate])
+@settings(deadline=None, max_examples=50, phases=[Phase.generate])
 @given(data=st.data())
 def test_tensors_are_equal(places: tuple[str, str], model: str, data: st.DataObject) -> None:
     described = ask(places[0], f"/v2/models/{model}")[1]

@@ -106,6 +106,7 @@ def serve(handler: type[Files]) -> Iterator[str]:
             server.shutdown()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "line",
     [
@@ -146,6 +147,7 @@ def test_a_damaged_packet_is_skipped(caplog: pytest.LogCaptureFixture) -> None:
     assert "damaged packet" in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("handler", "line"),
     [(Files, "a.mp4"), (Files, "a.mkv"), (Files, "a.ts"), (Files, "-hls_time 0.4 a.m3u8"), (Chunks, f"{FRAGMENTS} a.mp4")],

@@ -140,6 +140,7 @@ def test_health_follows_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
     assert state(health) == (False, False)
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_node_serves_its_pages(running: DaemonProcess) -> None:
     """From its start until it ends."""

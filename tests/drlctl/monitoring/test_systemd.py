@@ -61,11 +61,13 @@ def test_a_missing_socket_is_logged_once(monkeypatch: pytest.MonkeyPatch, caplog
     assert caplog.text.count("cannot notify systemd") == 1
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_controller_notifies(systemd: socket.socket, running: DaemonProcess) -> None:
     assert [systemd.recv(64), systemd.recv(64)] == [b"READY=1", b"WATCHDOG=1"]
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_node_notifies_without_status_pages(running: DaemonProcess, systemd: socket.socket) -> None:
     """The controller has started before there was a socket."""

@@ -105,6 +105,7 @@ def test_invalid_urls_are_refused(url: str) -> None:
         resolve_endpoint(url)
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_device_sends_its_last_trace_before_it_ends(receiver: Receiver, digits_model: Path, tmp_path: Path) -> None:
     url, spans = receiver

@@ -50,6 +50,7 @@ def check(episode: PlayedEpisode, num_requests: int = SCENARIO.workload.num_requ
     assert {(outcome.status, outcome.decided_by) for outcome in episode.outcomes} == {("ok", "controller")}
 
 
+@pytest.mark.long
 def test_two_devices_with_the_learned_controller_run_side_by_side(first: LiveSystem, learned: BundlePolicy) -> None:
     """One policy decides for two devices at the same time."""
     episode = run_on_all_devices(first, learned, 1, num_requests=SCENARIO.num_requests)
@@ -57,6 +58,7 @@ def test_two_devices_with_the_learned_controller_run_side_by_side(first: LiveSys
     assert any(outcome.link_bytes[0] for outcome in episode.outcomes)
 
 
+@pytest.mark.long
 def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSystem, learned: BundlePolicy) -> None:
     """One device can start short episodes while another runs a long one."""
     (second,) = first.other_devices
@@ -72,6 +74,7 @@ def test_a_device_that_begins_episodes_does_not_disturb_another(first: LiveSyste
     check(run_episode(second, learned, 4))
 
 
+@pytest.mark.long
 def test_each_device_has_its_own_requests(first: LiveSystem) -> None:
     """Each device's counters count only its own requests."""
     assert first._nodes is not None

@@ -48,6 +48,7 @@ from drlctl.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState
 from tests.drlctl.bundles import generalist_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, until
+from tests.drlctl.site.test_site import NO_PICTURE_CODECS
 from tests.keys import allow
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 from tests.runtime.node.test_process import serving
@@ -104,6 +105,7 @@ def red_picture() -> bytes:
     return file.getvalue()
 
 
+@pytest.mark.long
 @pytest.mark.live
 @pytest.mark.timed
 def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the_controller(
@@ -150,6 +152,7 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
         assert client.infer(red_picture(), deadline_s=30.0).answer == "c"
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp_path: Path) -> None:
     """It passes its build, but reads beyond a table if a picture is red."""
@@ -204,6 +207,7 @@ def test_a_node_takes_models_only_from_its_site_and_fetches_a_damaged_file_again
         assert error() == ""
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
     site: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
@@ -290,7 +294,7 @@ def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: Run
         made = folder.read(folder.find_present()).release
         return f"{' '.join(made.versions)}: {' '.join(made.policies)}"
 
-    assert release(str(digits_model)) == "net digits-cnn: net digits-cnn"
+    assert release(str(digits_model), "--set", NO_PICTURE_CODECS) == "net digits-cnn: net digits-cnn"
     assert release("--remove", "digits-cnn") == "net: net"
     assert "unknown model of the site 'digits-cnn'" in release("--remove", "digits-cnn")
     assert "a release needs a model" in release("--remove", "net")
@@ -321,12 +325,13 @@ def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path
     assert release("--policy", "generalist") == ""
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Path, digits_model: Path) -> None:
     (site.parent / "own.py").write_text("from drlctl.agents.heuristics import HEURISTICS\nmake = HEURISTICS['edge-only']")
     own = f"{site.parent}/own.py:make"
     choosers = {"net": "device-only", "digits-cnn": name_chooser(own)}
-    publish(site, [digits_model], choosers=choosers, settings=["topology.decision_budget_s=10"])
+    publish(site, [digits_model], choosers=choosers, settings=["topology.decision_budget_s=10", NO_PICTURE_CODECS])
     with (
         daemon(site) as controller,
         run_joined(controller, "edge"),

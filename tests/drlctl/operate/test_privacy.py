@@ -24,9 +24,11 @@ def with_few_test_pictures(spec: ModelSpec, limit: int) -> tuple[tuple[str, ...]
     return classes, splits | {"test": Examples(images=test.array[:NUM_SHOWN], labels=test.labels[:NUM_SHOWN])}
 
 
+@pytest.mark.long
 def test_a_profile_gets_reconstruction_errors(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The profile gets a reconstruction error for each cut and variant, and an image is written for each variant."""
     monkeypatch.setattr(privacy, "examples_of", with_few_test_pictures)
+    monkeypatch.setattr("drlctl.runtime.models.privacy.reconstruction.MAX_NEIGHBOURS", 0)  # large systems of equations take seconds
     phases: list[str] = []
     hasty = AttackSpec(epochs=1, batch_size=16, max_pictures=32, width=2)
     attacked = attack_model(digits_model, lambda text, share: phases.append(text), hasty)

@@ -81,6 +81,7 @@ def test_recent_requests() -> None:
     assert subtract_status(restarted, build_status({"device": one})) == restarted
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProcess) -> None:
     """Within one time limit for all of them."""

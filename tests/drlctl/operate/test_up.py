@@ -14,6 +14,7 @@ from drlctl.client.client import Client
 from drlctl.site.folder import RELEASES_NAME, find_site_dir, get_temporary_site_dir, occupy
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import START_LIMIT_S, run_cli, until, up, use_home
+from tests.drlctl.site.test_site import NO_PICTURE_CODECS
 
 SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 
@@ -31,6 +32,7 @@ def test_commands_mean_the_site_of_up_unless_the_lasting_one_runs(tmp_path: Path
         assert find_site_dir() == tmp_path / "site"
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_each_device_gets_the_bundle_and_its_edge_and_nothing_stays(bundle_path: Path, tmp_path: Path, run_here: RunHere) -> None:
     fleet = ("--set", "topology.num_edges=2", "--set", 'topology.devices={a={edges=["edge-1"]},b={edges=["edge"]}}')
@@ -48,6 +50,7 @@ def test_each_device_gets_the_bundle_and_its_edge_and_nothing_stays(bundle_path:
     assert not Path(running.ready["site"]).exists()
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(tmp_path: Path, run_here: RunHere) -> None:
     with up(tmp_path, "--model", "digits-cnn", "--policy", "cloud-only") as running, Client() as client:
@@ -59,9 +62,10 @@ def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(tmp_path: Path, 
     assert (alone.returncode, "`drlctl up` in another terminal" in alone.stderr) == (69, True)
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_policy_that_does_not_start_ends_the_command(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("raise RuntimeError('out of order')")
     with use_home(tmp_path):
-        done = run_cli("up", "--policy", "broken.py:Rule", "--logs", "logs", cwd=tmp_path, timeout_s=200)
+        done = run_cli("up", "--policy", "broken.py:Rule", "--set", NO_PICTURE_CODECS, "--logs", "logs", cwd=tmp_path, timeout_s=200)
     assert (done.returncode != 0, "out of order" in done.stderr) == (True, True), done.stderr

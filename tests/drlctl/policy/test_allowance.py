@@ -152,6 +152,7 @@ def test_no_frame_is_skipped_and_no_answer_reused_by_default() -> None:
     assert (topology.device.filter, topology.device.cache, topology.edge.cache) == (None, None, None)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("digits_model")
 def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.operate.services.run_units", lambda prepare, *_: prepare())

@@ -15,6 +15,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.own_policies import import_policies
+from drlctl.agents.policy import NoDecision
 from drlctl.envs.scenario import load_scenario
 from drlctl.policy import choosers
 from drlctl.policy.choosers import allow_policy, name_chooser
@@ -26,6 +27,7 @@ from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.topology import Topology
+from drlctl.site.player import _AllowedPolicy
 from tests.drlctl.policy.test_generalist import MANIFEST, speeds
 from tests.drlctl.processes import until
 from tests.envs.profiles import make_observation
@@ -150,6 +152,16 @@ def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: st
         assert ask(1) == "no_decision"
     assert {ask(1) for _ in range(NUM_RECENT)} == {"policy"}
     assert not policy.failure
+
+
+def test_an_evaluated_class_falls_back_as_a_released_one_does(target: str) -> None:
+    catalogue = open_policy("any", pack_files()).bundle.manifest.cost_model
+    policy = _AllowedPolicy("own", choosers.ChooserProcess(target, catalogue, catalogue, 60.0))
+    with pytest.raises(NoDecision, match="needs the edge"):
+        policy.decide(make_observation(model=MANIFEST.model, edge__reachable=False))
+    policy.process._budget_s = 0.01
+    with pytest.raises(NoDecision, match="takes longer"):
+        policy.decide(replace(SEEN, request_id=HANG))
 
 
 def test_a_choice_that_needs_an_absent_tier_is_not_sent() -> None:

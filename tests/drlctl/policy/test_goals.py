@@ -93,7 +93,7 @@ def test_a_variant_that_begins_to_lose_a_class_is_withdrawn_and_the_audits_keep_
     assert not camera.device._auditor.find_allowance(hosted).withdrawn
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("int8", "expected"), [(int, "int8"), (lambda shown: min(shown, 1), "fp32")])
 def test_a_variant_without_evidence_is_used_only_when_audits_have_proven_each_class(int8: Callable[[int], int], expected: str) -> None:
     camera = Camera(*AUDITED, bound=1.0)

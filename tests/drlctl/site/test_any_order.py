@@ -211,7 +211,7 @@ def play(seed: int, is_large: bool) -> None:
         story.check_remedies()
 
 
-@pytest.mark.parametrize("seed", seeds(40))
+@pytest.mark.parametrize("seed", [pytest.param(seed, marks=[pytest.mark.long] if seed >= 8 else []) for seed in seeds(40)])
 def test_every_machine_ends_in_the_owners_state_or_health_names_it(seed: int) -> None:
     play(seed, is_large=seed % 50 == 1)
 
@@ -227,16 +227,18 @@ def follow_only_if_saved(member: RunningMember, membership: Membership) -> None:
 
 
 FAULTS = {
-    "a list of members must fit into a header": (("drlctl.site.machine.MAX_LIST_BYTES", MAX_HEADER_BYTES), "wrong peers"),
-    "a membership needs the disk": ((RunningMember, "follow", follow_only_if_saved), "wrong peers"),
-    "machines follow a restored controller": ((Members, "has_lost", lambda *_: False), "has undone"),
-    "a node tries a release for ever": ((ReleaseRecord, "check", lambda *_: None), "keeps killing"),
+    "a list of members must fit into a header": (("drlctl.site.machine.MAX_LIST_BYTES", MAX_HEADER_BYTES), "wrong peers", 0),
+    "a membership needs the disk": ((RunningMember, "follow", follow_only_if_saved), "wrong peers", 30),
+    "machines follow a restored controller": ((Members, "has_lost", lambda *_: False), "has undone", 0),
+    "a node tries a release for ever": ((ReleaseRecord, "check", lambda *_: None), "keeps killing", 47),
 }
+"""The change, its finding, and a seed that finds it.  The search begins there, and goes on if the stories change."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 def test_it_finds_faults(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    change, finding = FAULTS[fault]
+    change, finding, first_seed = FAULTS[fault]
     monkeypatch.setattr(*change)
     with pytest.raises(AssertionError, match=finding):
-        _ = [play(seed, is_large="header" in fault) for seed in range(200)]
+        _ = [play(seed, is_large="header" in fault) for seed in range(first_seed, 200)]

@@ -28,8 +28,10 @@ from tests.drlctl.processes import until
 from tests.drlctl.site.test_site import LIMIT_S, free_address
 from tests.runtime.models.onnx_files import arrays, write
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.long]
 READY = '"ready":'
+IMPORTED_LATE = ("drlctl.monitoring.certificate", "filelock", "numpy.random", "typer._adapters")
+"""Commands import these while they run, which takes half of their time.  The server skips one that does not exist."""
 
 
 def run_command(log: Path, *arguments: str) -> None:
@@ -46,7 +48,7 @@ def run_command(log: Path, *arguments: str) -> None:
 def started(folder: Path, *arguments: str) -> Iterator[str]:
     """The output of a command until it is ready or ends.  A server with the imports forks it, which saves a second each time."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__, "drlctl.cli", "drlctl.controller.daemon", "drlctl.fronts.http.front"])
+    context.set_forkserver_preload([__name__, "drlctl.cli", "drlctl.controller.daemon", "drlctl.fronts.http.front", *IMPORTED_LATE])
     log = folder.with_suffix(".log")
     log.write_text("")
     process = context.Process(target=run_command, args=(log, *arguments, "--site" if arguments[0] == "init" else "--folder", str(folder)))

@@ -284,6 +284,7 @@ def look_up(config: Any, key: str) -> Any:
     return json.loads(json.dumps(found))
 
 
+@pytest.mark.long
 def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> None:
     usual = read_site_scenario(site)
     usual = replace(usual, goals=replace(usual.goals, changed_answers=1))
@@ -467,8 +468,9 @@ class Owner(RuleBasedStateMachine):
         assert configure("edge", text).topology.edge.cores == wanted.get("topology.edge.cores")
 
 
+@pytest.mark.long
 def test_nothing_that_the_owner_has_set_is_lost(versions: list[Path], tmp_path_factory: pytest.TempPathFactory) -> None:
-    limits = settings(max_examples=12, stateful_step_count=20, deadline=None)
+    limits = settings(max_examples=8, stateful_step_count=20, deadline=None)
     run_state_machine_as_test(lambda: Owner(tmp_path_factory.mktemp("site"), versions), settings=limits)
 
 

@@ -74,6 +74,7 @@ def count_recorded(site: Path) -> list[int]:
     return [len(device.requests) for device in read_timelines(site)]
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(line: str) -> str:

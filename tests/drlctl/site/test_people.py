@@ -18,6 +18,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, from_this_host
 from tests.drlctl.processes import daemon, run_joined, until, use_home
+from tests.drlctl.site.test_site import NO_PICTURE_CODECS
 
 
 def run(*arguments: object) -> Result:
@@ -38,7 +39,7 @@ def test_a_client_joins_asks_and_is_removed(digits_model: Path, tmp_path: Path, 
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     site = tmp_path / "site"
     prepare_site(site)
-    publish(site, [digits_model])
+    publish(site, [digits_model], settings=[NO_PICTURE_CODECS])
 
     def make_token(kind: str) -> str:
         return str(json.loads(run("token", "new", kind, "--site", site, "--json").stdout)["token"])
@@ -46,7 +47,7 @@ def test_a_client_joins_asks_and_is_removed(digits_model: Path, tmp_path: Path, 
     listen = f"tcp://0.0.0.0:{find_free_port()}"
     with daemon(site) as controller, run_joined(controller, "device", "--listen", listen) as device, use_home(tmp_path / "laptop"):
         joined = run("join", make_token("client"), "--name", "ada")
-        assert (joined.exit_code, "as client with the name ada" in joined.stderr) == (0, True), joined.output
+        assert (joined.exit_code, "is the site's client ada" in joined.stderr) == (0, True), joined.output
         assert "runs no node" in run("join", "--http", "127.0.0.1:0").stderr
         assert "drlctl remove ada" in " ".join(run("join", make_token("trainer")).stderr.split())
         assert "ada" in [row["used_by"] for row in json.loads(run("token", "list", "--site", site, "--json").stdout)]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import run_cli
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.long]
 
 SCENARIO = """
 name = "small"
@@ -37,25 +38,32 @@ keep_awake = false
 LIMIT_S = 300.0
 
 
-@pytest.fixture
-def scenario_path(tmp_path: Path) -> Path:
+@pytest.fixture(scope="module")
+def scenario_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A scenario that takes seconds, without emulation or codecs to measure, and with long deadlines for busy hosts."""
-    (tmp_path / "small.toml").write_text(SCENARIO)
-    return tmp_path / "small.toml"
+    path = tmp_path_factory.mktemp("pipeline") / "small.toml"
+    path.write_text(SCENARIO)
+    return path
 
 
-@pytest.mark.slow
+@pytest.fixture(scope="module")
+def measured(digits_model: Path, scenario_path: Path) -> dict[str, Any]:
+    """The output of `drlctl profile`.  Commands that run in the scenario's folder find that profile."""
+    done = run_cli("profile", str(scenario_path), "--json", timeout_s=LIMIT_S, cwd=scenario_path.parent)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
 @pytest.mark.timeout(LIMIT_S)
-def test_step_by_step(digits_model: Path, scenario_path: Path, tmp_path: Path, run_here: RunHere) -> None:
+def test_step_by_step(measured: dict[str, Any], scenario_path: Path, tmp_path: Path, run_here: RunHere) -> None:
     """Each command uses the output of the previous one, and prints one JSON value with `--json`."""
     scenario, training = str(scenario_path), tmp_path / "training"
 
     def run(*arguments: str) -> dict[str, object]:
-        done = run_cli(*arguments, "--json", timeout_s=LIMIT_S, cwd=tmp_path)
+        done = run_here(*arguments, "--json", cwd=scenario_path.parent)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
-    measured = run("profile", scenario)
     assert measured["profile"]["scenario"] == "small"
     assert measured["profile"]["kept_awake"] is False
     assert measured["profile"]["real_links"] == ["uplink", "wan"]
@@ -75,19 +83,19 @@ def test_step_by_step(digits_model: Path, scenario_path: Path, tmp_path: Path, r
     printed = run_here("report", str(run_path), "--no-html", "--json", cwd=tmp_path)
     assert json.loads(printed.stdout)["policies"] == summary["policies"]
     chosen = ("evaluate", scenario, "--policy")
-    again = run_here(*chosen, "greedy", "--out", str(tmp_path / "runs"), "--name", "one", cwd=tmp_path)
+    again = run_here(*chosen, "greedy", "--out", str(tmp_path / "runs"), "--name", "one", cwd=scenario_path.parent)
     assert again.returncode == 65
-    unknown = run_here(*chosen, "guess", cwd=tmp_path)
+    unknown = run_here(*chosen, "guess", cwd=scenario_path.parent)
     assert unknown.returncode == 65
     assert "greedy" in unknown.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("measured")
 @pytest.mark.timeout(LIMIT_S)
-def test_the_demo(digits_model: Path, scenario_path: Path, tmp_path: Path) -> None:
+def test_the_demo(scenario_path: Path, tmp_path: Path) -> None:
     """The demo prints four steps, simulates all policies, runs the agent and the best rule live, and writes a report and a bundle."""
     arguments = ("--scenario", str(scenario_path), "--out", str(tmp_path / "runs"), "--name", "demo")
-    done = run_cli("demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S, cwd=tmp_path)
+    done = run_cli("demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S, cwd=scenario_path.parent)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
     assert list(result["seconds"]) == ["train", "simulate", "live", "report"]

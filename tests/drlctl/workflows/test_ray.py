@@ -37,7 +37,7 @@ def train_until_the_loss(part: Part, progress: Progress) -> Trained:
     return train_part(part._replace(argument=training), report)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(900)
 @pytest.mark.filterwarnings("default")
 def test_a_training_survives_the_loss_of_its_host(tmp_path: Path) -> None:

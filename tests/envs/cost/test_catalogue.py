@@ -54,7 +54,7 @@ def brute_force_regret(model: CostModel, chosen: tuple[Decision, ...], samples: 
     return losses
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_coverage_against_brute_force(catalogue: CostModel) -> None:
     """The catalogue's mean regret over 10,000 new states is at most 0.5 %, with and without prices on shared resources."""
     assert len(catalogue.decisions) < MODEL.num_decisions
@@ -119,7 +119,7 @@ def test_the_same_arguments_give_the_same_catalogue(catalogue: CostModel) -> Non
     assert indices == sorted(indices)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in list_shipped_scenarios() if load_scenario(name).model in list_shipped_profiles()])
 def test_an_action_means_the_same_on_every_split(name: str) -> None:
     """Cost models for both splits have the same decisions in the same order, with different accuracies."""
@@ -193,7 +193,7 @@ def test_a_cost_model_without_the_usual_members_has_a_catalogue() -> None:
     assert 1 <= len(catalogue.decisions) <= 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_thousands_of_decisions_are_few_enough() -> None:
     """For 1,892 decisions of a deep model, 64 members have a mean regret of at most 0.5 %."""
     profile = make_deep_profile(42)
@@ -205,7 +205,7 @@ def test_thousands_of_decisions_are_few_enough() -> None:
     assert model.num_decisions == 1892
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_exact_decisions_keep_places_beside_lossy_ones_that_seem_free() -> None:
     scenario, profile = resolve("congested", None)
     every = build_cost_model(profile, scenario)

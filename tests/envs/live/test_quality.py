@@ -24,7 +24,7 @@ from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.reference import build_reference_profile
 from tests.runtime.models.answering_networks import unlabelled_pictures
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.long]
 SEED = 5
 CODEC = "topk10"
 """It keeps a tenth of the values."""

@@ -38,6 +38,7 @@ def short(num_requests: int = 12, rate_per_s: float = 60.0) -> Scenario:
     return msgspec.structs.replace(scenario, workload=workload)
 
 
+@pytest.mark.long
 def test_gymnasium_accepts_the_live_environment(digits_model: Path) -> None:
     """The live environment passes Gymnasium's `check_env`, and leaves no process after closing."""
     others = set(psutil.Process().children())
@@ -49,6 +50,7 @@ def test_gymnasium_accepts_the_live_environment(digits_model: Path) -> None:
     assert set(psutil.Process().children()) <= others
 
 
+@pytest.mark.long
 def test_a_dead_device_truncates_the_episode(digits_model: Path) -> None:
     """If the device is killed, the episode is truncated with a reason in `info`, and no process is left."""
     others = set(psutil.Process().children())
@@ -104,7 +106,7 @@ def test_deciding_without_a_request_is_an_error(live: LiveSystem) -> None:
         live.execute(Decision(model="digits-cnn", variant="int8", cuts=(7, 7), exit=2))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_live_play_brings_repeated_and_varied_pictures(digits_model: Path) -> None:
     """Repeated images hit the device's cache, and varied ones do not."""
     scenario = short(20)
@@ -127,7 +129,7 @@ def test_live_play_brings_repeated_and_varied_pictures(digits_model: Path) -> No
     assert shares[1] == 0.0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_calibration_plays_real_requests_and_fits_overheads_to_them(digits_model: Path) -> None:
     """Calibration runs live requests and fits overheads of at least 0 to them."""
     scenario = load_scenario("congested")
@@ -165,7 +167,7 @@ def live_threads() -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name == "live-system"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_device_has_an_environment_of_its_own(digits_model: Path) -> None:
     """The environments of two devices on the same nodes can be stepped concurrently."""
     scenario = short(15, rate_per_s=20.0)

@@ -63,7 +63,7 @@ def system(digits_model: Path) -> Iterator[LiveSystem]:
         yield system
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
     """Requests and training rounds run at the same time, decided values of tau take effect, and progress is rewarded."""
     env = OffloadEnv(system, build_catalogue_costs(brief(), known(), "validation"))
@@ -91,7 +91,7 @@ def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
     assert training <= 5.0 * (2.5 - min(record.test_loss or 9.0 for record in records))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_episode_begins_the_job_anew(system: LiveSystem) -> None:
     """Each episode starts the job from the beginning, and a job that the nodes refuse raises an error with the reason."""
     assert system.job is not None

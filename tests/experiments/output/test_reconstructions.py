@@ -11,7 +11,7 @@ from PIL import Image
 from drlctl.experiments.output.reconstructions import write_reconstructions
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("channels", [1, 3])
 def test_it_has_a_row_per_cut(channels: int, tmp_path: Path) -> None:
     """The image has a row for each cut, and the same data gives the same bytes."""

@@ -60,7 +60,7 @@ def covered(pool: dict[str, np.ndarray], num_seeds: int) -> dict[str, float]:
     return {name: num / NUM_EXPERIMENTS for name, num in hits.items()}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("num_seeds", NUM_SEEDS)
 def test_intervals_contain_the_truth(pool: dict[str, np.ndarray], num_seeds: int) -> None:
     """At least 93 % of the intervals contain the mean of a long simulation, also for few seeds and skewed costs."""
@@ -68,7 +68,7 @@ def test_intervals_contain_the_truth(pool: dict[str, np.ndarray], num_seeds: int
     assert min(shares.values()) >= 0.93, shares
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_training_seeds_count() -> None:
     """With several training seeds, the interval contains the mean of all trainings, and without them it does not."""
     rng, hits, without = np.random.default_rng(0), 0, 0
@@ -87,7 +87,7 @@ def bootstrap(costs: np.ndarray, num: int, rng: np.random.Generator) -> np.ndarr
     return np.quantile((episodes @ costs * trainings).sum(axis=1), (0.025, 0.975))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_with_many_seeds_it_is_the_bootstrap_of_both_levels() -> None:
     """Both have the same width if episodes and trainings are many, and matter equally."""
     rng = np.random.default_rng(0)
@@ -96,7 +96,7 @@ def test_with_many_seeds_it_is_the_bootstrap_of_both_levels() -> None:
     assert estimate.high - estimate.low == pytest.approx(np.ptp(bootstrap(costs, 4000, rng)), rel=0.08)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("num_episodes", "num_trainings", "spread"), [(200, 3, 0.1), (8, 5, 0.01)])
 def test_with_few_seeds_it_holds_where_percentiles_do_not(num_episodes: int, num_trainings: int, spread: float) -> None:
     """The bootstrap's percentiles miss the truth more than twice as often as they promise."""

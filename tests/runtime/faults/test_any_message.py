@@ -16,7 +16,7 @@ from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, T
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.runtime.faults.machines import CONTROLLER, EDGES, Worker, every_machine
 from tests.runtime.faults.messages import TYPES, mutated, random_message
-from tests.runtime.faults.seeds import seeds
+from tests.runtime.faults.seeds import seed_cases
 
 MESSAGES = 300
 """Messages that one machine gets. Each seed is a new machine of each kind."""
@@ -52,7 +52,7 @@ class Host:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(12))
+@pytest.mark.parametrize("seed", seed_cases(12, num_short=4))
 def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Errors are handled (`NodeMachine.on_fault`), but each is a fault in the program."""
 

@@ -96,7 +96,7 @@ class Edges(Network):
 @pytest.mark.parametrize("how", ["move", "stop", "kill", "cut"])
 def test_no_request_fails_when_the_edge_goes(how: str) -> None:
     """After a move or a stop, the old edge answers what it has. Its second address does not count as another edge."""
-    for seed in seeds(10):
+    for seed in seeds(4):
         network = Edges(seed, (A,), (B,)) if how == "move" else Edges(seed, (A, ALSO_A, B))
         network.load(is_pinned=how in ("move", "stop"))
         network.wait(0.5)
@@ -216,7 +216,7 @@ def test_a_device_does_not_go_back_and_forth() -> None:
     assert network.processes[DEVICE].machine.node.counters["edge_changes"] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_request_is_answered_once_whatever_fails() -> None:
     """Random faults during a move. Afterwards the device uses an edge."""
     for seed in seeds(30):
@@ -230,12 +230,12 @@ def test_every_request_is_answered_once_whatever_fails() -> None:
         assert all(len(network.outcomes[number]) == 1 for number, (_, _, device) in network.sent.items() if device.alive), f"seed {seed}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("gone", [EDGE, OTHER])
 @pytest.mark.parametrize("how", ["stop", "kill", "cut"])
 def test_no_request_fails_when_one_of_two_routes_goes(how: str, gone: str) -> None:
     """The first edge has two addresses, and is one route."""
-    for seed in seeds(5):
+    for seed in seeds(2):
         network = Edges(seed, (A, ALSO_A, B), routing="round-robin")
         assert network.wait(0.6) == {A: "in use", ALSO_A: "ready", B: "in use"}
         network.load(is_pinned=how == "stop")

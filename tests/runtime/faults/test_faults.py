@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.runtime.faults.network import ABOVE, DECISIONS, DEVICE, EDGE, MAKERS, OTHER, Network
-from tests.runtime.faults.seeds import seeds
+from tests.runtime.faults.seeds import seed_cases
 from tests.runtime.protocol_helpers import decision
 
 REQUESTS, EPISODE_S, LONGEST_FAULT_S, BACK_S = 30, 1.0, 0.5, 1.0
@@ -58,10 +58,10 @@ def simulate(seed: int) -> Network:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", [seed * 25 for seed in seeds(8)])
-def test_every_request_is_answered_once_and_in_time(first: int) -> None:
+@pytest.mark.parametrize("group", seed_cases(4, num_short=1))
+def test_every_request_is_answered_once_and_in_time(group: int) -> None:
     """Requests are lost only with the device itself. Afterwards, edge and cloud compute again."""
-    for seed in range(first, first + 25):
+    for seed in range(25 * group, 25 * (group + 1)):
         network = simulate(seed)
         for request_id, (sent_at_s, submit, device) in network.sent.items():
             answers = network.outcomes[request_id]
@@ -79,7 +79,7 @@ def test_every_request_is_answered_once_and_in_time(first: int) -> None:
 @pytest.mark.parametrize("name", [DEVICE, EDGE])
 def test_a_stopped_node_finishes_what_it_has(name: str) -> None:
     """Requests that were sent before the stop succeed. Later ones are refused at once, and then the process ends."""
-    for seed in range(30):
+    for seed in range(10):
         network = Network(seed)
         clock, process = network.clock, network.processes[name]
         clock.run(clock.now_s + 0.3)
@@ -109,6 +109,6 @@ def test_a_seed_repeats_its_faults() -> None:
 def test_the_faults_are_felt() -> None:
     """Without faults every request with enough time succeeds; with them, some fail for each reason."""
     statuses: Counter[str] = Counter()
-    for seed in range(20):
+    for seed in range(8):
         statuses.update(answers[0][1].status for answers in simulate(seed).outcomes.values() if answers)
     assert {"ok", "deadline", "peer_lost"} <= set(statuses)

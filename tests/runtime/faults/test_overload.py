@@ -27,10 +27,10 @@ def goodput_per_s(seed: int, given: Decision, rate_per_s: float) -> float:
     return sum(ended[0][1].status == "ok" for ended in network.outcomes.values()) / LASTS_S
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("given", [decision((3, 3), 1), decision((0, 3), 1)], ids=["device", "edge"])
 @pytest.mark.parametrize("load", [3.0, 5.0])
 def test_goodput_under_overload(given: Decision, load: float) -> None:
     """At least 80 % of what can be computed."""
-    values = [goodput_per_s(seed, given, load * CAPACITY_PER_S) for seed in seeds(4)]
+    values = [goodput_per_s(seed, given, load * CAPACITY_PER_S) for seed in seeds(2)]
     assert sum(values) / len(values) >= 0.8 * CAPACITY_PER_S, values

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.models.building import evidence, measure
 from drlctl.runtime.models.quantise import layer_choice
 from drlctl.runtime.models.spec.zoo import ZOO, FitSpec, ModelSpec
 
@@ -44,3 +45,16 @@ def _small_layers_gain_time() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(layer_choice, "MIN_FLOPS", 0)
         yield
+
+
+@pytest.fixture(autouse=True)
+def _times_are_measured_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A build takes the fewest rounds, and decodes few pictures."""
+    monkeypatch.setattr(measure, "NUM_ROUNDS", 0)
+    monkeypatch.setattr(measure, "NUM_DECODED", 4)
+
+
+@pytest.fixture
+def _no_picture_codecs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A build collects no evidence for JPEG and WebP, which takes most of its time with many pictures."""
+    monkeypatch.setattr(evidence, "PICTURE_CODECS", ())

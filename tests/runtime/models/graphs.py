@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
@@ -84,6 +86,13 @@ def run(model: onnx.ModelProto, tensors: list[np.ndarray]) -> list[np.ndarray]:
     names = [value.name for value in session.get_inputs()]
     outputs: list[np.ndarray] = session.run(None, dict(zip(names, tensors, strict=True)))
     return outputs
+
+
+def run_each(model: onnx.ModelProto, requests: Iterable[Sequence[np.ndarray]]) -> np.ndarray:
+    """The first output for each request, joined along the batch axis."""
+    session = open_trial_session(model)
+    names = [value.name for value in session.get_inputs()]
+    return np.concatenate([session.run(None, dict(zip(names, tensors, strict=True)))[0] for tensors in requests])
 
 
 def assert_splits_transparently(graph: StagedGraph, inputs: list[np.ndarray], wholes: list[np.ndarray], rtol: float = 1e-5) -> None:

@@ -77,6 +77,7 @@ def test_the_cached_digits_have_the_network_and_data_of_this_code(digits_model: 
         np.testing.assert_allclose(logits, expected, atol=1e-3)
 
 
+@pytest.mark.long
 def test_interrupted_rebuild_of_a_torn_directory(tiny_spec: ModelSpec, tiny_cache: Path, tmp_path: Path) -> None:
     """An incomplete model is built again, and an interrupted build leaves nothing behind."""
     shutil.copytree(tiny_cache, tmp_path, dirs_exist_ok=True)
@@ -121,7 +122,7 @@ def test_a_torn_directory_is_not_taken(tiny_spec: ModelSpec, tiny_cache: Path, t
     assert find_model(tiny_spec.name, tmp_path) is None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_concurrent_callers_share_one_build(tiny_spec: ModelSpec, tmp_path: Path) -> None:
     """If several processes need a model at the same time, one of them builds it."""
     finished: list[str] = []

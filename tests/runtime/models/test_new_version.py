@@ -83,7 +83,7 @@ def assert_answers_like(network: nn.Module, folder: Path) -> None:
         np.testing.assert_allclose(served, network(torch.tensor(picture) / 255).numpy(), atol=1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_added_model_gets_other_classes(pictures: Path, tmp_path: Path) -> None:
     """The version has the job's classes and answers like its network.  The name points to it only once it is registered."""
     reading([[0, 0, 1], [0, 1, 0], [1, 0, 0.0]], tmp_path / "old.safetensors")
@@ -100,7 +100,7 @@ def test_an_added_model_gets_other_classes(pictures: Path, tmp_path: Path) -> No
     assert ensure_model("Colours") == version.folder
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_built_model_keeps_its_exits_and_variants(pictures: Path, tmp_path: Path) -> None:
     """The job's weights are served unchanged.  The added exit and the robust variant learn the job's numbers of the classes."""
     reading([[0, 0, 1], [0, 1, 0], [1, 0, 0.0]], tmp_path / "old.safetensors")

@@ -115,6 +115,7 @@ def test_a_tenant_has_only_its_share_of_that_memory() -> None:
     assert [edge.node.pipeline.usage.get_usage(name).num_bytes for name in tenancy.names] == [0, 0], "their deadlines have passed"
 
 
+@pytest.mark.long
 @pytest.mark.timed
 def test_hundreds_of_requests_with_time_left_are_all_answered(digits_model: Path) -> None:
     examples = load_examples(digits_model, "test").images[:200]

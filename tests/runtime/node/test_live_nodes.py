@@ -70,6 +70,14 @@ def test_without_a_controller_the_fallback_serves(session: Session, images: np.n
     assert outcome.decision == decision((7, 7))
 
 
+def test_reuse_is_off_by_default(session: Session, images: np.ndarray) -> None:
+    """By default, there are neither caches nor filters."""
+    outcomes = [session.infer("digits-cnn", images[0], 5.0, decision((7, 7)), stream="door") for _ in range(2)]
+    assert [(outcome.status, outcome.reused) for outcome in outcomes] == [("ok", "no")] * 2
+    assert {outcome.breakdown.reuse_s for outcome in outcomes} == {(0.0, 0.0, 0.0)}
+    assert not [name for name in session.status().counters if name.startswith(("cache", "filter"))]
+
+
 @pytest.mark.parametrize(
     ("model", "shape", "dtype", "given", "words"),
     [
@@ -161,12 +169,12 @@ def test_a_frozen_edge_fails_requests_and_heals(nodes: RunningNodes, session: Se
     wait_until(lambda: session.infer("digits-cnn", images[0], 2.0, decision((2, 5))).status == "ok", "the edge to serve again")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("victim", ["edge", "cloud"])
-def test_a_killed_node_leaves_the_rest_serving(digits_model: Path, images: np.ndarray, victim: str) -> None:
+def test_a_killed_node_leaves_the_rest_serving(nodes: RunningNodes, session: Session, images: np.ndarray, victim: str) -> None:
     """After a node was killed, all requests end, and those that do not need it succeed."""
-    with launch_nodes(TOPOLOGY, digits_model) as running, Context() as context, Session(context, running.device_address) as session:
-        wait_for_all_tiers(session)
-        process = running.processes[victim]
+    process = nodes.processes[victim]
+    try:
         for request_id in range(20):
             session.send(Submit(request_id=request_id, model="digits-cnn", deadline_s=2.0, decision=decision((2, 5))), images[request_id])
             if request_id == 10:
@@ -183,7 +191,10 @@ def test_a_killed_node_leaves_the_rest_serving(digits_model: Path, images: np.nd
             assert session.infer("digits-cnn", images[0], 5.0, decision((0, 7))).status == "ok"
         wait_until(lambda: not process.alive, "the victim to be gone")
         with pytest.raises(SystemFailure, match=f"{victim} node ended by signal 9"):
-            running.check()
+            nodes.check()
+    finally:
+        nodes.restart(victim)
+    wait_until(lambda: session.infer("digits-cnn", images[0], 2.0, decision((2, 5))).status == "ok", "all tiers to serve again")
 
 
 def test_nobody_there_is_peer_lost(context: Context) -> None:
@@ -192,6 +203,7 @@ def test_nobody_there_is_peer_lost(context: Context) -> None:
         nobody.status(timeout_s=0.2)
 
 
+@pytest.mark.long
 def test_leaving_by_exception_leaves_no_process(digits_model: Path) -> None:
     """After an exception in the `with` block, all nodes are ended."""
     pids: list[int] = []
@@ -215,6 +227,7 @@ def test_a_node_that_cannot_start_is_one_clear_error(tmp_path: Path) -> None:
     assert {child.pid for child in psutil.Process().children(recursive=True)} <= before
 
 
+@pytest.mark.long
 def test_a_node_told_to_stop_exits_cleanly(digits_model: Path) -> None:
     """SIGTERM and SIGINT end a node with exit code 0."""
     with launch_nodes(TOPOLOGY, digits_model) as running:
@@ -239,6 +252,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["alone", "with a forked helper"])
 def test_nodes_end_when_their_launcher_is_killed(digits_model: Path, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If their launcher is killed, nodes end by themselves."""

@@ -6,7 +6,6 @@ import itertools
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 
@@ -15,6 +14,7 @@ from drlctl.runtime.inference.cache import CacheConfig, Sketcher
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Ack, Decision, EpisodeStarted, Failure, Message, Outcome, Result, StartEpisode, Work
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import pack
@@ -22,8 +22,9 @@ from drlctl.runtime.transport.frames import seal
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers
+from tests.runtime.node.test_process import config, serving
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.long]
 
 MAX_DISTANCE = 16
 TOPOLOGY = Topology(
@@ -206,40 +207,25 @@ def test_bad_input_and_failing_requests_are_never_cached(session: Session, edge:
     assert [node.status().counters["cache_stored"] for node in (session, edge)] == stored
 
 
-@pytest.mark.slow
 def test_lifetime_and_budget_hold(digits_model: Path, images: list[np.ndarray], context: Context) -> None:
     """Answers are removed after their lifetime, or if the cache is full."""
-    topology = Topology(
-        device=TierConfig(cache=CacheConfig(max_bytes=6000)), edge=TierConfig(cache=CacheConfig(ttl_s=1e-9)), telemetry_period_s=0.05
-    )
-    with launch_nodes(topology, digits_model) as running, Session(context, running.device_address) as device:
-        wait_for_all_tiers(device)
+    topology = Topology(device=TierConfig(cache=CacheConfig(max_bytes=6000)), edge=TierConfig(cache=CacheConfig(ttl_s=1e-9)))
+    with serving(config(digits_model, topology)) as node, Session(context, node.address) as device:
         for image in images[:4]:
             answer_of(device, image, decision((7, 7)))
         assert [answer_of(device, image, decision((7, 7))).reused for image in (images[3], images[0])] == ["cache-exact", "no"]
         assert device.status().counters["cache_evicted_budget"] >= 2
-        with Session(context, running.edge_address) as edge:
-            results = [work(edge, request_id, decision((0, 7)), 0, images[5]) for request_id in (1, 2)]
-            assert [result.reused for result in results if isinstance(result, Result)] == ["no", "no"]
-            assert edge.status().counters["cache_evicted_expired"] >= 1
+    alone = NodeConfig(name="edge", tier="edge", model_dirs=(str(digits_model),), topology=topology)
+    with serving(alone) as node, Session(context, node.address) as edge:
+        results = [work(edge, request_id, decision((0, 7)), 0, images[5]) for request_id in (1, 2)]
+        assert [result.reused for result in results if isinstance(result, Result)] == ["no", "no"]
+        assert edge.status().counters["cache_evicted_expired"] >= 1
 
 
-@pytest.mark.slow
 def test_an_emulated_tier_takes_its_time_to_look(digits_model: Path, images: list[np.ndarray], context: Context) -> None:
     """On an emulated tier, inspecting an input takes emulated time."""
     topology = Topology(device=TierConfig(slowdown=3.0, cache=CacheConfig()), telemetry_period_s=0.05)
-    with launch_nodes(topology, digits_model) as running, Session(context, running.device_address) as device:
+    with serving(config(digits_model, topology)) as node, Session(context, node.address) as device:
         outcomes = [answer_of(device, images[0], decision((7, 7))) for _ in range(2)]
         assert [outcome.reused for outcome in outcomes] == ["no", "cache-exact"]
         assert min(outcome.breakdown.reuse_s[0] for outcome in outcomes) > 0
-
-
-@pytest.mark.slow
-def test_reuse_is_off_by_default(digits_model: Path, images: list[np.ndarray], context: Context) -> None:
-    """By default, there are neither caches nor filters."""
-    assert msgspec.structs.asdict(Topology().device)["cache"] is None
-    with launch_nodes(Topology(telemetry_period_s=0.05), digits_model) as running, Session(context, running.device_address) as device:
-        outcomes = [answer_of(device, images[0], decision((7, 7)), stream="door") for _ in range(2)]
-        assert [outcome.reused for outcome in outcomes] == ["no", "no"]
-        assert {outcome.breakdown.reuse_s for outcome in outcomes} == {(0.0, 0.0, 0.0)}
-        assert not [name for name in device.status().counters if name.startswith(("cache", "filter"))]

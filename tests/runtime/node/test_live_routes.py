@@ -17,7 +17,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_until
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.long]
 
 JOB_S, FAR_S = 0.03, 0.1
 """EMULATED time of the whole model on the usual edge, and one-way delay to the far one."""

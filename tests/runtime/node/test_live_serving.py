@@ -17,12 +17,13 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Failure, Outcome, Result, Submit, Work
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.launch import launch_node, launch_nodes
+from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from tests.runtime.node.test_process import serving
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.long]
 
 WAIT_S = 30.0
 BATCH = 4
@@ -33,16 +34,12 @@ ALWAYS_FULL = BatchingConfig(max_batch=BATCH, max_hold_s=10.0, fixed_fraction=0.
 
 
 @contextlib.contextmanager
-def edge_of(model_dir: Path, folder: Path, tier: TierConfig) -> Iterator[Session]:
+def edge_of(model_dir: Path, tier: TierConfig) -> Iterator[Session]:
     """An edge without other nodes, and a connection to it."""
-    config = NodeConfig(name="edge", tier="edge", model_dirs=(str(model_dir),), topology=Topology(edge=tier), exit_with_parent=True)
-    process = launch_node(config, folder)
-    try:
-        with Context() as context, Session(context, str(process.ready["address"])) as session:
-            yield session
-        process.check()  # the node still serves
-    finally:
-        process.stop()
+    config = NodeConfig(name="edge", tier="edge", model_dirs=(str(model_dir),), topology=Topology(edge=tier))
+    with serving(config) as edge, Context() as context, Session(context, edge.address) as session:
+        yield session
+        session.status()  # the node still serves
 
 
 def give(
@@ -66,9 +63,9 @@ def answers(session: Session, number: int) -> list[tuple[Result | Failure, list[
 TWO = TenancyConfig(tenants=(TenantConfig(name="noisy"), TenantConfig(name="quiet")))
 
 
-def test_a_noisy_tenant_does_not_go_before_a_quiet_one(digits_model: Path, tmp_path: Path, images: np.ndarray) -> None:
+def test_a_noisy_tenant_does_not_go_before_a_quiet_one(digits_model: Path, images: np.ndarray) -> None:
     """A quiet tenant's requests alternate with those of another one that arrived earlier."""
-    with edge_of(digits_model, tmp_path, TierConfig(full_model_s=0.02, tenancy=TWO)) as session:
+    with edge_of(digits_model, TierConfig(full_model_s=0.02, tenancy=TWO)) as session:
         for request_id in range(40):
             give(session, request_id, images[0], tenant="noisy")
         for request_id in range(100, 104):
@@ -80,10 +77,10 @@ def test_a_noisy_tenant_does_not_go_before_a_quiet_one(digits_model: Path, tmp_p
 
 
 @pytest.mark.parametrize("variant", ["fp32", "int8"])
-def test_answers_of_a_batch_are_those_of_its_requests(digits_model: Path, tmp_path: Path, images: np.ndarray, variant: str) -> None:
+def test_answers_of_a_batch_are_those_of_its_requests(digits_model: Path, images: np.ndarray, variant: str) -> None:
     """Each request in a batch gets the logits that it gets alone."""
     engine, decision = Engine(digits_model), Decision(model="digits-cnn", variant=variant, cuts=(0, 7), exit=2)
-    with edge_of(digits_model, tmp_path, TierConfig(batching=ALWAYS_FULL)) as session:
+    with edge_of(digits_model, TierConfig(batching=ALWAYS_FULL)) as session:
         for request_id in range(3 * BATCH):
             give(session, request_id, images[request_id], decision=decision)
         ended = answers(session, 3 * BATCH)
@@ -95,10 +92,10 @@ def test_answers_of_a_batch_are_those_of_its_requests(digits_model: Path, tmp_pa
         np.testing.assert_allclose(tensors[0], alone, rtol=1e-3, atol=1e-3)
 
 
-def test_a_bad_row_fails_alone(digits_model: Path, tmp_path: Path, images: np.ndarray) -> None:
+def test_a_bad_row_fails_alone(digits_model: Path, images: np.ndarray) -> None:
     """If one request of a batch has NaN, only that one fails."""
     (good,) = Engine(digits_model).run("fp32", 0, 3, None, [images[0]])
-    with edge_of(digits_model, tmp_path, TierConfig(batching=ALWAYS_FULL)) as session:
+    with edge_of(digits_model, TierConfig(batching=ALWAYS_FULL)) as session:
         for request_id in range(BATCH):
             give(session, request_id, good if request_id != 2 else np.full_like(good, np.nan), decision=TAIL)
         ended = {answer.request_id: answer for answer, _ in answers(session, BATCH)}
@@ -108,15 +105,15 @@ def test_a_bad_row_fails_alone(digits_model: Path, tmp_path: Path, images: np.nd
     assert all(isinstance(answer, Result) for answer in ended.values())
 
 
-def test_a_held_job_starts_by_itself(digits_model: Path, tmp_path: Path, images: np.ndarray) -> None:
+def test_a_held_job_starts_by_itself(digits_model: Path, images: np.ndarray) -> None:
     """A request that waits for a batch starts when its waiting time ends or its deadline comes near."""
     batching = BatchingConfig(max_batch=BATCH, max_hold_s=0.1, fixed_fraction=0.2)
-    with edge_of(digits_model, tmp_path, TierConfig(batching=batching)) as session:
+    with edge_of(digits_model, TierConfig(batching=batching)) as session:
         give(session, 1, images[0])
         ((answer, _),) = answers(session, 1)
         assert isinstance(answer, Result)
         assert answer.spans[0].batch == 1
-    with edge_of(digits_model, tmp_path, TierConfig(batching=ALWAYS_FULL)) as session:
+    with edge_of(digits_model, TierConfig(batching=ALWAYS_FULL)) as session:
         give(session, 1, images[0], budget_s=1.0)
         ((answer, _),) = answers(session, 1)
         assert isinstance(answer, Result) or answer.status == "deadline"
@@ -140,9 +137,9 @@ REFUSALS = [
 ]
 
 
-def test_refusals_are_typed_and_come_before_what_runs(digits_model: Path, tmp_path: Path, images: np.ndarray) -> None:
+def test_refusals_are_typed_and_come_before_what_runs(digits_model: Path, images: np.ndarray) -> None:
     """Refusals are sent at once with status and reason, even while a long job runs."""
-    with edge_of(digits_model, tmp_path, TierConfig(full_model_s=1.0, tenancy=STRICT)) as session:
+    with edge_of(digits_model, TierConfig(full_model_s=1.0, tenancy=STRICT)) as session:
         for request_id, name in enumerate(["first", "rare", "narrow"]):
             give(session, request_id, images[0], tenant=name)
         for request_id, (tenant, budget_s, status, reason, words) in enumerate(REFUSALS, start=9):
@@ -155,10 +152,10 @@ def test_refusals_are_typed_and_come_before_what_runs(digits_model: Path, tmp_pa
         assert all(isinstance(answer, Result) for answer, _ in answers(session, 3))
 
 
-def test_a_quota_fills_up_again(digits_model: Path, tmp_path: Path, images: np.ndarray) -> None:
+def test_a_quota_fills_up_again(digits_model: Path, images: np.ndarray) -> None:
     """Requests above a rate limit fail with `overload`, and succeed again later."""
     tenants = (TenantConfig(name="a", rate_requests_per_s=20.0, burst_requests=1), TenantConfig(name="b"))
-    with edge_of(digits_model, tmp_path, TierConfig(tenancy=TenancyConfig(tenants=tenants))) as session:
+    with edge_of(digits_model, TierConfig(tenancy=TenancyConfig(tenants=tenants))) as session:
         ended: list[Result | Failure] = []
         until_s, ids = time.perf_counter() + WAIT_S, itertools.count()
         while sum(isinstance(answer, Result) for answer in ended) < 3:

@@ -23,7 +23,7 @@ from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers
 
-pytestmark = pytest.mark.timed
+pytestmark = [pytest.mark.timed, pytest.mark.long]
 
 TOPOLOGY = Topology(telemetry_period_s=0.05)
 NUM_IMAGES = 12

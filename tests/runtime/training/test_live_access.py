@@ -11,7 +11,7 @@ from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 
-pytestmark = [pytest.mark.live, pytest.mark.xdist_group("training nodes")]
+pytestmark = [pytest.mark.live, pytest.mark.long, pytest.mark.xdist_group("training nodes")]
 
 
 def test_every_node_refuses_what_its_operator_has_not_allowed(cluster: RunningNodes, state_dir: Path, tmp_path: Path) -> None:

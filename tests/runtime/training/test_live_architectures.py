@@ -18,7 +18,7 @@ from drlctl.runtime.training.data.job import load_job_data
 from tests.runtime.training.facts import add_facts, draw_first_weights
 from tests.runtime.training.live import open_session
 
-pytestmark = [pytest.mark.live, pytest.mark.xdist_group("training nodes")]
+pytestmark = [pytest.mark.live, pytest.mark.long, pytest.mark.xdist_group("training nodes")]
 
 JOB = FitJob(
     name="live",
@@ -48,7 +48,6 @@ def check_weights(job: FitJob, state_dir: Path) -> None:
     np.testing.assert_allclose(load_file(path)["weights"], flat.to_vector(network), atol=1e-5)
 
 
-@pytest.mark.slow
 def test_split_training_is_training(cluster: RunningNodes, state_dir: Path) -> None:
     """Nine steps give the weights of one whole network. Labels are counted, and activations cross only the uplink."""
     job = msgspec.structs.replace(JOB, architecture="split", cut=1, folder="split")
@@ -63,7 +62,6 @@ def test_split_training_is_training(cluster: RunningNodes, state_dir: Path) -> N
         assert record.accuracy is not None
 
 
-@pytest.mark.slow
 def test_a_frozen_base_crosses_the_links_once(cluster: RunningNodes, state_dir: Path) -> None:
     """Later rounds send fewer bytes than the whole network, in both directions."""
     data = DataSpec(num_clients=1, examples_per_client=64)
@@ -77,7 +75,6 @@ def test_a_frozen_base_crosses_the_links_once(cluster: RunningNodes, state_dir: 
     assert [path.parent.name for path in sorted((state_dir / "base").glob("*/base.safetensors"))] == ["device"]
 
 
-@pytest.mark.slow
 def test_centralised_training_is_training(cluster: RunningNodes, state_dir: Path) -> None:
     """All examples are uploaded once, before the first round. The steps equal those of one trainer."""
     job = msgspec.structs.replace(JOB, architecture="centralised", folder="centralised")
@@ -91,7 +88,6 @@ def test_centralised_training_is_training(cluster: RunningNodes, state_dir: Path
     assert all(record.accuracy is not None for record in report.records)
 
 
-@pytest.mark.slow
 def test_a_job_ends_that_tells_of_every_other_round(cluster: RunningNodes) -> None:
     """An observer writes records only of evaluated rounds."""
     report = run(cluster, msgspec.structs.replace(JOB, architecture="local", evaluate_every=2))

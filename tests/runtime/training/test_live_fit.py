@@ -14,7 +14,7 @@ from drlctl.runtime.node.launch import RunningNodes
 from tests.runtime.live_helpers import wait_until
 from tests.runtime.training.live import open_session
 
-pytestmark = [pytest.mark.live, pytest.mark.xdist_group("training nodes")]
+pytestmark = [pytest.mark.live, pytest.mark.long, pytest.mark.xdist_group("training nodes")]
 
 JOB = FitJob(
     name="live",
@@ -41,7 +41,6 @@ def test_what_no_node_can_do_is_refused_with_its_reason(cluster: RunningNodes) -
             session.start()
 
 
-@pytest.mark.slow
 def test_a_session_decides_tau_while_the_job_runs(cluster: RunningNodes) -> None:
     """Later rounds take that number of steps. Values out of range, and jobs with another rule, are refused."""
     job = msgspec.structs.replace(JOB, name="decided", rounds=3, tau=TauSpec(rule="decided", tau=1, max_tau=10))
@@ -58,7 +57,6 @@ def test_a_session_decides_tau_while_the_job_runs(cluster: RunningNodes) -> None
         session.set_tau(2)
 
 
-@pytest.mark.slow
 def test_a_job_survives_whoever_is_killed(cluster: RunningNodes, state_dir: Path) -> None:
     """A device and then the server are killed and restarted. Every round has one record, and the device takes part again."""
     job = msgspec.structs.replace(JOB, folder="killed")
@@ -90,7 +88,6 @@ def test_a_job_survives_whoever_is_killed(cluster: RunningNodes, state_dir: Path
     assert {path.name for path in (state_dir / "killed").iterdir()} == {"cloud", "device", "device-1", "device-2"}
 
 
-@pytest.mark.slow
 def test_masked_rounds_of_three_are_unmasked(cluster: RunningNodes) -> None:
     """The record has the cost of masking."""
     job = msgspec.structs.replace(MASKED, name="masked", rounds=1, round_deadline_s=100.0, step_deadline_s=30.0)
@@ -103,7 +100,6 @@ def test_masked_rounds_of_three_are_unmasked(cluster: RunningNodes) -> None:
     assert record.masking.exchange_s > 0 < record.masking.reveal_s
 
 
-@pytest.mark.slow
 def test_masked_rounds_of_two_are_not_unmasked(cluster: RunningNodes) -> None:
     """One of three devices is killed. The sum of the other two stays masked, and the job fails with the reason.
 

@@ -81,6 +81,7 @@ def test_parts_on_a_cluster_give_the_same(needs_fallback: bool, monkeypatch: pyt
     assert evaluate("auto") == whole
 
 
+@pytest.mark.long
 def test_differences_to_the_clairvoyant_are_regrets(tmp_path: Path) -> None:
     """As the reference the bound takes part, and the rule clearly costs more on the same episodes."""
     scenario, profile = resolve("congested", None)
@@ -126,6 +127,7 @@ def test_greedy_with_only_decide_equals_greedy(run_here: RunHere, tmp_path: Path
     assert not list(tmp_path.glob("runs/own/*.jsonl"))
 
 
+@pytest.mark.long
 def test_it_prints_all_heuristics_in_all_scenarios(run_here: RunHere, tmp_path: Path) -> None:
     """The command needs no nodes, and without --simulated it refuses several scenarios."""
     arguments = ("evaluate", "congested", "calm", "--requests", "10", "--json")

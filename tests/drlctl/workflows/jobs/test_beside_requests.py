@@ -53,6 +53,7 @@ def test_a_later_version_is_as_fast_as_the_first(digits_model: Path) -> None:
     assert copy_reference_times(first, other) == other
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> None:
     """A release comes into use while all requests get answers, and plain PyTorch answers like the kept model with the kept weights."""

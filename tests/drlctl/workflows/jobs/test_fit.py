@@ -24,7 +24,7 @@ from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
 from drlctl.workflows.jobs.fitting import explain_resuming, fit, resume
 from drlctl.workflows.jobs.run_jobs import raise_if_node_ended
 from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import ENVIRONMENT, run_cli, until
+from tests.drlctl.processes import ENVIRONMENT, until
 
 pytestmark = pytest.mark.live
 
@@ -38,13 +38,13 @@ data = { num_clients = 1 }
 """
 
 
-@pytest.mark.slow
-def test_a_job_is_trained_and_kept(digits_model: Path, tmp_path: Path) -> None:
+@pytest.mark.long
+def test_a_job_is_trained_and_kept(digits_model: Path, tmp_path: Path, run_here: RunHere) -> None:
     """`fit` trains a job, and prints and writes its results."""
     scenario = tmp_path / "bare.toml"
     scenario.write_text(SCENARIO)
-    ran = run_cli(
-        "fit", str(scenario), "--set=fit.compressor=qsgd8", "--out", str(tmp_path), "--name", "one", "--seed", "3", "--json", timeout_s=110
+    ran = run_here(
+        "fit", str(scenario), "--set=fit.compressor=qsgd8", "--out", str(tmp_path), "--name", "one", "--seed", "3", "--json", cwd=tmp_path
     )
     assert ran.returncode == 0, ran.stderr
     (job,) = json.loads(ran.stdout)["jobs"]
@@ -84,7 +84,7 @@ def test_invalid_settings_are_refused_before_nodes_start(run_here: RunHere, tmp_
         (FitJob(aggregator="sum"), InvalidConfig, "unknown aggregator 'sum'"),
         (FitJob(data=DataSpec(source="/nowhere")), InvalidDataset, "no data set '/nowhere'"),
         (FitJob(architecture="split", cut=6), InvalidConfig, "cut must be in 1..5 for this network, got 6"),
-        (FitJob(model="digits-pretrained", frozen_layers=4), InvalidModel, "leave nothing to train"),
+        pytest.param(FitJob(model="digits-pretrained", frozen_layers=4), InvalidModel, "leave nothing to train", marks=pytest.mark.long),
         (FitJob(head_only=True), InvalidModel, "has random weights"),
         (FitJob(network=NetworkSpec(factory="os:mkdir")), InvalidConfig, "name it as fit.model"),
     ],
@@ -138,7 +138,7 @@ def test_an_interrupted_run_says_how_to_resume_it(tmp_path: Path) -> None:
     assert f"--resume {tmp_path / 'early'}` continues from there" in explain_resuming(unfinished[0])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_ctrl_c_ends_a_comparison_and_its_nodes(digits_model: Path, tmp_path: Path) -> None:
     """Ctrl-C ends a run and its nodes, with exit code 130."""
     command = [sys.executable, "-m", "drlctl", "study", "fit", "--set=fit.data.num_clients=2", "--out", str(tmp_path), "--name", "cut"]

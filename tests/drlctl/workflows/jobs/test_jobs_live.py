@@ -58,7 +58,7 @@ def nodes(running: RunningNodes) -> RunningNodes:
     return running
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_live_rounds_become_the_profile_of_a_job(nodes: RunningNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Profiling a job measures times and bytes of rounds, and evaluates the convergence model on held-out runs."""
     monkeypatch.setattr(job_profiling, "MAX_STRETCH", 80.0)  # a busy host needs longer for them

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import run_cli
 from tests.runtime.models.datasets.writers import write_folder
 from tests.runtime.models.small_networks import stripes
 
@@ -23,9 +22,8 @@ def plain(channels=3, num_classes=10, width=1.0):
     third = nn.Sequential(nn.Conv2d(b, b, 3, 1, 1), nn.BatchNorm2d(b), nn.ReLU())
     return nn.Sequential(first, second, third, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(b, num_classes))
 """
-LIMIT_S = 280.0
 
-pytestmark = pytest.mark.timeout(300)  # torch exports networks in new processes, which takes seconds, or minutes on a busy host
+pytestmark = pytest.mark.timeout(300)  # torch exports networks, which takes seconds, or minutes on a busy host
 
 
 @pytest.fixture
@@ -38,11 +36,14 @@ def elsewhere(tmp_path: Path) -> dict[str, str]:
     return {"PYTHONPATH": str(Path(__file__).parents[4]), "DRLCTL_CACHE": str(tmp_path / "cache"), "PYTHONWARNINGS": "default"}
 
 
-@pytest.mark.slow
-def test_own_network_gets_exits_and_is_compressed(elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere) -> None:
+@pytest.mark.long
+def test_own_network_gets_exits_and_is_compressed(
+    elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A user's network can be built with exits, and later gets another variant by its name."""
+    monkeypatch.setattr("drlctl.runtime.models.building.memory_use.NUM_LOADS", 1)
     own = ("own_networks:plain", "--data", "stripes", "--name", "mine")
-    done = run_cli("models", "build", *own, "--exits", "1", "--epochs", "4", env=elsewhere, cwd=tmp_path, timeout_s=LIMIT_S)
+    done = run_here("models", "build", *own, "--exits", "1", "--epochs", "4", env=elsewhere, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "training" in done.stderr
     assert "with the first confident exit: accuracy" in done.stdout
@@ -60,7 +61,7 @@ def test_own_network_gets_exits_and_is_compressed(elsewhere: dict[str, str], tmp
     assert "mine" in run_here("models", "list", env=elsewhere, cwd=tmp_path).stdout
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_edited_code_does_not_slip_into_a_compressed_model(
     elsewhere: dict[str, str], tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch
 ) -> None:

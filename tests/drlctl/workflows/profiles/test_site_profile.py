@@ -85,6 +85,7 @@ def test_the_profile_of_an_emulated_site_says_so() -> None:
     assert (profile.machines["edge"].emulated, profile.real_links) == (True, ())
 
 
+@pytest.mark.long
 def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: Path, tmp_path: Path) -> None:
     folder = ReleaseFolder(tmp_path)
     description = load_scenario("local", settings=['techniques.codecs=["identity", "int8"]', 'techniques.picture_codecs=["jpeg20"]'])

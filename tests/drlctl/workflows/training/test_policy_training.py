@@ -22,10 +22,11 @@ def _training(timesteps: int = 128) -> Training:
     return Training(scenario=scenario, profile=make_profile(scenario), timesteps=timesteps, config=config)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_seeds_have_folders_and_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two seeds leave two bundles.  The next training gets another folder, and a resumed one must have the same arguments."""
     monkeypatch.setattr("drlctl.workflows.spread.count_usable_processors", lambda: 1.0)
+    monkeypatch.setattr("drlctl.agents.training.train.NUM_HELD_OUT", 8)
     out = tmp_path / "train"
     assert find_free_folder(out) == out
     results = train_seeds(_training(), [3, 4], out, "", ignore_progress)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -97,7 +97,14 @@ def check_observed(ours: np.ndarray, by_nodes: np.ndarray, unlike: tuple[str, ..
     assert agree[:, rows].mean(axis=0).min() >= 0.98, {RAW_FIELDS[row]: agree[:, row].mean() for row in rows if not agree[:, row].all()}
 
 
-@pytest.mark.parametrize("name", worlds())
+def long_except(names: Iterable[str], *short: str) -> list[object]:
+    """The names as cases of a test.  All but those in `short` have the marker `long`."""
+    return [name if name in short else pytest.param(name, marks=pytest.mark.long) for name in names]
+
+
+@pytest.mark.parametrize(
+    "name", long_except(worlds(), "links vary both ways", "few in flight", "several cores", "a radio that often sleeps", "outages and loss")
+)
 def test_it_is_exact(name: str) -> None:
     """Both simulators give the same results for any decisions and links."""
     scenario = worlds()[name]
@@ -114,6 +121,7 @@ def test_it_is_exact_with_codecs_and_early_exits() -> None:
     check(scenario, profile, list_valid_decisions(profile, TECHNIQUES), unlike=FUTURE)
 
 
+@pytest.mark.long
 def test_it_is_exact_with_picture_files() -> None:
     """Both simulators give the same results if inputs are picture files of different sizes, which may be encoded anew."""
     techniques = Techniques(codecs=("identity", "int8+zstd"), picture_codecs=("webp30",))
@@ -135,7 +143,9 @@ def test_it_is_exact_with_a_task() -> None:
 
 
 @pytest.mark.parametrize("job", [JOB, SHORT, LONG], ids=["medium", "short rounds", "long rounds"])
-@pytest.mark.parametrize("make", [busy_scenario, varying, constant])
+@pytest.mark.parametrize(
+    "make", [pytest.param(busy_scenario, marks=pytest.mark.long), varying, pytest.param(constant, marks=pytest.mark.long)]
+)
 def test_it_is_exact_with_a_training_job(make: Callable[[], Scenario], job: TrainingJob) -> None:
     """Both simulators give the same latencies, rounds and losses with a concurrent training job."""
     scenario = make()
@@ -174,7 +184,7 @@ FLEETS = {
 }
 
 
-@pytest.mark.parametrize("name", FLEETS)
+@pytest.mark.parametrize("name", long_except(FLEETS, "outages", "edges and the cloud in turn", "unequal devices in cells"))
 def test_it_is_exact_with_several_devices(name: str) -> None:
     scenario = with_free_results(changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name]))
     profile = without_overheads(make_profile(scenario))
@@ -230,6 +240,7 @@ def mean_costs(scenario: Scenario, profile: Profile, num_episodes: int, varied_s
     return costs
 
 
+@pytest.mark.long
 def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
     """Latencies are the same if no request is refused.  Nodes learn the speed of single threads from their pace, so backlogs differ."""
     scenario = unemulated(changed(workload__rate_per_s=30.0))
@@ -240,6 +251,7 @@ def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
     assert compiled == pytest.approx(by_nodes, rel=0.02)
 
 
+@pytest.mark.long
 def test_both_agree_on_the_prices_of_a_crowd() -> None:
     scenario = load_scenario("congested", settings=["topology.num_devices=32", "workload.num_requests=20"])
     costs = []
@@ -255,11 +267,13 @@ def test_both_agree_on_the_prices_of_a_crowd() -> None:
     assert costs[0] == pytest.approx(costs[1], rel=0.03)
 
 
+@pytest.mark.long
 def test_both_agree_on_varied_episodes() -> None:
     compiled, by_nodes = mean_costs(*resolve("cellular", None), num_episodes=12, varied_share=1.0)
     assert compiled == pytest.approx(by_nodes, rel=0.02)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not TRACES.exists(), reason="DRLCTL_DATA does not say where network/nuwins.jsonl.gz is")
 @pytest.mark.parametrize("name", ["congested", "grocery"])
 def test_both_agree_on_measured_traces(name: str) -> None:

@@ -67,7 +67,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     return compare(matchup, folder), read_records(folder.records)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_costs_include_the_jobs_reward(results: tuple[Summary, list[Record]]) -> None:
     """Costs include an equal share of the reward for the decrease of the loss."""
     summary, records = results
@@ -82,7 +82,7 @@ def test_costs_include_the_jobs_reward(results: tuple[Summary, list[Record]]) ->
         assert TRAINING_TERM in policy.cost_terms
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> None:
     """The mean number of local steps follows the rule, and shorter rounds give more of them."""
     jobs = {name: policy.job for name, policy in results[0].policies.items()}
@@ -95,7 +95,7 @@ def test_rules_of_tau_are_followed(results: tuple[Summary, list[Record]]) -> Non
     assert fast.rounds_mean > own.rounds_mean
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> None:
     """The best objective is first.  It is minus the mean cost of an episode."""
     summary, records = results
@@ -110,7 +110,7 @@ def test_the_objectives_have_a_table(results: tuple[Summary, list[Record]]) -> N
     assert "local steps per round" in text.getvalue()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> None:
     """Replayed episodes follow the same rule for tau."""
     for record in results[1]:
@@ -118,7 +118,7 @@ def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> N
             assert record.simulated_latency_s == pytest.approx(record.latency_s, abs=1e-9)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_rules_for_tau_cost_alike_in_both_simulators() -> None:
     """The rules that a controller applies change tau, in the compiled simulator as in the loop of live episodes."""
     scenario, profile = problem()

@@ -85,7 +85,7 @@ class Page(HTMLParser):
         assert self.open.pop() == tag
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
     """One file: no script, no link out, every picture inline; and its tags nest."""
     text = reported.report.read_text()
@@ -98,7 +98,7 @@ def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
     assert "default-src 'none'" in text
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> None:
     """PNG, PDF and SVG, one column wide, with embedded fonts; the PNG is in the page."""
     names = {plot.name for plot in all_plots(PlotData(summary=load_summary(reported.summary), records=()))}
@@ -114,7 +114,7 @@ def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> N
     assert Page(reported.report.read_text()).tags.count("img") == len(names)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
     """The verdict and its chart come before the definition of the cost. The page names what is emulated, the command and the files."""
     text = reported.report.read_text()
@@ -134,7 +134,7 @@ def test_the_cost_is_defined_by_the_scenario() -> None:
     assert len(every.split(" + ")) == len(TERMS)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
     """The example of the last section gives the number it promises, computed from the file."""
     text = reported.report.read_text()
@@ -145,7 +145,7 @@ def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
     assert f"{sum(costs) / len(costs):.6g}" == match[2]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_report_can_be_made_again(reported: RunFolder, tmp_path: Path) -> None:
     """The same files give the same bytes."""
     data = PlotData(summary=load_summary(reported.summary), records=read_records(reported.records))
@@ -162,7 +162,7 @@ def hostile_summary() -> tuple[Summary, list[Record]]:
     return hostile, [record for group in groups for record in group]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_names_are_never_markup(tmp_path: Path) -> None:
     """Whatever scenarios and policies are called, they are text, in HTML and in plots."""
     summary, records = hostile_summary()
@@ -219,7 +219,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
     assert "needs the extra report" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_playing_and_summing_up_need_no_extra() -> None:
     """Evaluation imports neither matplotlib nor torch nor stable-baselines3."""
     program = (

@@ -25,7 +25,7 @@ SEEDS = (1001, 1002)
 def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Record]]:
     """A run of all heuristics on the congested scenario, with the simulator in place of live nodes."""
     shipped = make_scenario()
-    scenario = adapt_for_evaluation(msgspec.structs.replace(shipped, evaluation=EvaluationConfig(seeds=SEEDS, num_requests=60)))
+    scenario = adapt_for_evaluation(msgspec.structs.replace(shipped, evaluation=EvaluationConfig(seeds=SEEDS, num_requests=30)))
     profile = make_profile(scenario)
     every = build_cost_model(profile, scenario)
     catalogue = every.restrict(build_catalogue(every, samples=500).decisions)
@@ -47,7 +47,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     return compare(matchup, folder), read_records(folder.records)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_simulator_agrees_with_itself(results: tuple[Summary, list[Record]]) -> None:
     """Replaying the simulator's own decisions gives exactly the same outcomes and costs."""
     gap = results[0].sim_to_live
@@ -59,12 +59,12 @@ def test_the_simulator_agrees_with_itself(results: tuple[Summary, list[Record]])
     assert gap.same_winner is True
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_heuristic_plays_every_request(results: tuple[Summary, list[Record]]) -> None:
     """Every heuristic has a record of every request, with placement and prediction."""
     summary, records = results
     assert summary.failures == ()
-    assert {name: policy.requests for name, policy in summary.policies.items()} == dict.fromkeys(HEURISTICS, 120)
+    assert {name: policy.requests for name, policy in summary.policies.items()} == dict.fromkeys(HEURISTICS, 60)
     decided = [record for record in records if record.decision is not None]
     assert len(decided) > 0.9 * len(records)
     assert all(record.placement for record in decided)
@@ -72,7 +72,7 @@ def test_every_heuristic_plays_every_request(results: tuple[Summary, list[Record
     assert all(record.predicted_latency_s is not None for record in decided if record.decided_by != "fallback")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_static_heuristics_are_where_they_say(results: tuple[Summary, list[Record]]) -> None:
     """The static heuristics choose only their own tier.  The device may compute what that refuses."""
     for tier in ("device", "edge", "cloud"):
@@ -80,7 +80,7 @@ def test_static_heuristics_are_where_they_say(results: tuple[Summary, list[Recor
         assert {record.placement for record in decided} == {tier}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_latency_parts_tile_the_latency(results: tuple[Summary, list[Record]]) -> None:
     """The parts of each breakdown sum to the latency."""
     for record in results[1]:

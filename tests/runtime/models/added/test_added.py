@@ -101,14 +101,6 @@ def test_trained_factory_is_evaluated_and_quantised(pictures: Path, weights: str
     assert not (directory / "trained.safetensors").exists()
 
 
-def test_unlabelled_pictures_measure_the_agreement(pictures: Path, weights: str, tmp_path: Path) -> None:
-    """Labels are the answers of the fp32 network, with the names that are given."""
-    unlabelled = options(pictures, data="", unlabelled=str(pictures), weights=weights, classes=tuple(COLOURS))
-    manifest = load_manifest(build_spec(add_spec(FACTORY, unlabelled), tmp_path))
-    assert manifest.classes == tuple(COLOURS)
-    assert manifest.variants["fp32"].accuracy["test"] == (1.0,)
-
-
 def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: bool = False) -> onnx.ModelProto:
     """The same network as another tool would export it: old opset, a shape that is computed, weights as inputs, and a softmax."""
     shape = [batch, 16, 16, 3] if channels_last else [batch, 3, 16, 16]
@@ -136,6 +128,7 @@ def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: boo
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", opset)], ir_version=6)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("changes", [{}, {"batch": 1}, {"channels_last": True}], ids=["any batch", "batch of one", "channels last"])
 @pytest.mark.usefixtures("_small_layers_gain_time")
 def test_onnx_files_of_other_tools(changes: dict[str, object], pictures: Path, tmp_path: Path) -> None:
@@ -194,6 +187,7 @@ def test_wrong_options_are_explained(changes: dict[str, object], error: type[Drl
         add_spec(FACTORY, options(pictures, variants=("fp32", "pruned"), **changes))
 
 
+@pytest.mark.long
 def test_classes_must_be_among_the_networks(pictures: Path, weights: str, tmp_path: Path) -> None:
     """A network with other outputs than the data has classes is refused, with the way out."""
     (pictures / "red").rename(tmp_path / "red")

@@ -30,6 +30,7 @@ def options(tmp_path: Path) -> ModelOptions:
     return unlabelled_pictures(tmp_path / "pictures")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("factory", "settings", "kind", "shape", "dtype"),
     [

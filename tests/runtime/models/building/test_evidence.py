@@ -19,7 +19,6 @@ from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.building import measure
 from drlctl.runtime.models.building.evidence import bound_share
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import layer_choice
@@ -39,11 +38,6 @@ TRUNK_WEIGHTS = {
     "same": EYE[:, :, None, None],
     "again": EYE[:, :, None, None],
 }
-
-
-@pytest.fixture(autouse=True)
-def _times_are_measured_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(measure, "NUM_ROUNDS", 0)
 
 
 def draw(seed: int, lamp: tuple[int, int, int] | None = None) -> np.ndarray:
@@ -115,6 +109,7 @@ def test_the_bound_is_that_of_scipys_binomial_test(num_changed: int, num_example
     assert 0 <= bound_share(num_changed, num_examples) - expected < 0.001
 
 
+@pytest.mark.long
 def test_a_good_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(90) for lamp in (RED, BLUE, None)])
     evidence = engine.manifest.evidence["int8"]
@@ -137,6 +132,7 @@ def test_a_lost_rare_class_is_not_hidden_by_the_average(tmp_path: Path, break_in
     assert not any("int8" in choice for choice in list_choices(tmp_path, "goals.changed_answers=0.5"))
 
 
+@pytest.mark.long
 def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path) -> None:
     engine = add_classifier(tmp_path, [draw(seed) for seed in range(40)])
     assert "2 of 3 classes" in engine.manifest.evidence["int8"].lack
@@ -147,6 +143,7 @@ def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path
         assert {outputs[0].argmax() for outputs in answers(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")} == {number}
 
 
+@pytest.mark.long
 def test_copies_with_noise_and_other_brightness_are_no_evidence(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     originals = [draw(seed, lamp).clip(30) for seed in range(4) for lamp in (RED, BLUE, None)]
@@ -154,6 +151,7 @@ def test_copies_with_noise_and_other_brightness_are_no_evidence(tmp_path: Path) 
     assert all(evidence.lack and evidence.bound == 1 for evidence in add_classifier(tmp_path, copies).manifest.evidence.values())
 
 
+@pytest.mark.usefixtures("_no_picture_codecs")
 def test_noise_in_the_dark_makes_no_new_example(tmp_path: Path) -> None:
     nights = np.random.default_rng(0).normal(3, 2, (40, 16, 16, 3)).clip(0).astype(np.uint8)
     assert add_classifier(tmp_path, nights).manifest.evidence["int8"].num_examples == 0
@@ -176,6 +174,7 @@ def test_each_kind_of_answer_has_evidence_that_can_fail(
     assert (evidence.bound > 0.3) == is_broken
 
 
+@pytest.mark.long
 def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     engine = add_detector(tmp_path, [draw(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",))
     assert engine.manifest.evidence["int8"].num_examples == 0
@@ -188,9 +187,11 @@ def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.C
     assert "changed_answers" not in printed
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "is_trusted"), [(("bias", 4, 0.0001), True), (("head", 4, 0), False), (("bias", 4, 0.3), False), (("bias", 4, 5), False)]
 )
+@pytest.mark.usefixtures("_no_picture_codecs")
 def test_a_detector_may_neither_lose_objects_nor_invent_them(
     tmp_path: Path, break_int8: Callable[..., None], fault: tuple[str, int, float], is_trusted: bool
 ) -> None:
@@ -201,6 +202,7 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
     assert (evidence.bound < 0.2) == is_trusted
 
 
+@pytest.mark.long
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
     engine = add_detector(tmp_path, [draw(seed, RED) for seed in range(20)], answer="tensors")
     assert engine.manifest.evidence["int8"].lack, "a constant would give all answers of this sample"

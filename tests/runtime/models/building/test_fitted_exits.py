@@ -21,11 +21,11 @@ from drlctl.runtime.models.learn.export import Untraceable, export_graph
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.models.spec.zoo import ZOO
 from tests.runtime.models.building.test_evidence import BLUE, RED, TRUNK, TRUNK_WEIGHTS, add_with_pictures, draw
-from tests.runtime.models.graphs import run
+from tests.runtime.models.graphs import run_each
 from tests.runtime.models.onnx_files import write
 from tests.runtime.models.small_networks import SIDE, stripes
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_picture_codecs")]
 
 
 class Patches(nn.Module):
@@ -46,6 +46,7 @@ class Patches(nn.Module):
         return logits
 
 
+@pytest.mark.long
 def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
     torch.manual_seed(0)
     network, train, test = PixelInput(Patches()).eval(), stripes(120, 1), stripes(60, 2)
@@ -59,9 +60,7 @@ def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
     assert np.bincount(expected.argmax(1)).max() < 40
     plain = stage(export_graph(network, example), examples=train.inputs(0))
     graph = add_ordered_exits(replace(ZOO["digits-cnn"], num_exits=2), plain, train)
-    *early, last = (
-        np.concatenate([run(graph.extract(0, end, exit), [image])[0] for image in test.images]) for exit, end in enumerate(graph.exit_ends)
-    )
+    *early, last = (run_each(graph.extract(0, end, exit), test.list_inputs()) for exit, end in enumerate(graph.exit_ends))
     np.testing.assert_allclose(last, expected, rtol=0, atol=1e-5)
     assert [(each.argmax(1) == expected.argmax(1)).mean() > 0.75 for each in early] == [True, True]
     with pytest.raises(InvalidConfig, match="has places for 1"):
@@ -74,7 +73,10 @@ def add_lamps(folder: Path, tail: str, size: int, pictures: list[np.ndarray], **
 
 
 @pytest.mark.usefixtures("_small_layers_gain_time")
-@pytest.mark.parametrize(("last", "size"), [("Identity", 2), ("Softmax", 2), ("Sigmoid", 1), ("Identity", 1)])
+@pytest.mark.parametrize(
+    ("last", "size"),
+    [("Sigmoid", 1), *(pytest.param(*case, marks=pytest.mark.long) for case in [("Identity", 2), ("Softmax", 2), ("Identity", 1)])],
+)
 def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(tmp_path: Path, last: str, size: int) -> None:
     tail = f"pooled = GlobalAveragePool(maps)  flat = Flatten(pooled)  z = MatMul(flat, head)  y = {last}(z)"
     head = np.float32([[40, -40], [-40, 40], [0, 0]])[:, -size:]
@@ -93,6 +95,7 @@ def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(tmp_path: Path, 
     np.testing.assert_allclose(manifest.reading.to_probabilities(early, "class"), np.eye(2), atol=0.05)
 
 
+@pytest.mark.long
 def test_a_task_that_needs_the_whole_network_gets_no_exit_and_says_so(tmp_path: Path) -> None:
     """The class is the brighter half of the picture, which pooling hides."""
     head = np.eye(2, dtype=np.float32)[np.arange(768) // 128 % 2]

@@ -12,6 +12,7 @@ from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_a_loaded_variant_takes_memory(tiny_cache: Path) -> None:
     """The memory of a loaded variant is plausible."""
     (directory,) = (path for path in (tiny_cache / "models").iterdir() if path.is_dir())

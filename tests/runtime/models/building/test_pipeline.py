@@ -22,7 +22,7 @@ from tests.runtime.models.small_networks import Skip, stripes
 FACTORY = f"{__name__}:skipping"
 VARIANTS = ("fp32", "lowres", "pruned+int8", "slim")
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]  # torch exports four networks, which takes seconds, or minutes on a busy host
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # torch exports four networks, which takes seconds, or minutes on a busy host
 
 
 def skipping(channels: int = 1, num_classes: int = 3, width: float = 1.0) -> nn.Module:

@@ -71,7 +71,7 @@ def _inputs(name: str) -> tuple[np.ndarray, np.ndarray]:
     return whole, padded
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", NETWORKS)
 def test_masks_do_not_prevent_cuts(name: str) -> None:
     """Each layer is a place for a cut, whose tensors are finite with and without padding, and give the answer of the whole network."""

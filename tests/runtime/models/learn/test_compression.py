@@ -36,7 +36,7 @@ def trained() -> TrainedNetwork:
     return TrainedNetwork(network=network, factory=factory, train=train, fit=FIT)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("form", FORMS)
 def test_forms_are_smaller_and_still_right(trained: TrainedNetwork, form: str) -> None:
     """Each compressed network has no more FLOPs than expected, the same exits and good accuracy, and the original does not change."""

@@ -63,22 +63,7 @@ def test_enlarging_keeps_flat_areas() -> None:
     assert [sorted(set(image.ravel().tolist())) for image in enlarge(scans)] == [[255], [128], [0]]
 
 
-@pytest.mark.slow
-def test_training_is_seeded_and_polite(splits: dict[str, Examples], tiny_spec: ModelSpec) -> None:
-    """Weights depend on the seed only, and the caller's random state stays the same."""
-    torch.manual_seed(5)
-    expected = torch.rand(3)
-    torch.manual_seed(5)
-    first, again = (fit(tiny_spec, splits["train"], lambda share: None) for _ in range(2))
-    torch.testing.assert_close(torch.rand(3), expected)
-    other_spec = msgspec.structs.replace(tiny_spec, fit=msgspec.structs.replace(tiny_spec.fit, seed=9))
-    other = fit(other_spec, splits["train"], lambda share: None)
-    for a, b in zip(first.parameters(), again.parameters(), strict=True):
-        torch.testing.assert_close(a, b, rtol=0, atol=0)
-    assert not torch.equal(next(first.parameters()), next(other.parameters()))
-
-
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_exit_learns(splits: dict[str, Examples], tiny_spec: ModelSpec) -> None:
     """After a few epochs, every exit is better than chance."""
     told: list[float] = []

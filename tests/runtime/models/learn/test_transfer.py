@@ -87,7 +87,7 @@ def test_network_without_logits_is_refused() -> None:
         replace_head(nn.Conv2d(1, 4, 3), picture().to(torch.float32), 5)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("num_exits", [0, 2])
 def test_training_of_the_other_layers(num_exits: int) -> None:
     """The frozen layers run in ONNX Runtime: outputs are the same, exits before and after the border learn, and frozen layers stay."""
@@ -134,7 +134,7 @@ def photographs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_trained_network_for_new_classes(photographs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A network with weights learns the classes of nested folders, with an early exit, and a variant for pictures from lossy codecs."""

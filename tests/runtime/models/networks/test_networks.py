@@ -64,7 +64,7 @@ def exports() -> Callable[[str], Exported]:
     return cache(lambda name: export(*SMALL[name]))
 
 
-@pytest.fixture(params=sorted(SMALL))
+@pytest.fixture(params=[name if name == "resnet" else pytest.param(name, marks=pytest.mark.long) for name in sorted(SMALL)])
 def exported(request: pytest.FixtureRequest, exports: Callable[[str], Exported]) -> Exported:
     """Each network in turn."""
     return exports(request.param)
@@ -95,6 +95,7 @@ def test_normalisations_are_folded(exported: Exported) -> None:
     assert "BatchNormalization" not in {node.op_type for node in exported.model.graph.node}
 
 
+@pytest.mark.long
 def test_lstm_cuts_carry_states_and_what_is_left(exports: Callable[[str], Exported]) -> None:
     """A cut in an LSTM contains the states of both layers and the remaining time steps."""
     exported = exports("lstm")
@@ -137,6 +138,7 @@ class Shrunk(nn.Module):
         return self.network(smaller)
 
 
+@pytest.mark.long
 def test_narrower_variant_is_staged_alike(small_resnet: Exported) -> None:
     """A narrower network with a resize gets the reference's cuts and exits."""
     reference = stage(small_resnet.model)

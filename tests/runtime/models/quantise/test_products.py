@@ -18,7 +18,9 @@ from drlctl.runtime.models.learn.export import export_graph
 from drlctl.runtime.models.quantise.graph_variants import int8
 from drlctl.runtime.models.quantise.products import find_products
 from drlctl.runtime.models.quantise.quantisation import quantise
-from tests.runtime.models.graphs import assert_splits_transparently, run
+from tests.runtime.models.graphs import assert_splits_transparently, run, run_each
+
+pytestmark = pytest.mark.long
 
 WIDTH, LENGTH, WORDS = 48, 12, 200
 OUTLIER = 60.0
@@ -68,23 +70,20 @@ def quantised(fp32: StagedGraph) -> StagedGraph:
 
 def _error(model: onnx.ModelProto, reference: onnx.ModelProto) -> float:
     """Mean difference of the logits, relative to their variation from input to input."""
-    expected, got = (np.concatenate([run(each, inputs)[0] for inputs in examples(24, 2)]) for each in (reference, model))
+    expected, got = (run_each(each, examples(24, 2)) for each in (reference, model))
     return float(np.abs(got - expected).mean() / (expected - expected.mean(0)).std())
 
 
-@pytest.mark.slow
 def test_large_channel_does_not_take_the_precision_of_others(fp32: StagedGraph) -> None:
     """With one scale for all channels and no factors, the error is 17 %."""
     assert _error(quantise(fp32.model, examples(32, 1)), fp32.model) < 0.08
 
 
-@pytest.mark.slow
 def test_answers_stay_near_those_of_fp32(fp32: StagedGraph, quantised: StagedGraph) -> None:
     """Rounding the tensors at all cuts adds little."""
     assert _error(quantised.model, fp32.model) < 0.2
 
 
-@pytest.mark.slow
 def test_parts_give_exactly_the_answer_of_the_whole(quantised: StagedGraph) -> None:
     """The tensors at cuts are rounded in the whole network too."""
     whole = quantised.extract(0, quantised.num_stages, 0)
@@ -92,7 +91,6 @@ def test_parts_give_exactly_the_answer_of_the_whole(quantised: StagedGraph) -> N
         assert_splits_transparently(quantised, inputs, run(whole, inputs), rtol=0.0)
 
 
-@pytest.mark.slow
 def test_files_shrink_and_no_cut_is_clamped_to_the_sample(fp32: StagedGraph, quantised: StagedGraph) -> None:
     for cut in range(1, fp32.num_stages + 1):
         assert [spec.dtype for spec in quantised.get_specs(cut)] == [spec.dtype for spec in fp32.get_specs(cut)]
@@ -100,7 +98,6 @@ def test_files_shrink_and_no_cut_is_clamped_to_the_sample(fp32: StagedGraph, qua
     assert weights[1] < 0.4 * weights[0]
 
 
-@pytest.mark.slow
 def test_products_run_in_integers(fp32: StagedGraph, quantised: StagedGraph, tmp_path: Path) -> None:
     """ONNX Runtime finds integer kernels for all layers but the last."""
     options = ort.SessionOptions()

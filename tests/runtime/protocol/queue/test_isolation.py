@@ -17,7 +17,7 @@ from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from tests.runtime.queue_simulation import KEY, Arrival, Fate, busy_fraction, percentile_s, poisson, simulate
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SHARE = 0.5
 QUIET_S = 0.010

@@ -48,7 +48,7 @@ class _Pixels(nn.Module):
         return nn.functional.avg_pool2d(image.float() / 255, 8)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["fedadam", "fedavg", "fedavgm", "norm_clipped"])
 def test_a_network_with_batch_normalisation_learns_under_every_server_optimiser(name: str) -> None:
     """Three clients, ten rounds of ten steps, on scanned digits."""

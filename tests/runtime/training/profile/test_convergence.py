@@ -83,7 +83,7 @@ def test_too_little_or_diverged_runs_are_not_fitted() -> None:
         fit([broken])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_real_federated_runs_are_followed_at_taus_that_were_not_fitted() -> None:
     """Digits and eight clients with unequal labels: after two runs with changing taus, the loss of two others is within a tenth."""
     from tests.runtime.training.profile.federated_runs import record_run  # imports torch
