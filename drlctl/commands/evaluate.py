@@ -134,7 +134,6 @@ def command(
         from drlctl.workflows.comparison.on_site import choose_seeds, evaluate_site, plan_comparison, simulate_site
 
         found = measure_site(scenario[0] if scenario else "", model, settings, only_connected=not simulated)
-        note(*found.notices)
         world = override_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests)
         with ProgressLine() as progress:
             progress("tuning the rules", 0.0)

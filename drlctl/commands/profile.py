@@ -124,7 +124,7 @@ def _profile_site(site: str, model: str, settings: list[str] | None, out: Path |
     profile = found.pair.profile
     folder = out or Path("profiles") / f"{profile.model}.site"
     keep_world(found.pair, folder)
-    note(*found.notices, f"profile and scenario: {folder}")
+    note(f"profile and scenario: {folder}")
     if as_json:
         print_json({"profile": profile, "folder": str(folder)})
         return

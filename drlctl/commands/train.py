@@ -102,7 +102,6 @@ def command(
         chosen, chosen_profile = ensure_pair(chosen, model, profile)
         next_command = f"up {scenario or 'congested'}{as_options(settings)}"
     else:
-        note(*measured_site.notices)
         chosen, chosen_profile = keep_world(measured_site.pair, folder)
         # On a site, the candidates are those of the pretrained agent (the generalist) that the site's limits allow.
         decisions = tuple(measured_site.keep_allowed(pack_generalist(measured_site.reference, chosen)))

@@ -73,7 +73,7 @@ def test_every_address_of_the_page_needs_the_token() -> None:
         assert {page(http.address + path)[0] for path in routes} == {401}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_page_in_a_browser(browser: Any) -> None:
     (supervisor, world), is_ready, errors, fetched = supervised(), [True], [], []
     world.name = HOSTILE_NAME

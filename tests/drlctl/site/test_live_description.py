@@ -20,6 +20,7 @@ from tests.drlctl.site.test_site import LIMIT_S, NO_PICTURE_CODECS, SEVEN, compu
 ON_EDGE, ON_DEVICE = "fp32 x2 d0-e7", "fp32 x2 d7-e7"
 
 
+@pytest.mark.long
 @pytest.mark.timed
 @pytest.mark.usefixtures("digits_model")
 def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_path: Path) -> None:

@@ -62,6 +62,7 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         yield stack.enter_context(run_joined(controller, "device", *own)).ready["address"]
 
 
+@pytest.mark.long
 @pytest.mark.live
 @pytest.mark.timeout(600)
 def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
