@@ -24,7 +24,7 @@ from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
 from drlctl.runtime.models.learn.compression import FORMS, TrainedNetwork
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
-from drlctl.runtime.models.learn.exits import add_exits, find_places
+from drlctl.runtime.models.learn.exits import _list_places, _trace, add_exits
 from drlctl.runtime.models.learn.train import train_network, use_seed
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
@@ -136,7 +136,8 @@ def run(source: str, out: Path) -> dict[str, dict[str, list[float]]]:
 
     with use_seed(FIT.seed):
         network = factory(1.0)
-    exit_costs = [place.compute_fraction for place in find_places(plain(1.0, len(dataset.classes)), example)[-2:]]
+    traced, run = _trace(plain(1.0, len(dataset.classes)), example)
+    exit_costs = [place.compute_fraction for place in _list_places(traced.graph, run)[-2:]]
     trained = TrainedNetwork(network=network, factory=factory, train=train, fit=FIT, exit_weights=EXIT_WEIGHTS)
     started_at_s = time.perf_counter()
     with use_seed(FIT.seed):

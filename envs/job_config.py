@@ -24,7 +24,7 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """
 
     taus: tuple[AtLeastOne, ...] = TAUS
-    """Local steps per round (tau) that a controller chooses from, in rising order. `drlctl evaluate` also runs each of them unchanged."""
+    """Local steps per round (tau) that a policy chooses from, in rising order. `drlctl evaluate` also runs each of them unchanged."""
     num_recordings: Annotated[int, msgspec.Meta(ge=1, le=100)] = 8
     """Runs with changing taus to which `drlctl profile` fits the convergence model. They are recorded without emulation."""
     held_out_tau: AtLeastOne = 10
@@ -65,7 +65,7 @@ def make_fixed_tau(fit: FitJob, tau: int) -> TauSpec:
 
 
 def make_decided_tau(fit: FitJob, first_tau: int) -> TauSpec:
-    """The rule in which the controller decides the tau of each round after the first."""
+    """The rule in which the policy decides the tau of each round after the first."""
     return msgspec.structs.replace(fit.tau, rule="decided", tau=first_tau)
 
 

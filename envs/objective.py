@@ -145,7 +145,10 @@ def price(objective: Objective, quantities: Quantities[Any]) -> Any:
 
 
 def price_miss(objective: Objective, deadline_s: float) -> float:
-    """The price of a request without an answer, apart from its energy and bytes; 1 if that is free.  It is the unit of other prices."""
+    """The price of a request without an answer: a latency of the whole deadline, a miss and an error.  Other terms do not count.
+
+    Callers use it as a unit, for example for the prices of goals, and divide by it.  So it is 1 if all three weights are 0.
+    """
     return objective.latency_per_s * deadline_s + objective.miss + objective.error or 1.0
 
 

@@ -1,4 +1,10 @@
-"""N observations as one array, with a row for each number of `Observation` and a column for each observation."""
+"""N observations as one array, with a row for each number of `Observation` and a column for each observation.
+
+An `Observation` is what a device knows when it decides one request: the backlogs of device, edge and cloud, the state of the uplink
+(device to edge) and the wan (edge to cloud), and the request's deadline.  Its fields are explained in runtime/messages/telemetry.py.
+`RawState` holds these numbers unscaled, so that the predictor and the feature encoder can compute on a whole batch at once.
+`_list_values` shows the source of each row.  Numbers that only some observations have are in separate arrays, which may be None.
+"""
 
 from __future__ import annotations
 
@@ -178,7 +184,7 @@ class RawState:
             tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64)
         else:
             tensor_bytes = None
-        others = _list_contention(observation)
+        others = _list_contention(observation)  # the last number counts own requests, so it is no sign of other devices
         contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
         own = _list_machines(observation)
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None

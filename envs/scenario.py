@@ -340,19 +340,11 @@ def read_scenario(path: Path) -> Scenario:
     return locate_files(decode_scenario(_load_tables(path), str(path)), path.parent)
 
 
-def move_old_keys(tables: dict[str, Any]) -> dict[str, Any]:
-    """Move `workload.max_changed_answers` of a site's earlier releases to `goals.changed_answers`.  If both exist, the new key counts."""
-    if isinstance(workload := tables.get("workload"), dict) and "max_changed_answers" in workload:
-        return merge_tables({"goals": {"changed_answers": workload.pop("max_changed_answers")}}, tables)
-    return tables
-
-
 def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
     """The scenario in the tables of a file.  Raises InvalidConfig.
 
     Removes `relevance = ""` from the tables of the tiers.  It has no meaning, but run folders of version 0.1 contain it.
     """
-    tables = move_old_keys(tables)
     topology = tables.get("topology")
     for tier in topology.values() if isinstance(topology, dict) else ():
         if isinstance(tier, dict) and tier.get("relevance") == "":
@@ -372,7 +364,7 @@ def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:
         return tables
     if base not in list_shipped_scenarios():
         raise InvalidConfig(f"{origin}: extends: {describe_unknown_name('scenario', str(base), list_shipped_scenarios())}")
-    return merge_tables(_load_tables(SCENARIO_DIR / f"{base}.toml"), move_old_keys(tables))
+    return merge_tables(_load_tables(SCENARIO_DIR / f"{base}.toml"), tables)
 
 
 def merge_tables(base: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:

@@ -223,7 +223,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     stretch: Annotated[float, msgspec.Meta(ge=1)] = 1.0
     """Factor by which all times of the scenario are longer than in the system that it describes. It changes nothing; results mention it."""
     telemetry_period_s: Annotated[float, msgspec.Meta(ge=0.005, le=60)] = 0.1
-    """Time between two status queries of a node to the tier above."""
+    """Time between two heartbeats of a node to the tier above."""
     peer_timeout_s: Positive | None = None
     """Silence after which another node counts as lost. It must be longer than `telemetry_period_s`.
     Default: 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""

@@ -1,7 +1,8 @@
 """The generalist: a pretrained policy for scenarios that have no policy of their own.
 
-It was trained in random worlds by `python -m benchmarks.train_generalist`, and its weights are installed
-with drlctl.
+It is one network that scores each candidate decision by its features (agents/learned/network.py), so it fits any model.  This module loads
+its weights, and pairs them with a catalogue: the cost model of the candidates.  The pair is a bundle, like the result of any training.
+`python -m benchmarks.train_generalist` has trained the weights with PPO in many random scenarios, and they are installed with drlctl.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ def make_generalist(catalogue: CostModel) -> BundlePolicy:
 def load_generalist_network(cost_model: CostModel) -> Weights:
     """Shape and weights of the scorer for this cost model.  Features that the generalist does not know have the weight 0."""
     arrays = dict(_load_weights())
+    # A scenario can add state features after the usual ones, as a training job does.
     arrays["state_weight"] = _widen(arrays["state_weight"], len(list_state_fields(cost_model)))
     hidden_size, candidate_size = arrays["candidate_weight"].shape
     shape = NetworkShape(

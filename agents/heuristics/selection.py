@@ -1,4 +1,9 @@
-"""Helpers of the heuristics: functions that select decisions from a cost model, and a policy with one fixed decision."""
+"""Helpers of the heuristics: functions that select decisions from a cost model, and a policy with one fixed decision.
+
+A cost model lists decisions with their times, bytes and errors.  A decision's `cuts` (p, q) put the stages before p on the device, those
+from p to q on the edge, and the rest in the cloud.  Its `exit` says where the network stops.
+A task is several models that answer the same requests.  Its exits are these models, and `cost_model.models` names them.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,8 @@ def select(cost_model: CostModel, keep: Callable[[Decision, int], bool], what: s
 def select_device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> CostModel:
     """The cost model restricted to fp32 decisions for these exits with cuts (j, end), j = 0..end: a single cut, between device and edge.
 
-    A picture can be sent in every accurate format.  For a task, all on the device means its first model.
+    A picture can be sent in every accurate format.  For a task, a decision that stays on the device is kept whatever its exit,
+    because a device runs only the task's first model.
     """
     wanted = frozenset(exits)
     is_task = bool(cost_model.models)
@@ -69,6 +75,7 @@ def list_accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decisi
 
     The published heuristics have no codecs.  Without this choice they would send much more than a learned policy.
     """
+    # Once the device has computed a stage, it sends no picture.
     if plain.cuts[0] > 0:
         return [plain]
     codecs = dict.fromkeys(decision.codec for decision in cost_model.decisions if is_for_pictures(decision.codec))

@@ -1,4 +1,8 @@
-"""A training callback that evaluates the policy at intervals, logs the learning curve and saves the best network."""
+"""A training callback that evaluates the policy at intervals, logs the learning curve and saves the best network.
+
+The reference is the queue price, the rule to which the network learns corrections.  The saved result is a bundle: weights and a manifest.
+If the scenario has a federated training job, the bundle has a second network, which chooses that job's local steps per round (tau).
+"""
 
 from __future__ import annotations
 
@@ -142,6 +146,7 @@ class EvalCallback(BaseCallback):
         # A network learns corrections to the queue price.  Without them, the bundle is that rule, and it is the first `best`.
         self.best = self.best or self._save(bundle.as_rule(), self._rule_costs)
         best_costs = [self.best.manifest.scores.get(f"learned{each.suffix}", np.inf) for each in self._episodes]
+        # Index 0 has the episodes of the scenario itself.
         is_best = (
             bool(self._weight_costs(costs).mean() < self._weight_costs(best_costs).mean())
             and is_clearly_less(self._weight_costs(costs), self._weight_costs(self._rule_costs))

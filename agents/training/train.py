@@ -1,4 +1,10 @@
-"""Train a policy in the simulator and save it as a bundle.  The bundle is the queue price unless training clearly beats it."""
+"""Train a policy in the simulator and save it as a bundle: a folder with the weights and a manifest.
+
+The policy learns corrections to the queue price, a rule that counts a request's own cost and the delay that it causes for later ones.
+The bundle decides as that rule unless training clearly beats it.
+A scenario may also run a federated training job beside the requests.  A second phase then trains a second network, which chooses that job's
+tau: its local steps per round.
+"""
 
 from __future__ import annotations
 

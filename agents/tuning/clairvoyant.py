@@ -41,7 +41,6 @@ def find_clairvoyant_actions(
     *,
     decisions: Sequence[Decision] | None = None,
     split: str = "validation",
-    num_later: int = NUM_LATER,
 ) -> NDArray[np.int64]:
     """The clairvoyant choice for each request, [seeds, requests]: indices into `decisions` (default: the catalogue).
 
@@ -56,10 +55,10 @@ def find_clairvoyant_actions(
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
     rule = QueuePrice(cost_model)
     blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]
-    return np.concatenate([_find_block_actions(setup, rule, block, num_later) for block in blocks])
+    return np.concatenate([_find_block_actions(setup, rule, block) for block in blocks])
 
 
-def _find_block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], num_later: int) -> NDArray[np.int64]:
+def _find_block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> NDArray[np.int64]:
     """The clairvoyant choices, [seeds, requests].  Each episode runs in several equal environments, and copy c tries the c-th best."""
     num_tried = min(NUM_TRIED, len(rule.decisions))
     episode, rank = np.divmod(np.arange(len(seeds) * num_tried), num_tried)
@@ -71,22 +70,22 @@ def _find_block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int], nu
         values = np.where(rule.predictor.find_allowed(raw).T, rule.values(raw), np.inf)
         tried = values.argsort(axis=0, kind="stable")[rank, np.arange(len(episode))]
         allowed = np.isfinite(values[tried, np.arange(len(episode))])
-        costs = np.where(allowed, _run_rollout(batch.copy(), rule, tried, num_later), np.inf)
+        costs = np.where(allowed, _run_rollout(batch.copy(), rule, tried), np.inf)
         best = costs.reshape(len(seeds), num_tried).argmin(axis=1)
         chosen.append(tried[np.arange(len(seeds)) * num_tried + best])
         batch.decide(chosen[-1][episode])
     return np.stack(chosen, axis=1)
 
 
-def _run_rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray, num_later: int) -> FloatArray:
-    """Cost of the unfinished requests, of this one with the decisions `first` [N], and of `num_later` more that the rule decides."""
+def _run_rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray) -> FloatArray:
+    """Cost of the unfinished requests, of this one with the decisions `first` [N], and of NUM_LATER more that the rule decides."""
     cost = np.zeros(len(first))
     actions = first
-    for index in range(num_later + 1):
+    for index in range(NUM_LATER + 1):
         ended = batch.decide(actions)
         cost += np.bincount(ended.env, ended.cost, len(first))
         if batch.over:
             return cost
-        if index < num_later:
+        if index < NUM_LATER:
             actions = rule.choose(batch.observe())
     return cost + batch.compute_pending_cost()

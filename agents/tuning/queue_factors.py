@@ -1,5 +1,6 @@
 """Find the factors of the queue price (agents/heuristics/queue_price.py) that cost least in simulated episodes.
 
+That rule adds to a request's cost the delay that it causes in the queues of device, uplink and edge.  Each of the three has a factor.
 The cross-entropy method draws factors from a log-normal distribution, keeps the best quarter, and fits the distribution to them.  All
 factors of a round are simulated at once, on the same episodes.  At the end the result is compared on other episodes with the usual factors,
 with factors 1 and 0, and with high prices of the edge.  So the tuned rule is not worse than any of them,
@@ -110,6 +111,7 @@ def tune_fleet_factors(
     effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
     simulate = partial(simulate_mean_costs, scenario, profile, decisions, varied_share=varied_share)
+    # A row has the three queue factors, then the five of FleetFactors.  The last two of those are safety margins before the deadline.
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
     centre, seeds = _search(simulate, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
     rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])

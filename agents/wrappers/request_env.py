@@ -1,4 +1,8 @@
-"""The vector environment that trains the policy for requests.  A concurrent training job keeps its initial tau."""
+"""The vector environment that trains the policy for requests.
+
+A scenario may run a federated training job beside the requests.  An action of the wrapped environment is then a pair: the decision for
+the request, and the job's local steps per round (tau).  This wrapper hides tau from the agent, and always passes on the job's initial one.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ class RequestEnv(OffloadWrapper):
         space: Any = env.single_observation_space
         self.single_observation_space = spaces.Dict(_drop_tau_features(space.spaces)) if isinstance(space, spaces.Dict) else space
         self.single_action_space = spaces.Discrete(cost_model.num_decisions)
+        # `meaning` tells which decision each action is.  It is saved with an agent, and agent.py reads it.
         vars(self.single_action_space)["meaning"] = vars(env.single_action_space).get("meaning")
         self.observation_space = batch_space(self.single_observation_space, self.num_envs)
         self.action_space = batch_space(self.single_action_space, self.num_envs)

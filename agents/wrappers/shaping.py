@@ -1,10 +1,14 @@
 """Potential-based reward shaping, which charges a request's cost when it is decided, not when it ends.
 
-    shaped reward = reward + phi(next state) - phi(state)        phi = -(cost of the unfinished requests as scheduled)
+A step decides one request, but its plain reward is minus the cost of whichever requests end in that step.  So a cost comes steps late.
 
-phi is 0 before and after an episode, so the sum of an episode's rewards does not change.  Ng, Harada and Russell multiply
-phi(next state) by the discount, which also keeps the discounted sum.  That sum counts a request less the longer it takes, and
-much less in bursts with many decisions a second.  Without the factor, the discount applies to the cost of later decisions.
+    shaped reward = reward + phi(next state) - phi(state)        phi = -(cost of the requests that are decided but have not ended)
+
+The simulator estimates that cost as `pending_cost`.  A decision adds its request to it, and so pays at once.  When the request ends,
+the real cost replaces the estimate.  phi is 0 before and after an episode, so the sum of an episode's rewards does not change.
+
+Unlike the source, this module does not multiply phi(next state) by the discount.  That would keep the discounted sum of the plain rewards,
+in which a request counts less the more steps it takes to end.  Slow answers would then look cheap, above all in bursts.
 Source: after Ng, Harada, Russell, "Policy invariance under reward transformations", ICML 1999.
 """
 

@@ -1,4 +1,8 @@
-"""Decisions as text, the model that a device serves, and the steps of a request's latency."""
+"""Decisions as text, the model that a device serves, and the steps of a request's latency.
+
+The text `int8 x1 d2-e5` means the variant int8 up to exit 1.  The device computes the stages before 2, the edge those from 2 to before 5,
+and the cloud the rest.  With `x<1`, an earlier exit may answer if it is confident.  A further word names the codec for the links.
+"""
 
 from __future__ import annotations
 

@@ -69,12 +69,10 @@ def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     _print_lossy_choices(built, wide)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
-    if not any(variant.accuracy for variant in built.variants.values()):
-        print_text(f"next: drlctl up --model {built.name}; to train a policy, add it again with --data or --unlabelled")
-    elif is_installed("train"):
+    if is_installed("train") and any(variant.accuracy for variant in built.variants.values()):
         print_text(f"next: drlctl train --model {built.name}")
     else:
-        print_text(f"next: drlctl up --model {built.name}")
+        print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train, and --data or --unlabelled")
 
 
 def _print_description(built: Built, wide: bool) -> None:

@@ -133,16 +133,19 @@ def _profile_site(site: str, model: str, settings: list[str] | None, out: Path |
 
 
 def _print_variants(profile: Profile, wide: bool) -> None:
-    tiers = [tier for tier in profile.machines if tier != "cloud" or profile.has_cloud]
+    """Print each variant's time on each tier that can run all of it."""
+    end = profile.num_stages
+    places = {"device": (end, end), "edge": (0, end)}
+    if profile.has_cloud:
+        places["cloud"] = (0, 0)
     rows = []
-    for name, variant in profile.variants.items():
-        times = [f"{1e3 * variant.sum_whole_s(tier):.1f}" for tier in tiers]
-        rows.append((name, *times, f"{variant.accuracy['test'][-1]:.1%}", f"{variant.size_bytes / 1e6:.2f}"))
-    print_table(("variant", *(f"{tier} ms" for tier in tiers), "accuracy", "MB on disk"), rows, wide=wide)
-    _explain_accuracy(profile)
-
-
-def _explain_accuracy(profile: Profile) -> None:
+    for name, info in profile.variants.items():
+        times = [
+            f"{1e3 * (info.compute_s(tier, 0, end) + info.head_s[tier][-1]):.1f}" if info.can_run(cuts, end) else "-"
+            for tier, cuts in places.items()
+        ]
+        rows.append((name, *times, f"{info.accuracy['test'][-1]:.1%}", f"{info.size_bytes / 1e6:.2f}" if info.size_bytes else "-"))
+    print_table(("variant", *(f"{tier} ms" for tier in places), "accuracy", "MB on disk"), rows, wide=wide)
     if all(accuracy == 1 for info in profile.variants.values() for accuracy in info.accuracy["test"]):
         print_text("every answer counts as right, as it does without labels")
 
@@ -161,16 +164,7 @@ def _profile_from_table(table: Path, model: str, out: Path | None, *, wide: bool
     if as_json:
         print_json(profile)
         return
-    rows = []
-    for name, info in profile.variants.items():
-        places = {"device": (profile.num_stages,) * 2, "edge": (0, profile.num_stages), "cloud": (0, 0)}
-        whole = [
-            f"{info.compute_s(tier, 0, profile.num_stages) * 1e3:.1f}" if info.can_run(cuts, profile.num_stages) else "-"
-            for tier, cuts in places.items()
-        ]
-        rows.append((name, *whole, f"{info.accuracy['test'][-1]:.1%}"))
-    print_table(("variant", "device ms", "edge ms", "cloud ms", "accuracy"), rows, wide=wide)
-    _explain_accuracy(profile)
+    _print_variants(profile, wide)
     print_text(f"next: drlctl train SCENARIO --profile {path} --out runs/{profile.model}")
 
 

@@ -1,6 +1,8 @@
 """A candidate release during its rollout: the nodes fetch it, and then it has a trial if it needs one.
 
 In a trial, the candidate and the present release take turns to decide. This module prices each request, and trial.py compares the costs.
+A release is a numbered set of model versions, policies and settings.  The Supervisor keeps one Candidate, and takes it through its steps.
+A device reports each request's origin: its observation, the digest of the policy that was asked, and its turn in the trial.
 """
 
 from __future__ import annotations
@@ -62,6 +64,7 @@ class Candidate:
         self.name = f"release {self.number}"
         before = present.release.versions
         after = loaded.release.versions
+        # A chooser is a rule, class or agent that decides in place of the policy's network.  A device may refuse to run it.
         self.needs_fetching = not after.items() <= before.items() or any(policy.chooser for policy in loaded.policies.values())
         """Whether nodes may need a long time to prepare the release, or may refuse it."""
         self._tested: dict[str, RequestComparer] = {}

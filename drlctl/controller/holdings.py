@@ -1,4 +1,9 @@
-"""The controller's record of the releases that each node holds.  It tells when a candidate can begin."""
+"""The controller's record of the releases that each node holds.  It tells when enough nodes are ready for a new release.
+
+A release is a numbered set of model versions, policies and settings.  The present one is in use, and the candidate should replace it.
+Each node reports the numbers of the releases that it holds.  The Supervisor passes these reports to `read`, and asks `are_ready` before
+it starts the candidate's trial or use.  Servers are the edges and clouds.
+"""
 
 from __future__ import annotations
 

@@ -3,9 +3,9 @@
     report --> trial, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
 
 The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick` once a second.
-A new release is called the candidate, and takes these steps:
+A release is a numbered set of model versions, policies and settings.  A new one is called the candidate, and takes these steps:
     1. the operator orders it, as with `drlctl release` or `drlctl rollback`, and the ReleaseKeeper passes it to `offer`
-    2. the nodes fetch it, if it has new models or a chooser (holdings.py)
+    2. the nodes fetch it, if it has new models or a chooser: a rule, class or agent in place of a network (holdings.py)
     3. it has a trial against the release in use, if its mode asks for one (trial.py)
     4. it comes into use, or is rolled back or withdrawn
 

@@ -1,7 +1,11 @@
 """The bodies of the Open Inference Protocol (KServe V2 over REST), with Triton's extensions for binary tensors and classification.
 
+This module only converts, and http/api.py serves the requests.  `read_request` turns a body into the input for drlctl's client, and
+`encode_outputs` turns the answer's tensors into the parts of a response.  `describe_model` and `describe_config` give a model's metadata.
+They all read the model's manifest.  Its `own_inputs` are those of a user's network; a model without them has only `input_types`.
+
 A body is JSON, optionally followed by binary tensors: in their order, little-endian, row by row.  Each element of the type BYTES is
-preceded by its length in four bytes.
+preceded by its length in four bytes.  Such elements are texts, or one whole file for a model that takes pictures or sounds.
 Sources: github.com/kserve/open-inference-protocol, specification/protocol/inference_rest.md; github.com/triton-inference-server/server,
 docs/protocol/extension_binary_data.md and extension_classification.md.
 """
@@ -29,6 +33,7 @@ MAX_TEXTS = 65_536
 MAX_BATCH_SIZE = 1024
 """The batch size that clients are told for a model that takes batches.  Only the size of a request really limits a batch."""
 _TEXT_OR_NOT_FINITE = re.compile(rb'"(?:[^"\\]++|\\.)*+"?|(NaN|-?Infinity)')
+"""Matches a JSON string, so that its content is skipped, or as group 1 a bare NaN or Infinity."""
 _Float = float | Literal["NaN", "Infinity", "-Infinity"] | None
 
 Parameters = Annotated[dict[str, str | bool | int | float], msgspec.Meta(max_length=64)]
@@ -175,7 +180,8 @@ def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> 
             values = np.frombuffer(binary, np.dtype(DATATYPES[given.datatype]).newbyteorder("<"))
         if values.size != math.prod(given.shape):
             raise ValueError(f"it has {values.size} values")
-        if math.prod(filter(None, given.shape)) * values.itemsize > MAX_TENSOR_BYTES:  # the sum of an empty tensor has values
+        # Axes of length 0 are left out, because a model that sums along them gets a tensor with the size of the others.
+        if math.prod(filter(None, given.shape)) * values.itemsize > MAX_TENSOR_BYTES:
             raise ValueError("its shape is too large")
         return values.reshape(given.shape)
     except (ValueError, ArithmeticError) as exc:
@@ -256,6 +262,7 @@ def encode_outputs(tensors: Mapping[str, np.ndarray], request: InferenceRequest 
         parameters = wanted.parameters or _OutputParameters()
         tensor = tensors[wanted.name]
         if parameters.classification:
+            # `reading.outputs[0]` is the index of the output with the classes' scores.  A binary classifier has one score for two classes.
             reading = manifest.reading
             has_classes = wanted.name == manifest.output_names[reading.outputs[0]]
             if reading.is_binary and has_classes:
@@ -288,6 +295,7 @@ def _format_top_classes(tensor: np.ndarray, count: int, classes: Sequence[str], 
     form = "f" if tensor.dtype.kind == "f" else "d"
 
     def list_largest(row: np.ndarray) -> list[str]:
+        # `~` reverses the order of integers, and unlike `-` also works for unsigned ones.
         largest = np.argsort(-row if form == "f" else ~row, kind="stable")[:count]
         return [f"{row[index].item():{form}}:{index}{names.get(index, '')}" for index in largest]
 

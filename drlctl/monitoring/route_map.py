@@ -1,5 +1,6 @@
 """The map of routes for `drlctl status` and the live page, from the reports of devices.
 
+A route leads from a device to one edge.  Its state is IN_USE, READY, or the reason why it is not used; SILENT means that the edge is lost.
 A large fleet must fit on a screen.  So `build_route_map` merges all reports about one edge into one, and it groups the devices that have
 the same name apart from a number, and that use and have lost the same edges.  If that gives too many groups, names do not count.
 """
@@ -52,6 +53,7 @@ def build_route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[s
     names = sorted(sorted(seen, key=lambda edge: -len(seen[edge]))[:MAX_EDGES], key=lambda edge: (strip_number(edge), len(edge), edge))
     total = _count_sent_by_edge(sent, routes)
     edges = [_merge_routes(seen[name], total[name]) for name in names]
+    # `slowdown` is the time of the model on an edge over a reference time, or 0 if unknown.  The fastest edge gets the speed 1.
     fastest = min((edge.slowdown for edge in edges if edge.slowdown), default=0.0)
     groups = group_names(sorted(routes), lambda device: (strip_number(device), states[device]))
     if len(groups) > MOST_GROUPS:

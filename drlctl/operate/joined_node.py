@@ -1,10 +1,14 @@
 """The node of a machine that has joined a site: its configuration, and its process.
 
+The configuration has three sources.  The machine's options are those of `drlctl join`.  Its membership comes from the controller, and has
+its name, its tier and the servers above it, towards the cloud.  The site's description is a scenario as text, and comes with each release.
+
 `drlctl join` calls `run_machine`, which takes these steps:
-    1. A Follower begins to fetch the machine's membership from the controller.
-    2. The node starts with the default settings, and loads its first release.
-    3. If that release's description gives other settings, the node raises OtherConfiguration, and starts again with them.
+    1. A Follower begins to fetch the membership, and keeps it up to date.
+    2. The node starts with the settings of an empty description, and loads its first release.
+    3. If that release gives other settings, the node raises OtherConfiguration.  `run_node` then makes it anew, in the same process.
     4. If a later release or membership changes the settings, the node finishes its requests, and the whole process starts again.
+The node's release loader (runtime/node/workers/release_loader.py) notices other settings by `SiteConfigurator.fits`, and calls `restart`.
 """
 
 from __future__ import annotations
@@ -86,6 +90,7 @@ def make_node_config(folder: Path, machine: Machine, description: str = "") -> N
     )
     if not is_device:
         return config
+    # A device uses all edges of the site, unless `drlctl up` has listed its servers and the scenario binds devices to edges.
     reaches_all = not (options.servers and any(group.edges for group in scenario.topology.devices.values()))
     return replace(
         config,

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import sys
 from collections.abc import Callable, Collection
@@ -21,8 +20,8 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
 from drlctl.runtime.messages import Outcome
-from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.process import run_node
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.process import read_config_option, run_node
 from drlctl.runtime.node.workers.release_loader import Configurator
 from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.transport.local_link import LocalLink
@@ -81,14 +80,11 @@ def _make_fallback(config: NodeConfig) -> Fallback | None:
     return load_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model)
 
 
-def main(argv: list[str] | None = None) -> int:
+def main() -> int:
     """`python -m drlctl.operate.node --config FILE`; returns the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m drlctl.operate.node", description="One node of the runtime.")
-    parser.add_argument("--config", type=Path, required=True, help="JSON file of a NodeConfig")
-    arguments = parser.parse_args(argv)
     configure()
     try:
-        return serve(load_node_config(arguments.config))
+        return serve(read_config_option())
     except (DrlctlError, OSError, KeyboardInterrupt) as exc:
         return report(exc)
 

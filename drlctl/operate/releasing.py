@@ -1,4 +1,9 @@
-"""The operator's side of a release: releasing a trained version, and following its rollout in the site's folder."""
+"""The operator's side of a release: releasing a trained version, and following its rollout in the site's folder.
+
+A release is a numbered set of model versions and policies for the nodes of a site.  A command writes an order for it into the site's
+folder.  The controller, another process, carries the order out and saves its progress there.  `follow` only polls that saved state.
+In it, `view.present` is the number of the release in use, and `view.candidate` that of the release being rolled out.
+"""
 
 from __future__ import annotations
 

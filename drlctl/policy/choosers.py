@@ -1,9 +1,19 @@
-"""Choosers: the rules, classes and agents that decide on a device in place of a bundle's network.
+"""Runs a chooser: a policy that decides a device's requests in place of drlctl's own trained network.
 
-A release only names a chooser.  The device compares that name with those of the classes and agents that its operator has allowed, and
-runs its own copy.  So nothing that arrives is imported or unpickled.
+A chooser is one of three things.  Its `target` is the text that names it on the command line:
 
-A class or an agent runs in a child process, so that it can neither stall nor end the node, which also stays free of torch.
+    a rule      a heuristic that comes with drlctl, such as `greedy`
+    a class     the user's Python code: `module:Class` or `FILE.py:Class`
+    an agent    the user's saved Stable-Baselines3 agent: `AGENT.zip`
+
+A release, which brings a policy to the devices, only names a chooser (`name_chooser`).  The device compares that name with those of the
+classes and agents that its operator has allowed (`find_allowed`), and runs its own copy.  So nothing that arrives is imported or unpickled.
+
+device_policy.py runs a rule as a `Chooser` in the node's process.  It runs a class or an agent as a `ChooserProcess`, whose child process
+has the `Chooser`.  So the user's code can neither stall nor end the node, which also stays free of torch.
+
+A chooser gets two cost models, which are tables of each decision's times, bytes and errors.  `decisions` has all allowed decisions, and
+`catalogue` has the at most 64 that are the actions of a learned policy.
 """
 
 from __future__ import annotations
@@ -113,7 +123,8 @@ class Chooser:
         scaled = tuple(replace(node, time_factor=node.time_factor * factor) for node, factor in nodes)
         self._open.add(observation.request_id)
         decision = self._policy.decide(replace(observation, nodes=scaled))
-        # With routes, `observation.nodes` cannot tell: the decision may take another route, and a direct route has the cloud as its edge.
+        # Refuse a decision that needs an unreachable tier.  It needs the tier after a cut if that cut is before its last stage's end.
+        # A device with several routes to servers skips this check, because `observation.nodes` describes only one of them.
         if not observation.routes:
             for tier, node, cut in zip(TIERS[1:], observation.nodes[1:], decision.cuts, strict=True):
                 if cut < self._catalogue.exit_ends[decision.exit] and not node.reachable:
@@ -125,6 +136,7 @@ class Chooser:
         if speeds == self._speeds:
             return
         catalogue = fit_to_speeds(self._catalogue, speeds)
+        # A rule that has the method `choose` keeps no state between requests.
         is_stateless = find_rule(self._target) and hasattr(self._policy.inner, "choose")
         if is_stateless or speeds.keys() != self._speeds.keys():
             self._make(fit_to_speeds(self._decisions, speeds), catalogue)
@@ -246,7 +258,7 @@ def _serve(connection: Connection) -> None:
 
 
 def _exit_with_parent() -> None:
-    os.read(0, 1)
+    os.read(0, 1)  # the node never writes to this pipe, so the read returns when the node has ended
     os._exit(0)
 
 

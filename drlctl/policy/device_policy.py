@@ -1,4 +1,7 @@
-"""The policies on a device, one for each model.
+"""The policies on a device, one for each model.  `PolicyLoader` makes a `RunningPolicy` from a release's files, and the node calls it.
+
+A bundle is a trained network with the cost model of its candidate decisions, the catalogue.  A chooser is a rule, class or agent that
+decides in place of that network.  Drift means that the measured times or loads are far from those that the policy expects.
 
     a bundle's network            decides in the node's process; during drift the fallback decides in its place
     a named rule                  decides in the node's process, also during drift
@@ -6,7 +9,8 @@
 
 The fallback decides a request for which a policy fails, is late, or chooses what is not allowed.
 The fallback is a DriftWatch.  It compares the device's reports with the cost model, and decides by the queue price when it is called.
-An `Allowance` says which lossy choices the owner permits.
+The queue price is a rule that minimises a request's predicted cost plus a price for delaying later requests.
+An `Allowance` says which lossy choices the owner permits.  These are variants, exits and codecs that can change an answer.
 """
 
 from __future__ import annotations

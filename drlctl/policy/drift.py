@@ -1,5 +1,8 @@
 """Drift: a policy's predictions are wrong, or the device's state is outside the range of the training.
 
+A `DriftWatch` notices drift, and is also the device's fallback: calling it decides a request by the queue price.  That rule minimises
+a request's predicted cost plus a price for delaying later requests.  The cost model has the expected times and bytes of each decision.
+
 A RunningPolicy (device_policy.py) has one DriftWatch.  `read` takes each report of the device, and compares these parts:
 
     device, edge, cloud    computing time of requests, against the cost model
@@ -8,8 +11,8 @@ A RunningPolicy (device_policy.py) has one DriftWatch.  `read` takes each report
     load                   time between two requests, against the shortest in training
 
 By default the links' range in training is wide (envs/simulation/variation.py), so a link that changes is no drift.
-Each part is judged by its median of the last seconds.  While one is beyond the limit, the queue price decides in place of a
-bundle's network, with the measured speeds of the tiers.  It reads the links from each observation anyway.
+Each part is judged by its median of the last seconds.  While one is beyond the limit, the queue price decides in place of the
+trained network, with the measured speeds of the tiers.  It needs no correction for the links, because each observation describes them.
 A tier that gets no requests cannot show that it has recovered.  So during drift, an occasional request goes there as a probe.
 
 A cost model with `speeds` knows how fast its profiled machines were, and is scaled to the speeds that the nodes report.  A tier then drifts
@@ -182,7 +185,7 @@ class DriftWatch:
     def read(self, report: DeviceReport, at_s: float) -> None:
         """Update the drift from a device's report."""
         self.follow(report.nodes)
-        origins = report.origins_by_id
+        origins = report.origins_by_id  # an origin has the observation with which a request was decided
         self._now_s = at_s
         is_link_slow = self._is_link_slow(report, at_s)
         # `report.nodes` has the device and the tiers that it reaches.  Only the links between those count.

@@ -4,8 +4,13 @@
 a released policy to a new description or version, and `follow_prices` to give a supplied policy the site's weights.
 The generalist's bundle has the model's reference times.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
 
-A reference profile has those times, which the host that built the model has measured.  An Allowance says which lossy choices may be used.
-Its `watched_share` is the limit on changed answers that a device's audits watch; 0 if no answer may change, or all may.
+A reference profile has those times, which the host that built the model has measured.  A bundle is a network with the cost model of its
+candidate decisions, the catalogue.  So this module trains nothing: it combines the shipped weights with a catalogue for the model.
+A chooser is a rule, class or agent that decides in place of the network.
+
+An Allowance says which lossy choices may be used: variants, exits and codecs that can change an answer.  In an audit, a device computes
+a request again to see whether its answer was changed.  `watched_share` is the limit on changed answers that the audits watch.
+It is 0 if no answer may change, or all may.
 """
 
 from __future__ import annotations
@@ -41,7 +46,7 @@ LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "link_ranges", "short
 def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
     """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
 
-    If the scenario names no codecs for pictures, the profile has those for which a build collects evidence.
+    If the scenario names no codecs for pictures, the profile has those whose changed answers a model's build counts.
     """
     codecs = scenario.techniques.picture_codecs
     if codecs == NO_TECHNIQUES.picture_codecs:

@@ -1,4 +1,9 @@
-"""The policy of one model, as a release carries it.  It is only data: the code or the pickle of a chooser never travels."""
+"""The policy of one model, as a release carries it.  It is only data: the code or the pickle of a chooser never travels.
+
+A release brings models and their policies to the nodes of a site.  A bundle is a trained network with the cost model of its candidate
+decisions, the catalogue.  A chooser is a rule, class or agent that decides in place of that network, and a release has only its name.
+`pack_policy` turns a policy into files for a release, and `open_policy` reads them back.
+"""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 import tomli_w
 
-from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables, move_old_keys
+from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
 from drlctl.runtime.config import list_named_files, parse_setting
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.site.releases import ReleaseFolder
@@ -95,7 +95,7 @@ def apply_settings(text: str, settings: Sequence[str]) -> str:
         if setting.partition("=")[1:] == ("=", ""):
             _remove_key(tables, setting.removesuffix("=").strip())
         else:
-            tables = merge_tables(tables, move_old_keys(parse_setting(setting)))
+            tables = merge_tables(tables, parse_setting(setting))
     short = _shorten(_decode(tables))
     # Keys of [fit] stay even with their default values, for the reason that `list_fit_settings` gives.
     if tables.get("fit"):
@@ -153,7 +153,7 @@ def check_no_files(before: str, after: str) -> None:
 
 def _parse_tables(text: str) -> Tables:
     try:
-        return BASE | move_old_keys(tomllib.loads(text))
+        return BASE | tomllib.loads(text)
     except (ValueError, RecursionError) as exc:
         raise InvalidConfig(f"the site's description is not valid TOML: {exc}") from exc
 

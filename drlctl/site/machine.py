@@ -3,6 +3,11 @@
 keys/           its own key
 machine.json    its controller, its options, and its last membership; machine.spare is a second copy
 files/          its releases
+
+A site is a group of machines with one controller.  A membership is what the controller tells a machine: its name, its tier, the keys
+that it trusts, and the servers above it, which are those towards the cloud.
+`join` connects with the secret key in a token (tokens.py), presents a new key of the machine, and saves the membership that it gets.
+Later queries use the machine's own key.  `_ask` tries all hosts at which the controller may be at once, and takes the first answer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Work arrays that are reused between calls, one set for each number of states."""
+"""Work arrays that are reused between calls, one set for each number of states.
+
+The predictor and the feature encoder work on a batch of N observations, called states.  They run for each request, so they avoid
+allocating arrays.  `BySize` keeps their arrays for each N.  `Operand` keeps an input of their arithmetic in its broadcast shape.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """Exit paths of a decision: the exits at which its requests can leave, with their shares and costs.
 
+A network is a chain of stages.  An exit is a place after a stage at which a head, the exit's own output layers, can give the answer.
+With early exit, a request leaves at the first exit that is confident enough.  A task is a model whose exits are separate models, the
+smallest first.  Early exit in a task is called a cascade.  A split is a part of the profile's examples, such as "validation".
+
 A decision without early exit has one exit path.  With early exit it has one for each exit up to its own.  With cuts (p, q), a request
 that leaves at an exit after n stages uses
 

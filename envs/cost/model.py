@@ -11,6 +11,9 @@ model.  A decision with cuts (p, q) whose exit is after `end` stages
 
 The exit's head runs with the last stage.  A decision with early exit has several exit paths (envs/cost/exit_paths.py).
 The FACTS of an exit path are its compute times, bytes, error, leakage and memory: the fields `device_s` to `memory_bytes` of CostModel.
+
+A task is a model whose exits are separate models, the smallest first.  Early exit in a task is called a cascade: a larger model runs
+only if the smaller one is unsure.  A bundle, the files of a trained policy, stores its cost model as JSON, and its digest covers that.
 """
 
 from __future__ import annotations

@@ -25,13 +25,14 @@ over its exit paths.
 
 The cost is the price (envs/objective.py) of the expected quantities.  A request ends by its deadline, and a miss counts as a wrong answer.
 The prices of the device's goals are added to the weights, so that every policy that uses predicted costs follows them.
+A cascade runs a small model first, and a larger one if the small one is unsure.
 A late cascade also ends at its deadline.  It returns the answer of its first model, if the device has computed that answer in time.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
 A request that uses the radio also pays for waking it (the promotion), and for the time that it stays awake longer (the tail).  Later
 requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
 nothing if heartbeats keep the radio awake anyway.
 
-Arrays inside are [term, V or D, N], so that rows of states are contiguous.  Results are [N, D].
+Arrays inside are [term, V or D, N], so that rows of states are contiguous.  So are those of a Timeline.  A Prediction has [N, D].
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The range of links and loads that a training covers.  A bundle keeps it, because a state outside of it is drift."""
+"""The range of link rates, delays and request rates that a policy meets in its training.
+
+The trained policy's cost model stores this range.  A device that finds itself far outside of it calls that drift, and lets a rule decide
+in place of the network (drlctl/policy/drift.py).  This module only computes the range from the scenario.
+The share `training.varied_share` of the episodes is varied: it has other links and loads than the scenario's, which widens the range.
+"""
 
 from __future__ import annotations
 

@@ -36,6 +36,8 @@ def estimate_miss(
     uplink_s = sending_s + sends * state["uplink_queue"]
     scale_s = OF_LATENCY * latency_s + (OF_UPLINK + OF_SPREAD * state["uplink_spread"]) * uplink_s + outage_s
     scale_s += on_edge * (OF_NEIGHBOURS * np.minimum(state["mean_neighbours_load"], MOST_NEIGHBOURS) * deadline_s)
+    # A node admits a request only if it waits at most the share USABLE_SLACK of its spare time.  So waiting counts a little more.
     late_s = latency_s + (1 / USABLE_SLACK - 1) * wait_s + outage_s - deadline_s
+    # The logistic function of lateness over scale, written with tanh.
     miss: FloatArray = 0.5 + 0.5 * np.tanh(0.5 * late_s / (np.minimum(scale_s, LARGEST_SCALE * deadline_s) + TINY_S))
     return miss

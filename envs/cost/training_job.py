@@ -1,4 +1,9 @@
-"""The training job beside a scenario's requests, with its measured durations and sizes."""
+"""The training job beside a scenario's requests, with its measured durations and sizes.
+
+The job is federated learning on the nodes that also serve the requests.  Tau is the number of a client's local steps per round, and a
+policy may choose it.  `build_training_job` combines the scenario's settings with the profile's measurements into a `TrainingJob`, which
+describes the job for simulation.  Its `JobTraits` are the part that a policy needs, and a cost model stores them.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,7 @@ from drlctl.runtime.training.profile.job_profile import hash_job
 
 
 class JobTraits(msgspec.Struct, frozen=True, kw_only=True):
-    """Constants of a training job, and the taus (local steps per round) that a controller can choose."""
+    """Constants of a training job, and the taus (local steps per round) that a policy can choose."""
 
     taus: tuple[int, ...]
     """The choices in rising order: tau action t chooses taus[t]."""
@@ -62,12 +67,12 @@ class TrainingJob(msgspec.Struct, frozen=True, kw_only=True):
     tau: int
     """Local steps of the first round."""
     taus: tuple[int, ...]
-    """The taus that a controller can choose."""
+    """The taus that a policy can choose."""
     convergence: ConvergenceModel
 
     @property
     def traits(self) -> JobTraits:
-        """The constants that a controller needs."""
+        """The constants that a policy needs."""
         initial_loss = float(self.convergence.initial_loss)
         step_s = float(self.step_s)  # JSON writes an int differently, which would change digests
         up_bytes = float(self.up_bytes)

@@ -1,5 +1,9 @@
 """The rounds of a simulated training job: tau, compute time and loss.
 
+In each round of federated learning, a client takes tau gradient steps (local steps), and the server then aggregates the updates.
+Tau is fixed, set by a policy's decisions, or set by the adaptive rule, which also ends the job when its time budget is spent.
+No network is trained here: a convergence model, `job.convergence`, gives the loss after each round.
+
 The times of the rounds are in `compiled/local_steps.py` and `event_driven/job.py`.
 
 As in live jobs, adaptive tau has a cost: clients compute one more gradient per round, and send the gradient of their first step with the

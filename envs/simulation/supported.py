@@ -3,6 +3,9 @@
     compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits, cascades, the radio and a job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
+Early exits are in between.  The compiled simulator has them, but its devices know each request's exit in advance.  That is good enough
+for training, but not for a comparison of policies, which asks `is_compiled`.
+
 Commands print the features that are not modelled.  The error between simulator and live system in a run's report shows their effect.
 """
 

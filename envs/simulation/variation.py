@@ -5,7 +5,8 @@
     requests       from LIGHTER times fewer to HEAVIER times more
     background     from an idle edge to one with more work than it can do
 
-In a varied episode each of the four changes with the probability CHANGED.  The limits are in envs/cost/ranges.py, for bundles.
+In a varied episode each of the four changes with the probability CHANGED.
+RATE_FACTOR, HEAVIER and the range of delays come from envs/cost/ranges.py.
 """
 
 from __future__ import annotations

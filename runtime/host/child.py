@@ -1,4 +1,8 @@
-"""Child processes that report when they are ready, and that end with their parent."""
+"""Child processes that report when they are ready, and that end with their parent.
+
+This module is the parent's side.  The child's program must do two things itself.  It prints a line of JSON with `"ready": true`,
+and it ends when its standard input closes.  That input is a pipe from the parent, which the system closes even if the parent is killed.
+"""
 
 from __future__ import annotations
 

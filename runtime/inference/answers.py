@@ -1,4 +1,10 @@
-"""The answer in a model's outputs: whether the model can have computed them, and their most likely class."""
+"""Checks that tensors are a valid answer of a model, and reads a classifier's most likely class from them.
+
+Nodes check the outputs that they compute, receive or cache.  The model's manifest describes what is valid: the dtypes and shapes for each
+variant (such as int8) and each exit (a place where the network can answer).  `manifest.answer` is the kind of the answer, such as one class
+or a detector's boxes, and `manifest.reading.outputs` has the indices of the tensors that hold it.
+`manifest.own_outputs` is set only for a network that a user has added, and that runs as it is.
+"""
 
 from __future__ import annotations
 

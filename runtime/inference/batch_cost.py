@@ -1,4 +1,9 @@
-"""Measurement of the fixed share of a batch's duration on this host."""
+"""Measures how much this host gains from computing several requests as one batch.
+
+A batch of n requests takes about f + (1 - f) * n times as long as one request (batching.py).  The fixed fraction f is the share of the time
+that a batch pays only once: 0 means no gain, and 1 that further requests are free.  A node finds f for each variant of a model that it
+loads, so that its queue can predict the duration of a batch.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Conversion of a request's tensors to the inputs of a user's network: pictures are normalised, and texts decoded."""
+"""Conversion of a request's tensors to the inputs of a user's network: pictures are normalised, and texts decoded.
+
+A network's "own inputs" are the tensors that it takes as its user gave it, such as normalised floats or strings.  A request carries a
+picture as uint8 pixels, and a text as bytes.  The engine (engine.py) converts these just before the network's first stage.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ class OwnInputs:
     def convert(self, tensors: Sequence[np.ndarray]) -> Sequence[np.ndarray]:
         """Pictures uint8 [N, C, H, W] become the network's input, and bytes its texts.  Other tensors stay.  Raises InvalidTensor."""
         first = tensors[0]
+        # Only uint8 pixels of the model's picture size are normalised.  A request may also have the network's own inputs already.
         if self._pictures is None or first.dtype != np.uint8 or first.shape[1:] != self._pixels_shape:
             return [to_texts(tensor) if own.dtype == TEXT else tensor for own, tensor in zip(self._types, tensors, strict=True)]
         values = first[:, ::-1] if self._pictures.colours == "bgr" else first

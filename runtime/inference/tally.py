@@ -1,12 +1,15 @@
 """Counts how often a lossy choice changes answers, and tests whether that share stays within the owner's limit.
 
-In an audit, a device compares the answer of a lossy choice with the exact answer to the same input (runtime/node/device/auditor.py).
-It adds the result to the choice's `Tally`.  `limit` is the share of each class's answers that may change.  Two sequential tests decide:
+A lossy choice is a cheaper way to answer that may change the answer, such as an int8 variant, an early exit or a JPEG codec.
+In an audit, a device computes one input with such a choice and without it.  runtime/node/device/auditor.py does that, and adds the
+result to the choice's `Tally`, under each class that the answer has: one for a classifier, perhaps several for a detector.
 
-    `proves`   The choice is trusted if, for each class, the audits are 20 times as likely with a third of the limit as with the limit
-               (Wald, Sequential Analysis, 1947).
-    `add`      The choice fails if a CUSUM test finds a much higher share than the limit, in one class or in all together
-               (Page, Biometrika 41, 1954).
+`limit` is the share of each class's answers that may change.  Two sequential tests tell the auditor what to do with the choice:
+
+    `proves`   Trust it, so that a policy may use it.  For each class, the audits must be at least 20 times as likely if the true share is
+               a third of the limit as if it is the limit (Wald, Sequential Analysis, 1947).
+    `add`      Withdraw it, because it has failed: a CUSUM test finds a much higher share than the limit, in one class or in all together.
+               The tally's counts then start again from zero (Page, Biometrika 41, 1954).
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ class ClassCounts:
     num_audited: int = 0
     num_changed: int = 0
     suspicion: float = 0.0
-    """The CUSUM statistic."""
+    """The CUSUM statistic.  A changed answer raises it, and an unchanged one lowers it, but not below 0."""
 
 
 @dataclass(slots=True)
@@ -41,14 +44,17 @@ class Tally:
 
     classes: dict[int, ClassCounts] = field(default_factory=dict)
     failed_class: int | None = None
-    """The class in which the choice last failed.  After a failure, the evidence from the model's build does not count."""
+    """The class in which the choice last failed; None if it never has.
+
+    After a failure, the auditor allows the choice only if new audits prove it, even if it passed the test in the model's build."""
     failed_limit: float = 0.0
-    """The highest limit at which the choice has failed.  Its failures do not count under a higher one."""
+    """The highest limit at which the choice has failed.  The auditor ignores the failures if the owner sets a higher limit."""
     was_served: bool = False
     """Whether any client has received an answer computed with this choice."""
 
     def add(self, classes: Collection[int], is_changed: bool, limit: float) -> bool:
         """Count an answer with these classes, and return whether the choice has failed now."""
+        # The CUSUM test compares the limit with this clearly worse share, which the second term keeps below 1.
         bad_share = min(3 * limit + 0.03, (1 + limit) / 2)
         for number in (*classes, ALL):
             counts = self.classes.setdefault(number, ClassCounts())
@@ -66,14 +72,15 @@ class Tally:
         return False
 
     def proves(self, classes: Collection[int], limit: float) -> bool:
-        """Whether there is enough evidence for each of these classes."""
+        """Whether the audits of each of these classes show that the choice keeps the limit."""
         counts = (self.classes.get(number, ClassCounts()) for number in classes)
         return all(_compare_shares(limit / 3, limit, one.num_audited, one.num_changed) >= TRUST for one in counts)
 
     def find_highest_share(self, limit: float) -> float:
         """The highest share of changed answers: of all classes together, or of one class that is clearly above the limit.
 
-        The root of a Poisson count has a standard deviation of about a half.  So a margin of 1 on the root is two deviations.
+        "Clearly" means by two standard deviations.  The square root of a Poisson count has a standard deviation of about a half.
+        So the root of the class's changed answers must exceed the root of the allowed number by 1.
         """
         shown = [self.overall, *(one for one in self.classes.values() if one.num_changed**0.5 > (limit * one.num_audited) ** 0.5 + 1)]
         return max(one.num_changed / max(1, one.num_audited) for one in shown)
@@ -85,5 +92,5 @@ class Tally:
 
 
 def _compare_shares(share: float, other: float, num_audited: int, num_changed: int) -> float:
-    """The log-likelihood ratio of two shares of changed answers."""
+    """The log-likelihood ratio of two shares of changed answers.  It is positive if `share` explains the counts better than `other`."""
     return num_changed * math.log(share / other) + (num_audited - num_changed) * math.log((1 - share) / (1 - other))

@@ -1,8 +1,13 @@
-"""Tenants of a node: their shares, rate limits and deadlines, and refusals of their jobs.
+"""The settings of a node's tenants, and the small parts with which its queue limits them.
 
-share of the worker       weight             runtime/protocol/queue/fair_queue.py
-rate limit                rate and burst     TokenBucket
-deadline                  deadline_s         admission control, runtime/protocol/queue/tenant_queue.py
+A tenant is a user or an application that shares the node with others.  A job is one request's computation on the node, and each tenant's
+jobs wait in a queue of its own, its lane.  The queue itself is in runtime/protocol/queue/.  These are the limits, and who applies them:
+
+    share of the worker    weight             fair_queue.py
+    rate limit             rate and burst     tenant_queue.py, with a `Quota` of this module
+    deadline               deadline_s         admission control in tenant_queue.py
+
+`TenantUsage` counts each tenant's unfinished requests and their bytes.  A `Refusal` says why a job was not accepted.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Messages: every value that crosses a process boundary, as an immutable typed struct. Start reading here.
 
-For each request, the device builds an observation from the telemetry of the nodes. Its policy or a controller gives a decision, and the
+For each request, the device builds an observation from the telemetry of the nodes. Its policy or the client gives a decision, and the
 request ends in an outcome.
 
 New fields are appended and have defaults. The decoder checks the ranges that field types declare; structs that users build also

@@ -1,4 +1,11 @@
-"""Messages about nodes and links: heartbeats, episodes, measurements and status."""
+"""Messages about nodes and links: heartbeats, episodes, measurements and status.
+
+Nodes form a chain from the device over the edge to the cloud, and "above" means nearer to the cloud.  There are three exchanges:
+
+    Ping -> Pong                       a node learns that the node above is alive, and gets its telemetry
+    StartEpisode -> EpisodeStarted     a client begins an episode: a seeded sequence of requests, for training or for an evaluation
+    StatusQuery -> StatusReport        a node tells its state; the controller, which manages the site's nodes, sends a ControllerReport
+"""
 
 from __future__ import annotations
 

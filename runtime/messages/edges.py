@@ -1,11 +1,15 @@
 """Messages with which a device chooses its edge, and with which a service moves to another edge.
 
+An edge is a server near the devices, and its service is the work that it does for them.  An operator moves that service, for example before
+switching the edge off: the new edge copies the cached answers, and the devices change over to it.
+
     device    OfferQuery    ──►  each edge that it trusts  ──►  Offer          twice a second
     operator  TakeOver      ──►  the new edge              ──►  TakenOver      repeated until it is done
     new edge  CacheQuery    ──►  the old edge              ──►  CachePage
     operator  DevicesQuery  ──►  the old edge              ──►  DevicesReport  repeated until its devices have left
 
-Each question may be lost or repeated. The old edge learns of a move from a release, and its devices from the next Offer.
+Each question may be lost or repeated. The old edge learns of a move from a release, which is the signed configuration
+that the site's controller gives to all nodes. Its devices learn of the move from the next Offer.
 """
 
 from __future__ import annotations

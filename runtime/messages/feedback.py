@@ -1,4 +1,9 @@
-"""Feedback on decisions: a device's report of ended requests, and the drift between predicted and measured times."""
+"""Feedback on decisions: a device's report of ended requests, and the drift between predicted and measured times.
+
+A device decides and serves its requests itself.  Afterwards it sends a `DeviceReport` to the site's controller, which watches the devices
+and gives them their models and policies.  A report has an `Ended` for each request, and a `DecisionOrigin` with what the policy saw.
+Triples are in the order device, edge, cloud.  Pairs are for the two links: the uplink to the edge, and the wan from there to the cloud.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +74,7 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     digest: Digest = ""
     """Digest of the policy that was responsible for the request; empty for none."""
     turn: Count | None = None
-    """The number of the turn, if the request belongs to a trial."""
+    """In a trial, a new release and the present one take turns.  This is the number of the request's turn; None outside a trial."""
     age_s: Amount = 0.0
     """Time from the observation to the report."""
 

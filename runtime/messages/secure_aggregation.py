@@ -3,6 +3,11 @@
 server ──Round (masking)──► client ──MaskKeys──► server ──KeyBook──► client ──KeyShares──► server ──SealedShares──► client
 client, after its local steps ──Contribution (masked)──► server ──Survivors──► client ──Revealed──► server
 
+Each client adds random masks to its update. Those that it derives from its `mask` key and another client's cancel in the sum. One more
+comes from its own seed. It splits that key and that seed into secret shares, and seals each share for one other client, with the `seal`
+keys. At the end, the clients reveal the shares with which the server removes the masks that have not cancelled.
+runtime/training/secure/ does all this, and this module has only the messages.
+
 Only the contribution is acknowledged. If another message is lost, its client leaves the round and the others continue.
 Clients have numbers 1..num_clients in each round, in the order in which they were drawn.
 """

@@ -1,4 +1,10 @@
-"""Reports of nodes and links, and the observation that a policy decides on."""
+"""Reports of nodes and links, and the observation that a policy decides on.
+
+A request can go from the device over the uplink to an edge server, and from there over the wan to the cloud.  Each node describes itself in
+a `NodeTelemetry`, and servers send it down with their answers to heartbeats.  The device combines these reports with its own measurements
+into views: a `NodeView` for each node, a `LinkView` for each link, and a `RouteView` for each edge that it can use.
+For each request, it puts the views into an `Observation`.  Start reading there, at the end.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +16,7 @@ from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, 
 
 MAX_MEASURED_VARIANTS = 16
 NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
+"""The defaults of `Observation.contention` (edge, wan, cloud) and of `Observation.prices` (miss, byte, joule)."""
 Price = Annotated[float, msgspec.Meta(ge=0.0, le=1e6)]
 MAX_SLOWDOWN = 1e5
 Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
@@ -227,7 +234,7 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Everything that a policy may use to decide one request. Its arrays are the features (envs/features)."""
+    """Everything that a policy may use to decide one request. envs/features turns it into the arrays that an agent sees."""
 
     request_id: int
     """The device's own id of the request, which Decided and Refused repeat."""

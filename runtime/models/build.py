@@ -1,5 +1,8 @@
 """Find models, or build them.
 
+A built model is a folder with the ONNX files that nodes run, and a manifest.  A specification (ModelSpec) says how to build one.
+The zoo is the set of models that come with drlctl.
+
 The name of a user's model points to a built folder (registry.py), and only a command builds another one.  A model of the zoo is built
 at its first use, and again after its specification, ZOO_VERSION or the release of drlctl has changed.
 

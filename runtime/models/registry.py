@@ -1,10 +1,11 @@
-"""The registry of models: those of the zoo, and the user's own in `get_models_dir()`.
+"""The registry of models: those of the zoo, which come with drlctl, and the user's own in `get_models_dir()`. That folder has:
 
     NAME.model.json   the folder to which the name points, and the specification from which it was built
     NAME-KEY/         a built model, which needs no other file; earlier versions stay until the model is removed
     imported/         the files that specifications name
 
-A specification names code to import.  So it is no part of a model's folder, and a model that was added as a folder has none.
+A specification is the recipe from which a model is built.  It names code to import.
+So it is no part of a model's folder, and a model that was added as a folder has none.
 """
 
 from __future__ import annotations

@@ -478,13 +478,18 @@ def run_node(
     return 0
 
 
-def main(argv: list[str] | None = None) -> int:
+def read_config_option() -> NodeConfig:
+    """The configuration in the file that the command line names.  Raises InvalidConfig."""
+    parser = argparse.ArgumentParser(description="Run one node.")
+    parser.add_argument("--config", type=Path, required=True, help="JSON file of a NodeConfig")
+    return load_node_config(parser.parse_args().config)
+
+
+def main() -> int:
     """Run one node. Its fallback is device-only."""
-    parser = argparse.ArgumentParser(prog="python -m drlctl.runtime.node", description=main.__doc__)
-    parser.add_argument("--config", type=Path, required=True)
     configure()
     try:
-        return run_node(load_node_config(parser.parse_args(argv).config))
+        return run_node(read_config_option())
     except DrlctlError as exc:
         sys.stderr.write(f"error: {make_printable_block(str(exc))}\n")
         return exc.exit_code

@@ -3,6 +3,7 @@
     Rollout --> LoadRelease --> ReleaseLoaded --> in use --> KeepRelease
                                                   no longer named or needed --> DropModel (machine.py)
 
+A release is a numbered set of models, policies and settings. A candidate is a release that a trial compares with the one in use.
 The controller sends a `Rollout`, which names the release that the node should use (`present`), and perhaps a candidate.
 The release in use serves until the next one is ready, so a change loses no request. A release that cannot be loaded changes nothing.
 If a release changes the node's configuration, the node starts again, and only then reports that it uses the release.

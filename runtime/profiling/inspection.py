@@ -1,6 +1,9 @@
 """Measurement of the time that nodes take to inspect inputs, for caches and filters.
 
-It is measured on this host. The shortest of many inspections counts, to exclude the host's noise.
+To inspect an input is to compute its fingerprint, the key for a look-up in the result cache, or its thumbnail, which the frame filter
+compares with that of an earlier frame. So the `lookup` functions time only the fingerprint. profiler.py puts the times into a profile.
+
+They are measured on this host. The shortest of many inspections counts, to exclude the host's noise.
 """
 
 from __future__ import annotations

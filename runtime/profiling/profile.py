@@ -1,9 +1,12 @@
 """The profile: measurements of a model on device, edge and cloud, as a readable JSON file.
 
-It is the model's reference (reference.py) at the speeds that the nodes report, corrected by requests.  Simulators and heuristics read it.
+This module has the format, and measures nothing.  Simulators and heuristics read profiles.  A profile starts with the times of the host
+that built the model (reference.py).  These are scaled to the speeds that the nodes report, and corrected by measured requests.
+A profile can also come from a table, a CSV file of measurements that were made elsewhere (tables/).
 
 `Profile` is the whole file, with a `VariantProfile` for each variant. A model of S stages has the cuts 0..S, and cut 0 is its input.
-A split is a part of the model's examples, such as "validation" or "test".
+A split is a part of the model's examples, such as "validation" or "test".  A head is the layers that compute an exit's answer.
+A task is several models that requests name like one.  Each of them has its own exit, and gets the raw input.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Measurements that complete a reference profile for the simulators: leakage, batches, and look-ups of caches and filters."""
+"""Measurements that complete a reference profile for the simulators: leakage, batches, and look-ups of caches and filters.
+
+The reference profile (reference.py) has a model's times, sizes and accuracies.  `complete_reference` adds to it:
+
+    leakage     how much the tensors at each cut tell about the input, as their distance correlation, from 0 to 1
+    batches     the fixed fraction: the share of a run's time that a batch takes only once
+    look-ups    the time for an input's fingerprint, which the result cache needs, and for its thumbnail, which the frame filter needs
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The clients of a node, which own requests, episodes and cached answers."""
+"""The clients of a node, which own requests, episodes and cached answers.
+
+The peer is here the connection from which a message came.  It may forward the requests of several clients, which it tells apart by numbers.
+This node gives each pair of peer and number a number of its own.  That is a part of a request's local id, so ids of clients never collide.
+An episode is a client's sequence of requests with one seed, as in training or an experiment.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """Events that a node's state machine handles, and the instructions that it returns.
 
+The state machine does no input or output. Its process (runtime/node/process.py) or a simulator passes it events, and performs its
+instructions. A slow instruction ends with an event: Run with Computed, Inspect with Inspected, and LoadRelease with ReleaseLoaded.
+"up" is towards the cloud, and "down" towards the clients. An event's `at_s` is its time on the node's clock.
+
 `request_id` is always a local id, unique among the requests of all clients of the node (runtime/messages/common.py).
 """
 

@@ -1,4 +1,11 @@
-"""The interfaces of the policies in a device's own process. drlctl/policy/device_policy.py implements them."""
+"""The interfaces of the policies in a device's own process. drlctl/policy/device_policy.py implements them.
+
+A `DevicePolicy` decides the requests for one model. Its `Fallback` is a rule that decides when the policy gives no decision.
+A `PolicyStore` makes a DevicePolicy from the files of a release. A bundle is a learned policy as files.
+
+A cost model predicts the time and energy of decisions. Drift means that measurements are far from these predictions.
+An `Allowance` says which lossy choices, those that can change an answer, the device's owner permits.
+"""
 
 from __future__ import annotations
 

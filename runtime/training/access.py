@@ -1,6 +1,10 @@
 """Permissions of training jobs on a node: networks, data sets and a folder for their state.
 
 Jobs arrive over the network, so a node imports and opens only what its operator has allowed.
+A job names its network, data and folder. `TrainingAccess.resolve` checks these names, and puts this node's paths in their place.
+In a job on the clients' own data (`is_own`), each client has its own examples. In other jobs, all nodes read one data set and divide it.
+
+`check_files` and `list_allowed_names` are a separate check: they limit the files that a configuration file, such as a scenario, may name.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The exchanges of a session with one node that take more than one answer: weights in parts, and invitations."""
+"""The exchanges of a session with one node that take more than one answer: weights in parts, and invitations.
+
+These blocking calls run in the command that runs a training job (`FitSession` in session.py). A `Session` is its connection to one node.
+Large weights travel as numbered TensorParts, each confirmed by a PartTaken, and then their message follows (common/parts.py).
+An invitation asks the devices below an edge to take part in a job. The edge returns an Enrolment for each device that has answered.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +51,7 @@ def invite_devices(edge: Session, invite: FitInvite, timeout_s: float) -> list[E
         message = _receive(edge, invite.request_id, timeout_s).message
         if getattr(message, "request_id", None) != invite.request_id:
             continue
-        if not isinstance(message, Enrolment):
+        if not isinstance(message, Enrolment):  # a FitReport ends the edge's answers
             return answers
         answers.append(message)
 

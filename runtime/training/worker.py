@@ -4,7 +4,7 @@ A job begins with the task `Prepare`, which makes the trainer for the node's rol
 a call of one of the trainer's methods. While it trains, the trainer calls `_after_step`, which paces and cancels its steps.
 
 Training yields to requests. On an emulated tier, a step takes `slowdown` times its duration on this host, excluding time in which the tier
-computes for requests. Otherwise the thread runs at the lowest priority of the system.
+computes for requests. On any tier, the thread lowers itself to the lowest priority before its first step, if the system allows that.
 """
 
 from __future__ import annotations

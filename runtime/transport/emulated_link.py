@@ -1,5 +1,9 @@
 """One direction of an emulated link, at its sender: the model of tcp_model.py with the rate traces of clients' episodes.
 
+The link sends nothing itself. It returns the time at which a message would arrive, and the node delays the message accordingly.
+A client is a program that sends requests, and an episode is a sequence of its requests with one seed. The seed selects a rate trace.
+NOBODY is the client number of traffic that belongs to no client, such as heartbeats, probes and training.
+
 Clients share the queue of a link. The rate and the jitter of a payload are those of its client's episode, so that an episode has the
 same link with and without other clients. The time is an argument of all methods.
 """
@@ -79,6 +83,7 @@ class EmulatedLink:
         """Queue a payload, and return when it arrives. `transfer_id`: the local id of its request, or of another transfer."""
         client = extract_client(transfer_id)
         episode = self._episodes.get(client) or self._episodes[NOBODY]
+        # The request's number within its episode selects its jitter and loss. With -1, the time selects them.
         number = transfer_id & ((1 << REQUEST_ID_BITS) - 1) if client != NOBODY else -1
         arrives_at_s = tcp_model.send_payload(self.line, *self._ensure_trace(episode), num_bytes, number, self._period_s, at_s)
         episode.free_at_s = self.line.free_at_s

@@ -1,23 +1,25 @@
-"""Limits on what the peers of a listening socket can make its process hold: messages and connections.
+"""Closes connections of a listening ZeroMQ socket, so that its peers cannot use up the memory or the file descriptors of the process.
 
-Each `Router` (sockets.py) has a `ConnectionGuard`. The router records the bytes of each peer in a `PeerAccount`. Its watcher thread calls
-`check`, which compares them with the kernel's counts (tcp.py), and closes the connections that exceed a limit.
+Each `Router` (sockets.py) has a `ConnectionGuard`. The router records the bytes that it reads and sends for each peer in a `PeerAccount`.
+Its watcher thread calls `check`, which compares them with the kernel's byte counts for the connection (tcp.py; only Linux has them).
+The differences estimate the memory that a connection holds in libzmq, in messages of three kinds:
 
-Trusted connections share one budget for unfinished, unread and unsent messages. The other connections (strangers) share a small one.
-A connection counts as a stranger until it delivers a message with a trusted key, because libzmq does not reveal its key
-earlier. Without keys, any message is enough.
+    unfinished   still arriving. libzmq delivers only complete messages, and does not limit the number of their frames
+    unread       complete, and not yet read by the router
+    unsent       sent by the router, and not yet passed to the kernel
 
-libzmq limits the size of a frame, but not the number of frames in a message, and it delivers a message only when it is complete. A peer
-that never ends its message would therefore fill the memory. The kernel counts the bytes that each TCP connection has received, so a
-connection that received more than the largest message since its last complete one is closed. Other systems than Linux have no such count.
+A connection is trusted once it has delivered a message with a trusted key, which is one that may do more than ask to join the site.
+Until then it is a stranger, because libzmq does not reveal its key earlier. On a socket without keys, any message makes it trusted.
 
-Each frame takes at least 64 bytes of memory, but without encryption only 2 bytes on the way. Sockets without keys therefore also close
-connections if the process grows by more than two messages while they receive.
+The guard closes connections in these cases:
 
-Each connection needs a file descriptor. Before they run out, the connection that has been silent for longest is closed.
-
-libzmq leaves a connection with a refused key open until its handshake times out, which must take long for the sake of slow links.
-The guard closes it after a time that fits its round trip. The peer then tries again, and gets in soon after its key is allowed.
+1. An unfinished message exceeds the largest valid size.
+2. The trusted connections together exceed their budget of memory. Or the strangers exceed theirs, which counts all their traffic.
+3. A socket without keys has unfinished messages, and the process grows by more than twice the largest message.
+   The byte counts miss this: without encryption, a frame may take 2 bytes on the wire and 64 bytes of memory.
+4. File descriptors run short. Strangers go first, and among them the one that has been silent for longest.
+5. A key is revoked, or is not admitted in time. libzmq would leave a refused connection open until its long handshake timeout.
+   Closing it lets the peer try again, so it gets in soon after its key is allowed.
 """
 
 from __future__ import annotations
@@ -160,6 +162,7 @@ class ConnectionGuard:
             if not connection.is_trusted:  # all its traffic counts, also what has left the memory
                 of_strangers[fd] = counts.received_bytes + account.sent_bytes
             elif counts.received_bytes:  # else the system counts nothing
+                # libzmq holds what the router has sent, less what the kernel has delivered or still queues.
                 unsent_bytes = account.sent_bytes - counts.acknowledged_bytes - counts.unsent_bytes
                 held[fd] = max(unfinished[fd], counts.received_bytes - account.read_bytes) + max(0, unsent_bytes)
                 trusted_keys.add(account.key)
@@ -251,6 +254,7 @@ class ConnectionGuard:
 def _is_stuck(counts: Traffic, age_s: float) -> bool:
     """Whether a connection with keys is not admitted in time, or sends too much before. False if the system does not count its bytes."""
     is_late = age_s > HANDSHAKE_S + 2 * counts.allowance_s
+    # A server that has sent no more than its WELCOME has not admitted the peer's key yet.
     return 0 < counts.acknowledged_bytes <= WELCOME_BYTES and (is_late or counts.received_bytes > HANDSHAKE_BYTES)
 
 

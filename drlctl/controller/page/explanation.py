@@ -1,8 +1,11 @@
-"""The explanation of one decision: its candidates with their predictions, the policy's preference, and the outcome.
+"""The explanation of one decision for the live page: the candidate decisions with their predictions, and the outcome.
 
-The live page shows it.  A device reports no predictions, so the controller computes them again from two things.  A request's `origin` has
-the observation, and the reason: "policy" if the policy decided, and "drift" if the queue price did so during drift.
-Its `basis` has the policy, and the speeds and the drift of the device.
+A device reports no predictions, so the controller computes them again from two parts of a request:
+    origin    the observation, and the reason why the policy or a rule decided
+    basis     the policy, and the speeds and the drift of the device
+Drift means that measured times differ from those that the policy expects.  If it is large, the queue price decides: a rule that counts
+a request's cost and the delay of later ones.  Only the reasons "policy" and "drift" get candidates.
+A policy may have a chooser: a rule, class or agent that decides in place of its network.  The queue price then ranks the candidates.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ def explain(request: Request, policies: Mapping[str, ModelPolicy]) -> Explanatio
 
 
 def _fit_cost_model(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> CostModel:
-    """The catalogue with the device's speeds.  If a chooser took a decision outside of it, that one is added."""
+    """The cost model of the candidates, with the device's speeds.  If a chooser took a decision outside of it, that one is added."""
     model = basis.policy.bundle.manifest.cost_model
     if taken is not None and taken.to_candidate() not in model and taken.to_candidate() in basis.policy.cost_model:
         model = basis.policy.cost_model.restrict([*model.decisions, taken.to_candidate()])

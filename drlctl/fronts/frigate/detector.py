@@ -1,4 +1,9 @@
-"""The replies to Frigate's requests, from a device or from the model file that Frigate has sent."""
+"""The replies to Frigate's requests, from a device or from the model file that Frigate has sent.
+
+Frigate is a video recorder that sends frames to an object detector.  server.py receives its messages, and calls a Detector for each.
+In a handshake, Frigate names its model file, and sends that file if the reply says that it is missing.  Then it sends frames.
+A frame goes to the drlctl device if that has the model.  Otherwise the received file computes it in this process (received.py).
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,7 @@
 The plugin has one request under way.  It never asks again after a failed first handshake, and it treats a late reply as no objects.
 So every request gets a reply in time, also while the device is away.  The protocol cannot report errors, so they are logged.
 Frames do not name their model.  One from a connection without a handshake gets no reply, which makes the plugin repeat the handshake.
+The exception is a server with one model for all frames that accepts no files: it answers such a frame too.
 """
 
 from __future__ import annotations

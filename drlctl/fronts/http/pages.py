@@ -1,4 +1,8 @@
-"""The page of a device, on which one drops a picture.  With a controller on this host, it is a part of the controller's live page."""
+"""The web page of a device, on which a user drops a picture to see the model's answer.  try.js implements that.
+
+If the device is given the address of a controller's pages, as under `drlctl up`, it serves the controller's live page with try.js added.
+It then forwards the paths in OF_CONTROLLER to the controller, so that one address serves both.
+"""
 
 from __future__ import annotations
 

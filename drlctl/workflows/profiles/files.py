@@ -1,4 +1,9 @@
-"""Profiles of models in files: the user's own in profiles/, and those that come with drlctl."""
+"""Profiles of models in files: the user's own in profiles/, and those that come with drlctl.
+
+A profile has a model's measured times, sizes and accuracies on device, edge and cloud.  `find_pair` looks for a file that fits a scenario
+and the model's present build.  It returns a `Pair`: the scenario and the profile, adapted to each other (envs/pairing.py).
+This module measures nothing; profiling.py does.  A model that is "only a table" has imported measurements, but no network.
+"""
 
 from __future__ import annotations
 
@@ -63,11 +68,8 @@ def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> 
 
 
 def _find_candidates(scenario: Scenario, model: str) -> Iterator[Path]:
-    """Existing profiles of the model, the best first.  Version 0.1 wrote profiles/SCENARIO.json."""
+    """Existing profiles of the model, the best first."""
     yield from filter(Path.exists, (get_profile_path(model), get_special_path(model, scenario)))
-    earlier = get_profile_path(scenario.name)
-    if earlier.exists() and model == scenario.model:
-        yield earlier
     if model in list_shipped_profiles():
         yield PROFILE_DIR / f"{model}.json"
 

@@ -1,4 +1,12 @@
-"""`drlctl profile` as a function: start a scenario's nodes, measure its model on them, and calibrate the simulator."""
+"""`drlctl profile` as a function: start a scenario's nodes, measure its model on them, and calibrate the simulator.
+
+The result is a profile: the model's times, sizes and accuracies on device, edge and cloud.  `_profile_nodes` makes it in these steps:
+
+1. Build the reference profile, which describes the model on this host without emulation.
+2. Scale its times to the speeds that the nodes have measured at their start.
+3. Send real requests, and fit the profile to their times.  This is the calibration.
+4. Measure the scenario's training job, if it has one (job_profiling.py).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Compiles the event loop with numba. That takes about 40 seconds, once: numba keeps the result beside the code, or in the user's cache."""
+"""Compiles the event loop with numba, once, in one or two minutes. numba keeps the result beside the code, or in the user's cache."""
 
 from __future__ import annotations
 
@@ -67,10 +67,13 @@ def _compile(function: FunctionType, digest: str) -> Any:
     named = FunctionType(function.__code__, function.__globals__)
     named.__qualname__ = f"{function.__name__}_{digest}"
     try:
-        return numba.njit(cache=True, **OPTIONS)(named)
+        compiled = numba.njit(cache=True, **OPTIONS)(named)
     except RuntimeError as exc:
         log.debug("each process compiles the simulator, because numba has no folder for it: %s", exc)
         return numba.njit(**OPTIONS)(named)
+    if function is loop.advance_all and not any(Path(compiled.stats.cache_path).glob(f"*{named.__qualname__}*")):
+        log.warning("compiling the simulator, which takes one or two minutes and happens once")
+    return compiled
 
 
 def _hash_sources() -> str:

@@ -1,5 +1,7 @@
 """The training job of N environments: the progress of its rounds, whose times come from the event loop (local_steps.py).
 
+In each round, the device gets weights, takes tau gradient steps (local steps), and sends an update.  No network is really trained.
+
 `JobRounds` keeps tau and the loss.  The loop and this module share one record for each environment, `envs["steps"]`.  This module writes
 the work of a round into it.  The loop simulates that round, sets `is_aggregated`, and stops, so that `begin_next` can plan the next one.
 Times in the records are on the loop's clock, on which the episode starts at `zero_s`.  The devices' view counts from the episode's start.

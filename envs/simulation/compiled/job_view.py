@@ -1,4 +1,9 @@
-"""The devices' view of the training job, which is updated when the weights of a round arrive."""
+"""The devices' view of the training job, which is updated when the weights of a round arrive.
+
+The job is federated: in each round, the device gets weights, takes tau gradient steps (local steps), and sends an update.
+The view is the part of an observation that describes this job.  job.py feeds it, with a column for each of N environments.
+A policy may choose tau.  That choice is due once in each round, and again when the last one is `TAU_VALID_S` old.
+"""
 
 from __future__ import annotations
 

@@ -13,6 +13,9 @@ again to go on. A fork is a copy of the environments, in which `EpisodeBatch.com
 `World` is the state of one environment here, and a `Turn` has the input and output arrays of one decision in all environments.
 A hop is the connection from a `lower` node to an `upper` one. A `Demand` has the work and the bytes that a request needs on its way.
 A request is open from its admission until it ends. Its `place` is its index in `world.requests`.
+An exit path is a decision together with the exit at which the request leaves the network. Each has an index, and a `Demand`.
+A backup is a computation on the device that stands in for the answer from above.
+Nodes are numbered tier by tier, so a node below `len(world.devices)` is a device.
 """
 
 from __future__ import annotations
@@ -47,7 +50,12 @@ from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, AGGREGATED = 1, 2, 4, 8, 16
 """The reasons for an early return, as bits. AGGREGATED: a training round has ended, and the caller must set the work of the next."""
 _DEADLINE, _TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(7)
-"""The kinds of things that the loop handles. Of two that are due at the same time, the one with the smaller number comes first."""
+"""The kinds of things that the loop handles. Of two that are due at the same time, the one with the smaller number comes first.
+
+_EVENT is a message or another entry of the heap `world.events`, and _BACKGROUND a request of another user. The rest are timers of a node:
+a request expires (_DEADLINE), a heartbeat is due (_TICK), an answer from above is overdue (_HEDGE), the local steps of a training round
+end (_STEPS), or a computation ends (_WORKER).
+"""
 
 
 def start_all(worlds: Worlds, has_job: bool) -> None:
@@ -203,7 +211,7 @@ def _fork(world: World, fork: World) -> None:
     _copy(world.requests, fork.requests, env.num_places)
     _copy(world.events, fork.events, env.num_events + 1)
     for node in range(len(world.nodes)):
-        queue = world.nodes[node]
+        queue = world.nodes[node]  # its running jobs are before position `first`, and the waiting ones from there on
         for turn in range(queue.first - queue.num_running, queue.first + queue.num_waiting):
             place = turn & (len(world.jobs[node]) - 1)  # a ring buffer whose size is a power of two
             fork.jobs[node][place] = world.jobs[node][place]
@@ -257,7 +265,9 @@ def _run(world: World, arrival_s: float) -> int:
 def _find_stop_reasons(world: World) -> int:
     """The reasons for an early return, as bits; 0 if the loop can go on.
 
-    The lists need room for the loss of a node, which may cause an event or a job per request. An edge's requests have an event already.
+    Each list needs room for all that one pass of the loop can add. The worst case is the loss of a node: a device may then queue a job
+    for each open request, and an edge may send an event for each request that waits for the cloud. Each of those has an event in the heap
+    already, so twice the present number is enough.
     """
     env = world.env
     if 2 * env.num_events + 2 * len(world.hops) + 6 > len(world.events):
@@ -314,6 +324,7 @@ def _on_timer(world: World, node: int, what: int) -> None:
 
 def _on_event(world: World, event: ScheduledEvent) -> int:
     """Handle an event, and return the node at which it happened."""
+    # state.py numbers the kinds in order: messages that go up (below ACK), messages that go down (ACK to LOSS), and then all others.
     kind = event.kind
     if kind == state.WORK:
         servers.on_work(world, event)

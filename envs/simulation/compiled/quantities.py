@@ -1,4 +1,9 @@
-"""Requests that have ended, with their quantities as defined in envs/objective.py, as arrays."""
+"""Requests that have ended, with their quantities as defined in envs/objective.py, as arrays.
+
+A quantity is a number that the cost puts a price on, such as latency, error or energy.  The compiled loop records some of them itself.
+This module looks the others up in the tables of `Setup`, by exit path: a decision together with the exit at which the request leaves.
+`decided_path` is the exit path of the decision.  `final_path` differs from it if the device computed a backup in its place.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,7 @@ class EndedQuantities:
         answers = self._setup.answers
         asked = self._ended["final_path"], self._ended["example"]
         wrong = answers.get_errors(*asked)
+        # A cascade tries a small model before a large one.  If the large one's answer does not come, that of the small one counts.
         if self._setup.profile.models:
             wrong = np.where(self._ended["is_late_cascade"], answers.get_late_errors(*asked), wrong)
         error: np.ndarray = np.maximum(wrong, self.miss)

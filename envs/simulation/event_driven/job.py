@@ -122,7 +122,7 @@ class SimulatedJob:
         drift = self.rounds.aggregate(_ALONE, np.array([now_s - self._start_s]))
         self._clock.at(self._downlink.send_payload(TRANSFER_BASE, round(self._job.down_bytes), now_s), self._begin, float(drift[0]))
 
-    # ------------------------------------------------------------ the controller's side
+    # ------------------------------------------------------------ called by the device's state machine
 
     def set_tau(self, tau: int, at_s: float) -> list[Instruction]:
         """Use the tau of a decision from the next round on."""

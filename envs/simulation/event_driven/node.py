@@ -1,4 +1,8 @@
-"""A simulated node: a state machine whose instructions take virtual time."""
+"""A simulated node: a state machine whose instructions take virtual time.
+
+The state machine is the same as in a live node.  It does no I/O: it takes an event, and returns instructions such as `Send` or `Run`.
+This module carries them out by scheduling their results on the virtual clock, as later events.  A `Tick` is the machine's timer.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class VirtualNode(ABC):
     def __init__(self, clock: Clock, machine: Machine) -> None:
         self.machine = machine
         self._clock = clock
-        self._tick_s = np.inf
+        self._tick_s = np.inf  # the time of the scheduled Tick that counts; infinite if there is none
 
     def receive(self, source: Source, peer: bytes, message: Message, payload: Payload = NO_PAYLOAD, num_bytes: int = 0) -> None:
         """Handle a message that arrives now."""
@@ -73,7 +77,7 @@ class SimulatedNode(VirtualNode):
         self._worker = worker
         self._inspector = inspector
         self._pictures = pictures
-        self._tick_s = -np.inf
+        self._tick_s = -np.inf  # so that no Tick is scheduled before `begin`
 
     def begin(self, memory_bytes: int) -> None:
         """Start the node."""

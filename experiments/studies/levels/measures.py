@@ -1,4 +1,8 @@
-"""The measurements of a level, with the same names for training and for inference."""
+"""The measurements of a level, with the same names for training and for inference.
+
+A level says on which tiers a network is trained and on which it answers, from all in the cloud to all on the device (scale.py).
+`drlctl study levels` runs a training job and some requests for each level.  This module reduces both to one `LevelSummary`.
+"""
 
 from __future__ import annotations
 
@@ -44,9 +48,9 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     name: str
     trained: str
-    """The training as text: `hierarchical, root cloud`."""
+    """The training as text: `hierarchical, server on the cloud`, or `local`."""
     placement: str
-    """The label of the decision for all requests, without the model."""
+    """The stages that each tier ran for the first request: `edge [0,2) cloud [2,3)`.  Empty if that request has no decision."""
     training: Measures
     inference: Measures
     latency_s: float
@@ -96,6 +100,7 @@ def summarise_level(
 ) -> LevelSummary:
     """The results of a level from its training job, the networks that it trained, and its requests.  Raises as `measure_inference`."""
     figures = Figures(**measure(tabulate_records(records), Figures))
+    # A manifest has an accuracy for each exit.  The last exit is the full network.
     accuracies = [manifest.variants[VARIANT].accuracy["test"][-1] for manifest in networks]
     decision = records[0].decision
     return LevelSummary(

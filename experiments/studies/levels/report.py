@@ -1,4 +1,7 @@
-"""The report of the levels: two rows for each, its training job and one request of its inference."""
+"""The report of the levels: two rows for each, its training job and one request of its inference.
+
+A level says on which tiers a network is trained and on which it answers, from all in the cloud to all on the device (scale.py).
+"""
 
 from __future__ import annotations
 

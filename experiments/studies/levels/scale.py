@@ -4,6 +4,9 @@
 training    cloud   cloud        cloud       cloud       cloud-edge   in-edge     device
 inference   cloud   cloud-edge   in-edge     device      cloud-edge   in-edge     device
 
+A level says where a network is trained and where it answers requests.  A placement is the decision that all its requests get.
+With the cuts (p, q), the device runs the stages before p, the edge those from p up to q, and the cloud the rest.
+
 Source: Zhou, Chen, Li, Zeng, Luo, Zhang, "Edge Intelligence: Paving the Last Mile of Artificial Intelligence With Edge Computing",
 Proceedings of the IEEE 107(8), 2019, the six-level rating; cloud intelligence is the level before the first.
 """

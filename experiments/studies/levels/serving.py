@@ -1,5 +1,8 @@
 """Inference for `drlctl study levels`: the same pictures through the network and the placement of every level, on live nodes.
 
+A level says on which tiers a network is trained and on which it answers, from all in the cloud to all on the device (scale.py).
+Its network is the one that was trained there.  Its placement is the one decision that all requests to that network get.
+
 The levels take turns, and a different one begins each time, so that disturbances of the host affect all levels alike.  Requests are sent
 one at a time, so there are no queues.
 """

@@ -1,5 +1,9 @@
 """The check of goals in the simulator: whether a policy meets them, and what each goal costs.
 
+A goal is a promise for each device: a share of requests in time (`in_time`), or one of the `LIMITS` on changed answers, traffic and energy.
+At the end of an episode, each goal is "met", "at risk" or "out of reach" on each device.  Its cost is the change in latency and misses.
+The caller supplies the policy: a trained one (a bundle), or else the pretrained agent that comes with drlctl (the generalist).
+
 `check_goals` simulates the policy with the scenario's goals.  It then changes one goal at a time: it leaves the goal out, or multiplies
 its limit by each of `FACTORS`.  `report_goals` shows these rows in the report of a simulated comparison.
 """
@@ -59,7 +63,11 @@ def check_goals(scenario: Scenario, profile: Profile, make_policy: Callable[[Sce
 
 
 def _judge_changed_answers(limit: float, profile: Profile, policy: BatchPolicy) -> GoalViews:
-    """At risk if `workload.allow_lossy` gives the policy a choice whose evidence does not keep the limit.  Empty without a limit."""
+    """The state of the goal `changed_answers`, which is judged without simulation.  Empty without a limit.
+
+    The build of a model measures how many answers each lossy choice, such as int8, changes.  The goal is at risk if the policy has a
+    decision that the limit alone would not allow by those measurements.  `workload.allow_lossy` can give it such decisions.
+    """
     if not limit:
         return ()
     is_kept = all(Allowance(limit).allows(profile, decision) for decision in policy.decisions)
@@ -67,6 +75,7 @@ def _judge_changed_answers(limit: float, profile: Profile, policy: BatchPolicy) 
 
 
 def _vary_goals(scenario: Scenario) -> dict[tuple[str, float], Scenario]:
+    # (Goal, factor) -> the scenario with that goal multiplied by the factor.  The factor 0 leaves the goal out.
     cases = {}
     for name, factor in (("in_time", 0.0), *itertools.product(LIMITS, (*FACTORS, 0.0))):
         limit = getattr(scenario.goals, name)

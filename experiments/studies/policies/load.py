@@ -28,7 +28,7 @@ class LoadRow(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compare_by_load(arm: Results, reference: Results) -> tuple[LoadRow, ...]:
-    """One row per third of the common requests, at least one, light load first; empty if the load never varies.
+    """A row for each level of load that has requests, light load first; empty if all requests are at one level.
 
     Both policies have the same arrivals and thus the same loads, so the differences in each row are paired.
     """

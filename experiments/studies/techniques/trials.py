@@ -36,7 +36,7 @@ FRAMES_PER_PICTURE = 3.0
 FRAMES_PER_SCENE = 6.0
 FILTER_LEVELS = 12.0
 FILTER_AGE_S = 2.0
-"""The filter skips frames that differ by less than noise of 4 grey levels, for at most two seconds."""
+"""The filter skips frames that differ by less than `FILTER_LEVELS` grey levels, for at most `FILTER_AGE_S`."""
 NEIGHBOUR = "neighbour"
 FLOOD_LOAD = 1.5
 """Load of the edge by another tenant, seconds of work per second; above 1 is overload."""

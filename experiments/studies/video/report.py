@@ -1,4 +1,9 @@
-"""The results of the video study, and their report."""
+"""The results of the video study, and their report.
+
+A setting is a model, a resolution, and an interval between the frames that are analysed.  The golden setting analyses every frame with
+the first model in full resolution, and its objects count as the truth.  The target is the least F1 score against those.
+A strategy keeps one setting, or chooses anew from time to time (strategies.py).
+"""
 
 from __future__ import annotations
 

@@ -119,9 +119,6 @@ class ResultCache:
         self._indices: dict[Question, HammingIndex[bytes]] = {}
         """For each question, the sketches of its entries. A search gives the digest of the nearest."""
 
-    def __len__(self) -> int:
-        return len(self._by_use)
-
     def lookup(self, question: Question, key: Fingerprint, at_s: float) -> Hit | None:
         """The answer for an equal input, else for the most similar one within the bound, else None."""
         self._expire(at_s)

@@ -1,4 +1,11 @@
-"""The variants of a model, each written and then compared with the untouched model.  Cuts and variants that fail are not kept."""
+"""Writes the variants of a model, and compares each with the untouched model, which is the network before any cut or conversion.
+
+A variant is one version of the model's graph: the exact one, or a lossy one such as int8.  A cut is a place where one node can hand the
+computation to the next.  The comparison (comparison.py) gives a difference for each cut, and one for the run without a cut (UNCUT).
+
+builder.py calls `add_exact` first, which drops the cuts that change the answer, or `add_whole` for a graph that cannot be cut.
+Then it calls `add_lossy` for each further variant, and `remove` for one that fails.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +57,7 @@ class CheckedVariants:
     def add_exact(self, graph: StagedGraph) -> StagedGraph:
         """Write the exact variant, and return its graph without the cuts that change the answer.
 
-        Raises InvalidModel if it differs also without cuts, or if none remains.
+        Raises InvalidModel if it differs also without cuts, or if no cut remains.
         """
         num_stages = graph.num_stages
         while True:

@@ -1,4 +1,9 @@
-"""The comparison of what nodes run, at every cut, with the untouched model."""
+"""Checks that cutting a model between machines does not change its answers.
+
+The untouched model is the network before any cut or conversion, and a `Case` has its answer to one request.  Cut k is the boundary after k
+stages of the built model.  `compare` runs each case as nodes would: without a cut, in two pieces at every cut, and in three at pairs of
+cuts.  It returns the largest difference from the expected answer for each cut.  checked_variants.py decides which cuts to keep.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +35,7 @@ class Case(NamedTuple):
 
 
 def compare(engine: Engine, variant: str, cases: Sequence[Case]) -> dict[int, Deviation]:
-    """Cut, or UNCUT -> the largest difference of the answers that pass it.  The first case also passes every pair of cuts."""
+    """Cut, or UNCUT -> the largest difference of the answers that pass it.  Only the first case also passes pairs of cuts."""
     found: dict[int, list[Deviation]] = {cut: [] for cut in range(engine.manifest.num_stages + 1)}
     for number, case in enumerate(cases):
         for exit, expected in case.group_by_exit(len(engine.manifest.exit_ends)).items():

@@ -1,12 +1,15 @@
 """The test of a model's lossy choices: how many decoded answers does each one change, in the class that it harms most?
 
+A lossy choice is a cheaper way to answer that may change the answer, such as an int8 variant, an early exit or a JPEG codec.
+Its `Evidence` is the result of this test.  Devices use it to tell whether the choice keeps the owner's limit on changed answers.
+
 A decoded answer is what an application reads from the output tensors, such as a class or objects.  A summary is its compact form, and a
 `kind` of answer compares two summaries: a score below `kind.right_from` is a changed answer.
 
 Only examples on which the test can fail count.  These do not:
 
     examples that a calibration has seen, and copies of them or of each other
-    frames without objects, unless the choice invents one
+    a detector's pictures without objects, unless the choice invents one
     for answers without classes, examples that have the same answer as one of the calibration
 
 Each class gets a bound of its own, because the requests may have other classes more often than the sample.

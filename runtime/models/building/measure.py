@@ -1,4 +1,10 @@
-"""Measurements of a built model: times, accuracies, and the thresholds of early exits."""
+"""Measurements of a built model: times, accuracies, and the thresholds of early exits.
+
+A build calls `measure` when the model's files are written.  It runs each variant, such as fp32 or int8, and completes the manifest.
+A network is a chain of stages, and an exit is a place where a head can compute an answer.  The times of the stages and heads on this host
+become the reference times, against which other hosts state their speed.  A request leaves at an early exit if the entropy of the answer
+there is below the exit's threshold.  `SPLITS[0]` is the validation split, which gives the thresholds and the inputs that are timed.
+"""
 
 from __future__ import annotations
 
@@ -154,8 +160,8 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | Non
 def _calibrate_exits(info: VariantInfo, manifest: Manifest, results: ExitResults, max_accuracy_loss: float) -> VariantInfo:
     """Add the thresholds of early exits, and the share of the validation examples that leave at each.  One exit needs neither.
 
-    In a task, an answer that only a smaller model gets right does not make up for a lost one.  Independent models have many such answers,
-    and on a few hundred examples their chance would set the threshold.
+    A task (`manifest.models`) has a separate model at each exit.  There, an answer counts as right only if the last model is right too.
+    Else a small model's lucky answers would make up for its errors, and on a few hundred examples that luck would set the threshold.
     """
     exit_ends = manifest.exit_ends
     if len(exit_ends) < 2:

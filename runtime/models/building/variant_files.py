@@ -1,4 +1,9 @@
-"""The files of a variant in a model's folder: the segments of a graph with cuts, or a graph as a whole."""
+"""Writes the ONNX files of one variant of a model, such as fp32 or int8, into the model's folder.
+
+The graph is cut into stages.  A segment is the stages [start, stop), perhaps with the head that computes an exit's answer.  A node may have
+to run any segment, so `write_segments` writes a file for each, and one shared file with the large weights.  `write_whole` is for a graph
+that cannot be cut.  Both return the variant's entry for the manifest, with times of 0 that measure.py replaces later.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,7 @@ class WrittenVariant(NamedTuple):
 def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str) -> WrittenVariant:
     """Write all segments of a variant, in place of earlier files.  `inputs`: the tensors of a typical request."""
     shutil.rmtree(directory / name, ignore_errors=True)
-    thin, arrays = detach_weights(graph)
+    thin, arrays = detach_weights(graph)  # `thin` only refers to its large weights
     segments = {}
     reasons = {}
     for start, stop, exit in thin.list_segments():

@@ -1,4 +1,14 @@
-"""Masks in an ONNX graph: tensors with booleans, or with values like minus infinity, which nodes compute again and do not send."""
+"""Finds the tensors of an ONNX graph that should not be sent when the network is cut between two machines.
+
+A mask is a boolean tensor, or one that hides values with a masking constant such as minus infinity, as an attention mask does.
+Such values do not survive a codec like float16.  This module only names the tensors, and its callers act on them:
+
+    find_recomputed_masks    backbone.py leaves these out of every cut, and sends the tensors that they are computed from.
+                             So each segment, which is the part of the network between two cuts, computes its masks again.
+    find_unbounded_tensors   cut_points.py avoids the cuts that would still have to send one of these.
+
+A node in this module is an operator of the graph.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +27,9 @@ _BOOLEAN = frozenset({
 })  # fmt: skip
 """Operators with a boolean result.  Source: ONNX operators, opset 18."""
 _WEIGHTED = frozenset({"Conv", "ConvTranspose", "Einsum", "GRU", "Gemm", "LSTM", "MatMul", "RNN"})
-"""Operators whose results are sent and not computed again."""
+"""Layers with weights.  Their results are sent and not computed again."""
 LARGEST_SENT = 65504.0
-"""Largest finite float16.  Networks have larger constants only to mask values."""
+"""Largest finite float16.  A constant with a larger magnitude, or with NaN, counts as a masking constant."""
 _KEEPS_LARGE = frozenset((
     "Add", "Cast", "Concat", "Expand", "Gather", "Identity", "Mul", "Neg", "Reshape", "ScatterElements", "ScatterND",
     "Slice", "Squeeze", "Sub", "Tile", "Transpose", "Unsqueeze", "Where",
@@ -28,9 +38,9 @@ _KEEPS_LARGE = frozenset((
 
 
 def find_recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto], outputs: Collection[str]) -> set[str]:
-    """The masks that each segment can compute again, because no layer with weights is needed for them.
+    """The masks that each segment computes again.  The operator of such a mask is never a layer with weights, and never random.
 
-    They are boolean tensors, products and sums of the graph's inputs with masking constants, and what is computed from these alone.
+    There are three kinds: boolean results, the graph's inputs combined with a masking constant, and what is computed from masks alone.
     `nodes`: all that depend on an input, in their order.  `outputs`: those of the graph, which are never masks.
     """
     masking = set(_find_masking_constants(graph))
@@ -40,7 +50,7 @@ def find_recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto
     for node in nodes:
         if node.op_type in _WEIGHTED | RANDOM:
             continue
-        sources = computed.intersection(list_reads(node))
+        sources = computed.intersection(list_reads(node))  # what the operator reads, without constants
         results = {name for name in node.output if name}
         if sources <= near_input:
             near_input |= results

@@ -18,7 +18,7 @@ Shape = Sequence[int]
 
 
 def count_parameters(network: nn.Module) -> int:
-    """Number of trainable values, without the running statistics of batch normalisation."""
+    """Number of values in all parameters, also frozen ones, but without the running statistics of batch normalisation."""
     return sum(parameter.numel() for parameter in network.parameters())
 
 

@@ -76,12 +76,6 @@ def add_exits(module: nn.Module, example: torch.Tensor, count: int, seed: int = 
     return traced
 
 
-def find_places(module: nn.Module, example: torch.Tensor) -> list[ExitPlace]:
-    """The places where `add_exits` can add an exit, in order.  Raises InvalidConfig like `add_exits`."""
-    traced, run = _trace(module, example)
-    return _list_places(traced.graph, run)
-
-
 class _Run(fx.Interpreter):
     """A run of an example that records the FLOPs and the result of each operator."""
 

@@ -1,4 +1,9 @@
-"""Graph variants: functions that convert a staged fp32 graph to another precision."""
+"""Graph variants: functions that convert a staged fp32 graph to another precision.
+
+A staged graph is an ONNX graph with cuts.  `cuts[k]` names the tensors that pass from one stage to the next, and `cuts[0]` the inputs.
+A conversion renames tensors, so it must also translate the cuts.
+All functions in VARIANTS get the `calibration` inputs, but only `int8` uses them, to measure the ranges of the activations.
+"""
 
 from __future__ import annotations
 

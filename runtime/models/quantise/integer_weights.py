@@ -1,4 +1,8 @@
-"""Scales of quantised weights with which ONNX Runtime's integer kernels do not saturate."""
+"""Scales of quantised weights with which ONNX Runtime's integer kernels do not saturate.
+
+A weight is stored as the int8 value round(weight / scale).  A finer (smaller) scale loses less precision, but gives larger integers.
+Their products with the uint8 activations can then overflow a kernel's sums.  products.py and quantisation.py round with these scales.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ time than passing them to a thread would be worth (`ComputeWorker.is_quick`).
 A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the same segment.
 It has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
 Reference seconds are the durations in the model's manifest. An emulated tier takes `slowdown` times as long, so its thread waits.
+
+A "task" is here several models that requests name like one (`manifest.models`). Each of them gets the same input.
+In a cascade, the small one runs first, and the request goes on to the next if its answer is unsure.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The thread that checks a node's backends, and tries its failed accelerators again."""
+"""The thread that checks a node's backends, and tries its failed accelerators again.
+
+An Engine computes one model. It may use a backend, which is an inference server such as Triton, or an accelerator such as a GPU.
+This thread only calls `Engine.check` again and again. That method does the work, and may take seconds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Synthetic right and wrong answers for single inputs, consistent with the accuracies and exit rates in a table."""
+"""Synthetic right and wrong answers for single inputs, consistent with the accuracies and exit rates in a table.
+
+A table has only shares, but a profile needs to know for each input which exits answer it correctly, and at which exit it leaves.
+So this module invents NUM_INPUTS inputs with those shares.  An input leaves at an early exit if that exit is confident enough.
+"""
 
 from __future__ import annotations
 

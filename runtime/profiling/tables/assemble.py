@@ -2,6 +2,14 @@
 
 A block is the smallest part of the network that a table names. Blocks count from 1, and cut k lies after block k.
 Each block becomes a stage, unless `TableConfig.cuts` merges several. Repeated measurements of a time or an energy are averaged.
+
+`read_table` returns rows (BlockMeasurement). A row covers the blocks from cut `start` to cut `stop`, so block k is (k - 1, k).
+Its `num_bytes` and its `exit` belong to cut `stop`. `_build_variant` stores the times of each tier in one of two ways:
+
+    stage_s    a time for each block, if the table has single blocks. Then it must have all of them
+    runs       a time for each range of blocks that was measured in one go (`together`). The tier can run only these ranges
+
+A table has only the accuracy of each exit. `make_answers` invents the right and wrong answers to single inputs that a profile needs.
 """
 
 from __future__ import annotations
@@ -117,7 +125,7 @@ def _build_variant(
     name: str, rows: list[BlockMeasurement], sizes: dict[int, float], exit_ends: tuple[int, ...], config: TableConfig
 ) -> VariantProfile:
     num_blocks = exit_ends[-1]
-    own_sizes = sizes | _find_first_known(rows, "num_bytes")
+    own_sizes = sizes | _find_first_known(rows, "num_bytes")  # cut -> bytes; sizes of any variant fill the gaps of this one
     together = {each.tier for each in rows if each.together and each.tier is not None}
     seconds = _compute_means(rows, "seconds")
     joules = _compute_means(rows, "joules")
@@ -132,6 +140,7 @@ def _build_variant(
                 f"{config.file} has no time of block {missing} on {tier} ({name}); a tier needs all blocks 1 to {num_blocks}"
             )
         stage_s[tier] = tuple(seconds[tier, block - 1, block] for block in range(1, num_blocks + 1))
+    # Times of single blocks allow a cut before any block, so all these cuts need a size. With only `runs`, just the input needs one.
     needed = range(num_blocks) if any(stage_s.values()) else range(1)
     if unknown := [cut for cut in needed if cut not in own_sizes]:
         if unknown[0]:

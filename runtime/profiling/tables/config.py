@@ -1,4 +1,8 @@
-"""The description of a table of measurements: its file, rows, columns and units."""
+"""The description of a table of measurements: its file, rows, columns and units.
+
+A table is a CSV file with the times and sizes of a network's blocks, which are its consecutive parts.  assemble.py makes a profile from it.
+The "documented form" is drlctl's own set of columns, such as tier, block, seconds and bytes (own_form.py).
+"""
 
 from __future__ import annotations
 

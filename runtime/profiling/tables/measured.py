@@ -1,4 +1,9 @@
-"""Measurements of blocks, into which tables of every form are read."""
+"""Measurements of blocks, into which tables of every form are read.
+
+A table is a CSV file with a network's measured times and sizes.  Its form is its set of columns (own_form.py, published.py).
+A block is the smallest part of the network that the table names.  Cut k lies after block k, and cut 0 is the input.
+assemble.py makes a profile from these measurements.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Circuit breakers, with which a device avoids failing tiers for a while.
 
     closed --- the tier is lost, or MAX_FAILURES requests in a row fail there ---> open: policies see the tier as unreachable
-    open   --- after each pause, and each is twice as long as the last -----------> one request may try the tier
+    open   --- after each pause; each failure doubles it, up to LONGEST_PAUSE_S --> one request may try the tier
     open   --- an answer, or a report that is newer than the loss ----------------> closed
 
 Source: Nygard, Release It!, 2nd edition, 2018 (circuit breaker).

@@ -1,4 +1,13 @@
-"""A device's ended requests, collected into reports for its controller and its fallback."""
+"""A device's ended requests, collected into reports for its controller and its fallback.
+
+The device's decider (runtime/node/device/decider.py) builds the reports with these parts:
+
+    summarise_outcome    shortens a request's Outcome to an `Ended`
+    Feedback             collects those until a report is due, each with its origin: the observation and the reason behind its decision
+    Outbox               holds the reports while the controller does not answer, and sends them later
+
+The fallback, a rule on the device, compares the reported times with its predictions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Frame filters for the streams that clients name."""
+"""Frame filters for the streams that clients name.
+
+A stream is a sequence of frames, such as those of a camera. Its filter (runtime/inference/filter.py) compares each frame's thumbnail with
+that of the last processed frame. The device calls `check`, and repeats the kept `answer` if the frame is unchanged.
+Otherwise it computes the frame, and calls `record_answer`. This module keeps the filters, and limits their number and memory.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Invitations to a job, for devices that only connect outwards. A trainer signs them, and an edge passes them on.
 
+A trainer is here a user whose key may start training jobs. Its process, the session, cannot connect to such devices itself.
+The session calls `sign_invitation`, the edge runs `Invitations`, and a device calls `read_invitation` and answers with an Enrolment.
+
 An invitation has the time of its signature, and the trainer signs it again while the job runs. So an edge can neither make up a job,
 nor repeat an old one, nor keep its devices in one that has ended.
 """

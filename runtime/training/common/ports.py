@@ -1,4 +1,9 @@
-"""Sending messages of training jobs, over the same links and with the same energy model as requests."""
+"""Sending messages of training jobs, over the same links and with the same energy model as requests.
+
+Nodes form a tree: `up` leads towards the cloud, and `down` towards the devices. A session is the connection of the command that runs a job.
+The methods do no I/O. They return `Send` instructions, which the node carries out.
+A payload is the tensors of a message. Each message with a payload is a transfer: it gets an id, and the receiver acknowledges it.
+"""
 
 from __future__ import annotations
 

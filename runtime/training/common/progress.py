@@ -1,5 +1,9 @@
 """Phase, records and failures of a job, at its server or at the observer of gossip.
 
+The server's role owns a `ServerProgress` and tells it what happens. This class itself neither trains, evaluates nor saves.
+A record has the measurements of one round. The session, which is the command that follows the job, fetches the records with `report`.
+tau is the number of local steps per round. Under the rule `decided`, a policy or the session requests it while the job runs.
+
 joining ──all joined, or a quorum at the deadline──► training ──rounds done, or the target reached──► done
    └── no quorum ──► failed ◄── too many failed rounds in a row ──┘
 

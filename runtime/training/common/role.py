@@ -1,4 +1,9 @@
-"""The base class of roles in training jobs. By default a role ignores events."""
+"""The base class of roles in training jobs. By default a role ignores events.
+
+A role is one node's part in a job, such as client, relay or server. It does no I/O: its methods take an event and return instructions,
+which the node carries out. An instruction is a message to send, or a task for the trainer, which computes in the node's training thread.
+Nodes form a tree with the job's server at the top. A client sends Join upwards to say that it is ready, and gets a Round with the weights.
+"""
 
 from __future__ import annotations
 

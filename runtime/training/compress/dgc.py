@@ -48,8 +48,6 @@ class DeepGradientCompression(UpdateCompressor):
         density: float = FINAL_DENSITY,
         values: Operator | None = None,
     ) -> None:
-        if not 0 <= momentum < 1:
-            raise ValueError(f"momentum must be in [0, 1), got {momentum}")
         self._momentum = momentum
         self._rounds_per_stage = 1
         self._stages = tuple(LargestK(each, values) for each in (*warm_up, density))

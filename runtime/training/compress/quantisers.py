@@ -149,16 +149,12 @@ class Sign:
     """Signs with a scale per bucket. 0 counts as positive. Frames: scales, signs."""
 
     num_frames = 2
-
-    def __init__(self, bucket_elements: int = 4096) -> None:
-        if bucket_elements < 1:
-            raise ValueError(f"bucket_elements must be >= 1, got {bucket_elements}")
-        self._bucket = bucket_elements
+    bucket_elements = 4096
 
     def encode(self, vector: np.ndarray, rng: np.random.Generator) -> CompressedUpdate:
         """One bit per element and a float32 per bucket. Uses no randomness."""
-        sums = sum_buckets(np.abs(vector), self._bucket)
-        sizes = sum_buckets(np.ones(vector.size, dtype=np.float32), self._bucket)
+        sums = sum_buckets(np.abs(vector), self.bucket_elements)
+        sizes = sum_buckets(np.ones(vector.size, dtype=np.float32), self.bucket_elements)
         scales = (sums / sizes).astype(np.float32)
         return CompressedUpdate(header=AS_IS, frames=(scales.tobytes(), pack((vector < 0).view(np.uint8), 1)))
 
@@ -166,9 +162,9 @@ class Sign:
         """Decode each value as plus or minus its bucket's scale."""
         check_received(compressed, self.num_frames)
         get_parameters(compressed.header, AsIs)
-        scales = read_floats(compressed.frames[0], count_buckets(num_elements, self._bucket))
+        scales = read_floats(compressed.frames[0], count_buckets(num_elements, self.bucket_elements))
         if (scales < 0).any():
             raise MalformedMessage(f"sign: expected scales >= 0, got {scales.min():.3g}")
         signs = np.float32(1) - np.float32(2) * unpack(compressed.frames[1], 1, num_elements)
-        vector: np.ndarray = signs * spread(scales, self._bucket, num_elements)
+        vector: np.ndarray = signs * spread(scales, self.bucket_elements, num_elements)
         return vector

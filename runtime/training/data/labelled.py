@@ -3,7 +3,7 @@
     FOLDER/CLASS/NAME.jpg or .wav    as in runtime/models/datasets/folder.py; its parts for validation and tests are held back
     FILE.npz                         arrays as in runtime/models/datasets/arrays.py
     dataset:package.module:factory   a torch Dataset of (input, label), if the node's operator has named it
-    `digits`
+    `digits`                         a built-in data set
 
 Without given parts, a hash of an example's name or values decides whether it is held back. So it stays held back in later jobs.
 """

@@ -1,4 +1,9 @@
-"""A client's view of its training job: features for decisions about requests on the same node."""
+"""A client's view of its training job: features for decisions about requests on the same node.
+
+A device may train as a federated client while it serves inference requests. Its policy then observes the job as a `JobView`.
+With a request's decision, the policy may also choose tau, the local steps per round. `tau_due` tells it when to do so.
+`FederatedClient` calls `begin` and `advance` as its rounds go on. `decide` only notes that the policy has chosen a tau.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +21,7 @@ class ClientJobView:
         self._arrived_at_s = self._last_round_s = self._loss_drop = 0.0
         self._num_steps = 0
         self._decided_after = -1
+        """Number of rounds that were finished when the policy last chose tau; -1 before its first choice."""
         self._decided_at_s = 0.0
 
     def begin(self, message: Round, at_s: float) -> None:
@@ -40,7 +46,10 @@ class ClientJobView:
             self._decided_at_s = at_s
 
     def view(self, at_s: float, outstanding_bytes: int) -> JobView | None:
-        """The current view; None before the first round, or if the loss is unknown."""
+        """The current view; None before the first round, or if the loss is unknown.
+
+        `outstanding_bytes`: the bytes of the client's last update that are not yet acknowledged.
+        """
         if self._round is None or self._round.loss is None:
             return None
         return JobView(

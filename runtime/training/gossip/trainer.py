@@ -1,4 +1,9 @@
-"""Trainers of gossip learning and of `local` jobs: steps at the peers, and evaluation at the observer."""
+"""Trainers of gossip learning and of `local` jobs: steps at the peers, and evaluation at the observer.
+
+In gossip learning, peers train and average each other's models without a server. In a `local` job, each peer trains alone.
+The observer is the node that only measures them. The consensus is the weighted mean of the peers' models, and the consensus distance says
+how far they are from it. A state's `vector` has a model's parameters, and its `weight` says how much that model counts in an average.
+"""
 
 from __future__ import annotations
 

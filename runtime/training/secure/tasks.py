@@ -1,4 +1,9 @@
-"""Tasks of secure aggregation: all steps that need secret keys."""
+"""Tasks of secure aggregation: all steps that need secret keys.
+
+A task is work for a node's training thread. Each client hides its update under random masks, and gives the others shares of its secrets.
+From the shares that `threshold` clients reveal, the server can remove the masks from the sum of the updates, but from no single one.
+A client's thread gets `AnswerMasking`, and the server's gets `Unmask`.
+"""
 
 from __future__ import annotations
 
@@ -33,5 +38,8 @@ class Unmask(TrainingTask, frozen=True, kw_only=True):
     weights: dict[str, float]
     """Client -> weight of its update in the sum."""
     keys: dict[int, KeyPair]
+    """Client's number -> its public keys."""
     sharers: tuple[int, ...]
+    """Numbers of the clients that have sent shares of their secrets."""
     revealed: dict[int, Revealed]
+    """Client's number -> the shares that it has revealed."""

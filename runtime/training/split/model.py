@@ -1,5 +1,9 @@
 """Split a network at a cut into a client model and a server model.
 
+In split learning, the client trains the stages (blocks of layers) before the cut, and a server trains those after it.
+A multi-exit network (`StagedCnn`) can answer early. Each exit has a head, which computes logits from the output of one stage.
+An exit's `end` is the number of that stage, counted from 1. A plain Sequential has no early exits, and its stages are its modules.
+
 Exits before the cut stay on the client. Their logits are sent along with the activations, so that the server computes one loss over all
 exits and returns the gradients of both.
 """

@@ -1,4 +1,9 @@
-"""Adaptive tau: choose the local steps per round from the clients' estimates of the loss surface.
+"""The formulas of adaptive tau, which chooses the local steps per round (tau) from the clients' estimates of the loss surface.
+
+This module computes the server's means, h and G. Clients measure rho_i and beta_i (common/local.py), and control.py computes T and tau.
+F_i is the loss of client i, g_i its gradient, and g the mean gradient. w_i are the client's own weights, and w the global ones.
+t is a candidate for tau, and G(t) bounds the final loss. eta is the learning rate, and phi a tuning constant of the bound.
+c is the cost of a local step, and b that of an aggregation.
 
     each client, at an aggregation, on one minibatch:   rho_i  = |F_i(w_i) - F_i(w)| / |w_i - w|
                                                         beta_i = |g_i(w_i) - g_i(w)| / |w_i - w|

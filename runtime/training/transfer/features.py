@@ -1,4 +1,9 @@
-"""Training of a head on stored features. The frozen layers below it compute each example once, and not once in every round."""
+"""Training of a head on stored features. The frozen layers below it compute each example once, and not once in every round.
+
+The head is the network's last linear layer, and an example's features are the head's input for it. If a job trains only the head, the
+features stay the same from round to round. So a client's trainer (federated/trainer.py) asks `find_separable_head` whether the head can
+run alone. If so, it stores the `Features` of its examples, and trains the head on them as if it were the whole network.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +26,7 @@ def find_separable_head(job: FitJob, network: nn.Module, examples: Examples) -> 
     head = network.get_submodule(job.model_facts.heads[0])
     if not isinstance(head, nn.Linear) or flat.count_elements(head) != flat.count_elements(network):
         return None
+    # Try one example: the network must have one exit, call the head once, and return the head's output unchanged.
     answer, inputs = _run(network, head, examples.array[:1, 0])
     with torch.no_grad():
         if len(answer) == len(inputs) == 1 and torch.equal(head(inputs[0]), answer[0]):
@@ -37,10 +43,14 @@ class Features:
         self._source = source
         self._digest = ""
         self._num_done = 0
+        # `Examples` calls any input `images`, and stores each as a batch of one. So the shape is [N, 1, features].
         self.examples = Examples(images=np.zeros((len(source.labels), 1, head.in_features), np.float32), labels=source.labels)
 
     def compute(self, digest: str, after: Callable[[], None]) -> None:
-        """Compute the missing features for the frozen weights with this digest. If `after` raises, the next call resumes from there."""
+        """Compute the missing features for the frozen weights with this digest. Another digest discards the stored ones.
+
+        `after` is called after each batch. If it raises, the next call resumes from there.
+        """
         if digest != self._digest:
             self._digest = digest
             self._num_done = 0

@@ -39,7 +39,7 @@ def test_the_bound_is_below_the_rule_that_it_improves() -> None:
     """With knowledge of what comes, the clairvoyant pays less than the queue price on the same episodes."""
     scenario, profile = _short(60)
     held_out = HeldOut(scenario, profile, None, 6)
-    actions = iter(find_clairvoyant_actions(scenario, profile, range(900_000, 900_006), num_later=10).T)
+    actions = iter(find_clairvoyant_actions(scenario, profile, range(900_000, 900_006)).T)
     bound = held_out.costs(lambda _: next(actions))
     assert bound.mean() < 0.95 * held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import shutil
 from collections.abc import Iterator
@@ -472,8 +471,3 @@ class Owner(RuleBasedStateMachine):
 def test_nothing_that_the_owner_has_set_is_lost(versions: list[Path], tmp_path_factory: pytest.TempPathFactory) -> None:
     limits = settings(max_examples=8, stateful_step_count=20, deadline=None)
     run_state_machine_as_test(lambda: Owner(tmp_path_factory.mktemp("site"), versions), settings=limits)
-
-
-@pytest.mark.parametrize("keys", list(itertools.permutations(["workload.max_changed_answers", "goals.changed_answers"])))
-def test_a_new_limit_replaces_one_under_its_other_name(keys: tuple[str, str]) -> None:
-    assert apply_settings(f"{keys[0]} = 0.05", [f"{keys[1]}=0.01"]) == apply_settings("", ["goals.changed_answers=0.01"])

@@ -55,7 +55,7 @@ class SharePair(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Unmasking(msgspec.Struct, frozen=True, kw_only=True):
-    """The shares that a survivor reveals: one for each other client, of either kind, never both."""
+    """The shares that a survivor reveals: one for each client that shared its keys, itself included, and never both kinds."""
 
     mask_keys: dict[int, Share]
     """Shares of the mask keys of clients that dropped out after sharing."""

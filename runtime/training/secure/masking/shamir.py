@@ -24,7 +24,7 @@ class Share(msgspec.Struct, frozen=True, kw_only=True):
     """One point of the polynomial."""
 
     x: int
-    """1, 2, ...: number of the share's owner."""
+    """1, 2, ...: number of the party that holds the share."""
     y: bytes
     """Big-endian, SHARE_BYTES long."""
 

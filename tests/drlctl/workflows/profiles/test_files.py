@@ -34,9 +34,7 @@ def test_own_profiles_come_before_the_shipped_one(capsys: pytest.CaptureFixture[
     """The shipped profile is used, with a note, until the user has measured one; a given file is used in any case."""
     assert find_pair(CONGESTED) == (CONGESTED, SHIPPED)
     assert "comes with drlctl" in capsys.readouterr().err
-    earlier, own, given = (msgspec.structs.replace(make_profile(), measured_on=name) for name in ("earlier", "own", "given"))
-    save_profile(earlier, get_profile_path("congested"))
-    assert find_pair(CONGESTED) == (CONGESTED, earlier)
+    own, given = (msgspec.structs.replace(make_profile(), measured_on=name) for name in ("own", "given"))
     save_profile(own, get_profile_path("digits-cnn"))
     assert find_pair(CONGESTED) == (CONGESTED, own)
     save_profile(given, Path("given.json"))

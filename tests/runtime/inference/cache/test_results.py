@@ -89,7 +89,7 @@ def test_counters_by_hand() -> None:
         "evicted_replaced": 1,
         "evicted_invalidated": 1,
     }
-    assert (len(cache), cache.num_bytes) == (0, 0)
+    assert (len(cache._by_use), cache.num_bytes) == (0, 0)
 
 
 def test_an_entry_expires_after_its_own_lifetime() -> None:
@@ -111,7 +111,7 @@ def test_a_cleared_cache_knows_nothing() -> None:
         cache.store(question, key(1, 5), answer(1.0), 0.0)
     cache.clear()
     assert [cache.lookup(question, key(number, 5), 0.0) for question in (ASKED, *OTHERS) for number in (1, 2)] == [None] * 14
-    assert (len(cache), cache.num_bytes) == (0, 0)
+    assert (len(cache._by_use), cache.num_bytes) == (0, 0)
 
 
 def test_answers_are_copies_that_cannot_be_written() -> None:
@@ -150,7 +150,7 @@ def test_lengths_that_differ_are_refused_before_anything_changes() -> None:
     for wrong in (Fingerprint(digest=b"short"), Fingerprint(digest=bytes(32), sketch=bytes(16))):
         with pytest.raises(InvalidInput, match="bytes, got"):
             cache.store(ASKED, wrong, answer(2.0), 0.0)
-    assert len(cache) == 1
+    assert len(cache._by_use) == 1
 
 
 @pytest.mark.parametrize("wrong", [{"max_bytes": -1}, {"ttl_s": 0.0}, {"ttl_s": float("nan")}, {"max_distance": -1}])
@@ -196,7 +196,7 @@ def _play(steps: list[tuple[str, int, int, int, float]], config: CacheConfig) ->
             _check(hit, [row for row in model if row[0] == question], print_, config.max_distance or 0)
             used = [row for row in model if row[2] == value_of(hit)]
             model = [row for row in model if row not in used] + used
-        assert len(cache) == len(model)
+        assert len(cache._by_use) == len(model)
         assert cache.num_bytes == sum(count_entry_bytes(row[0], row[1], answer(0)) for row in model) <= config.max_bytes
     return seen
 

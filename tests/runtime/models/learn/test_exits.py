@@ -8,8 +8,14 @@ from torch import nn
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops
-from drlctl.runtime.models.learn.exits import add_exits, find_places
+from drlctl.runtime.models.learn.exits import ExitPlace, _list_places, _trace, add_exits
 from tests.runtime.models.small_networks import Residual, picture, random_norms
+
+
+def find_places(module: nn.Module, example: torch.Tensor) -> list[ExitPlace]:
+    """The places where `add_exits` can add an exit, in order."""
+    traced, run = _trace(module, example)
+    return _list_places(traced.graph, run)
 
 
 def chain() -> nn.Module:

@@ -60,11 +60,12 @@ def test_sign_loses_what_its_lemma_says(vector: np.ndarray) -> None:
     assert np.sum((compressed_once(Sign(), vector) - exact) ** 2) == pytest.approx(expected, rel=1e-4, abs=1e-5 * np.sum(exact**2) + 1e-30)
 
 
-def test_sign_by_hand() -> None:
+def test_sign_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     """Buckets of three and one elements have means 2 and 7, with one bit per element."""
-    encoded = Sign(3).encode(np.array([1, -2, 3, -7], np.float32), np.random.default_rng(0))
+    monkeypatch.setattr(Sign, "bucket_elements", 3)
+    encoded = Sign().encode(np.array([1, -2, 3, -7], np.float32), np.random.default_rng(0))
     assert [bytes(frame) for frame in encoded.frames] == [np.array([2, 7], np.float32).tobytes(), bytes([0b1010])]
-    np.testing.assert_array_equal(Sign(3).decode(encoded, 4), np.array([2, -2, 2, -7], np.float32))
+    np.testing.assert_array_equal(Sign().decode(encoded, 4), np.array([2, -2, 2, -7], np.float32))
 
 
 @given(bits=st.sampled_from([1, 2, 4, 8]), data=st.data())
