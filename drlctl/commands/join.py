@@ -114,7 +114,7 @@ def command(
     allowed = tuple(allow_policy(target) for target in policies or () if target)
     if service and not image:
         services.check_systemd()
-    if token and decode_token(token).tier in TIERS:
+    if token and decode_token(token).tier in TIERS:  # the others are tokens of people, who may use any system
         require_posix()
     given = NodeOptions(listen=listen, http=http, address=address, providers=tuple(provider) if provider else None, backend=servers)
     given = replace(given, data=parse_named_paths(filter(None, data)) if data else None, train_on=train_on)
@@ -122,17 +122,17 @@ def command(
         given = replace(given, networks=tuple(filter(None, allow_network)))
     if policies:
         given = replace(given, allowed_policies=allowed)
-    if given.names_code:
+    if given.names_code:  # the node will import that code from the present folder
         given = replace(given, code_dir=str(Path.cwd()))
     if image:
         decode_token(token)  # only a check: it raises for a missing or invalid token
         save_first_boot(folder, FirstBoot(token, name and choose_machine_name(name), controller, given))
-        note("each copy joins at its next start; switch this machine off, and copy its card")
+        note("each copy joins when its service or `drlctl join` next starts; switch this machine off, and copy its card")
     else:
         machine = _enrol(folder, FirstBoot(token, name, controller, given), needs_node=service or given != NodeOptions())
         if machine.is_person:
             return
-        if not service:
+        if not service:  # the usual case: run the node here, until it is stopped
             raise typer.Exit(run_machine(folder, machine, exit_with_parent=exit_with_parent))
     if service:
         install([services.make_node_unit(folder)], starts=not image)
@@ -143,6 +143,7 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     """Join if there is a token, save the new options, and print the machine's place in the site.
 
     Without a token in `given`, the arguments that `drlctl join --image` has kept apply too.  Given options override kept ones.
+    `needs_node`: whether an argument makes sense only for a node, so that a person's token is an error.
     """
     from msgspec.structs import replace
 

@@ -130,7 +130,7 @@ class NodeMachine:
     def _handle_from_below(self, event: Received) -> list[Instruction]:
         match message := event.message:
             case messages.Ping():
-                self.down.is_node(event.peer, event.at_s)  # registers the sender as a node
+                self.down.register(event.peer, event.at_s)
                 load = self.down.measure_others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
                 share = self.down.compute_others_share(event.peer, event.at_s)
                 pong = self.make_pong(message.sequence, event.at_s, load, share, self.down.count_others(event.peer, event.at_s))

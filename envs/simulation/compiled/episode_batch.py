@@ -5,6 +5,9 @@ it owns the arrays of the state, grows them when the loop asks for room, and pri
 
 Here `worlds` are those arrays, with a row for each environment, and not a scenario with its profile.  Their `jobs` are computations that
 wait at the nodes, whereas `job` is the training job.  A hop is the connection from a node to one above.
+
+The loop does not see actions.  It gets exit paths: a decision together with the exit at which this request will leave the network.
+`Setup` has the work and the bytes of each.  A `Pool` has episodes that were drawn in advance, with their links and their first state.
 """
 
 from __future__ import annotations
@@ -63,7 +66,7 @@ class EpisodeBatch:
         topology = setup.scenario.topology
         num_nodes = topology.num_devices + topology.num_edges + 1
         num_hops = len(setup.connections)
-        # The tree of timers has twice as many entries as leaves.  The leaves are the nodes, rounded up to a power of two.
+        # The loop finds the earliest timer in a binary tree.  Its leaves are the nodes, rounded up to a power of two.
         self._timers = np.repeat(pack_records([NodeTimer()]), 2 << (num_nodes - 1).bit_length())
         self._forks: Worlds | None = None
         """Scratch copy of the state, which `compute_pending_cost` runs to the end."""
@@ -129,11 +132,11 @@ class EpisodeBatch:
         # The loop has written all numbers of an observation in one row.  CONTENTION, MACHINES and so on mark where each group begins.
         rows = np.ascontiguousarray(self._observed.T)
         raw = RawState(rows[:CONTENTION])
-        raw.contention = rows[CONTENTION:MACHINES] if len(setup.connections) > 2 else None  # a device with one route is alone
+        raw.contention = rows[CONTENTION:MACHINES] if len(setup.connections) > 2 else None  # two hops: one device, edge and cloud
         raw.machines = rows[MACHINES:PRICES] if topology.has_named_nodes or topology.has_direct_route else None
         if setup.scenario.goals.has_prices:
             raw.prices = rows[PRICES:MAY_SEND]
-            raw.max_similarity = rows[MAY_SEND]
+            raw.max_similarity = rows[MAY_SEND]  # a device without traffic left is kept from sending, as by a privacy limit
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
         raw.file_bytes = setup.file_bytes[self._examples[self.index]] if setup.file_bytes is not None else None
@@ -181,7 +184,7 @@ class EpisodeBatch:
         arriving = self._no_arrival_s, self._zeros, self._zeros
         if index < self.num_requests:
             arriving = self._arrival_s[index], self._order[index], self._examples[index]
-        return Turn(index, exit_paths, *self.setup.demands, *arriving, self.setup.more_bytes, np.zeros((self.num_envs, SIZE)))
+        return Turn(index, exit_paths, *self.setup.demands, *arriving, self.setup.more_bytes, observed=np.zeros((self.num_envs, SIZE)))
 
     def _run(self, worlds: Worlds, turn: Turn) -> tuple[Worlds, np.ndarray]:
         """Run the loop, and grow its lists when needed.  Returns the worlds and the records of the requests that have ended."""

@@ -1,6 +1,9 @@
 """Simulated payloads, which have the size of real tensors and a reference to the request's input.
 
 State machines only use a payload's specs, codec and size.
+
+If a model's examples are picture files, a request that is sent before its first stage travels as its original file, whose size differs
+from request to request.  A codec for pictures encodes the picture anew.  That payload, like the rest, has one size for each cut and codec.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ class SimulatedInput:
     example: int
     """Index in the split."""
     picture: int
-    """Equal for equal pictures: `example`, or -1 - index of the request for a perturbed picture."""
+    """Equal for equal pictures: `example`, or a negative number of its own if the workload has altered the picture, as by noise."""
     decision: Decision | None = None
     """None before the decision."""
 
@@ -49,7 +52,7 @@ class SimulatedPayloads:
     def make(
         self, simulated_input: SimulatedInput, variant: str, cut: int, codec: str = IDENTITY, *, as_tensors: bool = False
     ) -> SimulatedPayload:
-        """The payload of a request at `cut`.  `as_tensors`: decoded, if inputs are picture files."""
+        """The payload of a request at `cut`.  `as_tensors`: the decoded picture in place of its file."""
         if self._is_file(cut, codec) and not as_tensors:
             size = self._file_bytes[simulated_input.example]
             file = TensorSpec(shape=(size,), dtype="uint8")
@@ -86,7 +89,7 @@ class SimulatedPayloads:
                 return len(payload.frames[0]) + HEADER_BYTES
             case Work(decision=decision, stage=stage):
                 return self.get_work_bytes(decision.variant, stage, decision.codec)
-            case Ping():  # a real probe grows by a byte or two with its sequence number
+            case Ping():  # only a probe has a payload.  A real one grows by a byte or two with its sequence number
                 return PROBE_WIRE_BYTES
             case Result():
                 return self._profile.result_bytes

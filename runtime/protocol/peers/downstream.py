@@ -1,6 +1,13 @@
 """A node's view of those below it: which nodes send it pings, and how much work each of them offers.
 
-Each Pong tells a node below about the load from all others (contention.py). A node that will stop waits until no node below needs it.
+A node below sends a Ping as its heartbeat, and sometimes a large second one, a probe, to measure its link.  The Pong tells it three
+things about the other nodes (contention.py), so that it can predict how they will delay it, and it them:
+
+    measure_others_load     the seconds of work that they offer each second
+    compute_others_share    their share of the recent jobs
+    count_others            how many of them have sent a heartbeat lately
+
+A node that will stop waits until no node below needs it.
 Clients send no pings, so they have no entry here. Downstream also builds the Send instructions for answers.
 """
 
@@ -28,17 +35,17 @@ class _Node:
     pinged_at_s: float
     counted_at_s: float
     counted_s: float
-    """Seconds of offered work that are not new load from others: this node's own work, and all work before `counted_at_s`."""
+    """All work that was offered up to `counted_at_s`, plus this peer's own since.  What `_offered_s` has beyond that came from others."""
     jobs: RecentJobs
     others_load: float = 0.0
     window: int = -1
-    """Index of the counting window of its last heartbeat."""
+    """The number of the time window in which it was last counted, so that it counts once in each."""
     is_released: bool = False
     """Whether it has no more work here, after this node has told it that it will stop."""
 
 
 class Downstream:
-    """The nodes below and their work. A peer must be registered with `is_node` before the values of its Pong are computed."""
+    """The nodes below and their work. A peer must be registered before the values of its Pong are computed."""
 
     def __init__(self, bytes_of: BytesOf = count_sealed_bytes, period_s: float = 0.1) -> None:
         """`period_s`: the time between two heartbeats."""
@@ -50,7 +57,7 @@ class Downstream:
         """Recent jobs from all nodes below."""
         self._count = NodeCount(WINDOW_PERIODS * period_s)
 
-    def is_node(self, peer: bytes, at_s: float) -> None:
+    def register(self, peer: bytes, at_s: float) -> None:
         """Register a peer that sent a ping as a node."""
         known = self._nodes.get(peer)
         if known is not None:

@@ -35,7 +35,7 @@ def participant(keys: Path) -> Participant:
     up = Connection(period_s=1.0, timeout_s=1e9)
     up.note_message(0.0)
     down = Downstream()
-    down.is_node(b"below", 0.0)
+    down.register(b"below", 0.0)
     ports = Ports(Identity(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(up), down, None)
     return Participant(ports, 1.0, partial(read_invitation, Keyring(keys)))
 

@@ -20,8 +20,8 @@ def test_the_mean_number_follows_littles_law() -> None:
 def serving(*peers: bytes) -> Downstream:
     """A server with the nodes a and b, after one job of each of these peers."""
     down = Downstream()
-    down.is_node(b"a", 0.0)
-    down.is_node(b"b", 0.0)
+    down.register(b"a", 0.0)
+    down.register(b"b", 0.0)
     for peer in peers:
         down.count_work(peer, 0.1, 0.3, 1.0)
     return down

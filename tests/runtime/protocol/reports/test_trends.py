@@ -65,7 +65,7 @@ def test_each_device_learns_the_load_of_the_others() -> None:
     """Its own work does not count, a client's does, and a probe does not start a new count."""
     down = Downstream()
     for peer in (b"a", b"b"):
-        down.is_node(peer, 0.0)
+        down.register(peer, 0.0)
     for peer, work_s in ((b"a", 0.1), (b"b", 0.2), (b"client", 0.05)):
         down.count_work(peer, work_s, 0.0, 0.0)
     assert [down.measure_others_load(peer, 0.5, is_probe=False) for peer in (b"a", b"b")] == pytest.approx([0.5, 0.3])
