@@ -14,8 +14,10 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.starts import RESTARTS_S, Starts
 from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import STUCK_S
+from drlctl.monitoring.health import judge_node
 from drlctl.operate.status import build_status
 from drlctl.runtime.messages import NodeReport, ReleaseView, Tier
+from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import KILLS
 from drlctl.runtime.messages.route_map import IN_USE, RouteReport
@@ -38,6 +40,12 @@ from tests.drlctl.controller.test_rollouts import hear, number_of, started, vers
 )
 def test_outcomes_are_judged(tier: Tier, counts: dict[str, int], in_time: float | None, kinds: list[str]) -> None:
     assert list(RecentFaults(tier).find(Counter(counts), in_time, 0.0)) == kinds
+
+
+def test_only_a_goal_that_is_not_met_is_a_problem() -> None:
+    goals = (GoalView("in_time", "out of reach", 0.99, 0.9, 9.0), GoalView("traffic_bytes", "met", 2e9, 1e9))
+    (problem,) = judge_node("pi", replace(EMPTY, goals=goals))
+    assert problem.text.startswith("goal in_time is out of reach on pi: 90.00% of at least 99.00%")
 
 
 @pytest.mark.parametrize(("num_results", "ends_at_s"), [(20, 60.0), (19, LONGEST_S)])

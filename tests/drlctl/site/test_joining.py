@@ -83,6 +83,12 @@ def peers(membership: Membership | Refused) -> dict[str, tuple[str, ...]]:
     return {holder.name: holder.roles for holder in membership.allowed if holder.name != "controller"}
 
 
+def test_a_member_that_does_not_report_is_down(site: Site) -> None:
+    site.start("heard", "device")
+    site.start("silent", "device")
+    assert [(problem.kind, problem.machine) for problem in site.registry.find_problems({"heard"})] == [("down", "silent")]
+
+
 def test_a_token_survives_line_breaks() -> None:
     text = encode_token(TOKEN)
     assert text.startswith("device.")
