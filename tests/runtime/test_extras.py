@@ -15,7 +15,7 @@ def test_the_command_names_this_python_and_the_packages(monkeypatch: pytest.Monk
     monkeypatch.setattr(extras, "find_spec", lambda name: name)
     words = shlex.split(extras.format_install_command("report", "video"))
     assert words[:4] == ["/my env/python", "-m", "pip", "install"]
-    assert [word.partition(">=")[0] for word in words[4:]] == ["matplotlib", "onnx", "scipy", "av"]
+    assert [word.partition(">=")[0] for word in words[4:]] == ["matplotlib", "numba", "onnx", "scipy", "av"]
 
 
 def test_an_environment_without_pip_is_one_of_uv(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -336,7 +336,7 @@ def test_an_error_ends_only_the_message_that_caused_it(monkeypatch: pytest.Monke
 
     with monkeypatch.context() as patch:
         patch.setattr(edge.node, "status", broken)
-        patch.setattr(edge.node.down, "is_node", broken)
+        patch.setattr(edge.node.down, "register", broken)
         note, *answer = edge.handle(received(StatusQuery(request_id=3), at_s=1.0))
         assert isinstance(note, Note)
         assert (note.level, note.details["event"], note.details["error"]) == ("error", "StatusQuery", "ZeroDivisionError: ")
