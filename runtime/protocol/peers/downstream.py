@@ -1,7 +1,7 @@
 """A node's view of those below it: which nodes send it pings, and how much work each of them offers.
 
 A node below sends a Ping as its heartbeat, and sometimes a large second one, a probe, to measure its link.  The Pong tells it three
-things about the other nodes (contention.py), so that it can predict how they will delay it, and it them:
+things about the other nodes (contention.py), so that it can predict the delays that it meets and causes:
 
     measure_others_load     the seconds of work that they offer each second
     compute_others_share    their share of the recent jobs
