@@ -16,7 +16,6 @@ import itertools
 import json
 import os
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
@@ -42,6 +41,7 @@ from tritonclient.utils import np_to_triton_dtype
 from benchmarks import untouched
 from benchmarks.real_models import DRLCTL, MODELS, Model, examples
 from benchmarks.untouched import Tensors
+from drlctl.operate.local_site import find_free_port
 
 SETTINGS = {"default": "", "1%": "--set goals.changed_answers=0.01"}
 TOLERANCE = 1e-3
@@ -182,16 +182,10 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
         time.sleep(0.2)
 
 
-def find_free_addresses(number: int) -> list[str]:
-    with ExitStack() as stack:
-        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(number)]
-        return [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
-
-
 @contextmanager
 def start_site(name: str, setting: str, folder: Path) -> Iterator[str]:
     """Start a new site with an edge and a joined device.  Yields the device's URL for requests to the model."""
-    controller, page, edge, device, http = find_free_addresses(5)
+    controller, page, edge, device, http = (f"127.0.0.1:{find_free_port()}" for _ in range(5))
     with ExitStack() as stack:
         home = stack.enter_context(tempfile.TemporaryDirectory())
         environment = os.environ | {f"DRLCTL_{part}": f"{home}/{part}" for part in ("SITE", "MACHINE", "RUNTIME", "KEYS")}

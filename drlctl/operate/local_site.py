@@ -44,8 +44,12 @@ LOOK_S = 0.05
 
 
 def find_free_port() -> int:
-    """A port of the loopback interface that is free now.  A process that starts again needs the port that its peers know."""
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    """A free port of the loopback interface.  A process that starts again needs the port that its peers know.
+
+    A connection that has just ended leaves the port in TIME_WAIT.  For a minute, Linux then gives it only to a program that names it.
+    """
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()):
+        listener.accept()[0].close()
         return int(listener.getsockname()[1])
 
 

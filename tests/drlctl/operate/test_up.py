@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import signal
+import socket
+import sys
 from pathlib import Path
 
 import psutil
@@ -11,6 +13,7 @@ import pytest
 
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.client.client import Client
+from drlctl.operate.local_site import find_free_port
 from drlctl.site.folder import RELEASES_NAME, find_site_dir, get_temporary_site_dir, occupy
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import START_LIMIT_S, run_cli, until, up, use_home
@@ -69,3 +72,12 @@ def test_a_policy_that_does_not_start_ends_the_command(tmp_path: Path) -> None:
     with use_home(tmp_path):
         done = run_cli("up", "--policy", "broken.py:Rule", "--set", NO_PICTURE_CODECS, "--logs", "logs", cwd=tmp_path, timeout_s=200)
     assert (done.returncode != 0, "out of order" in done.stderr) == (True, True), done.stderr
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems may give the port away")
+def test_a_free_port_waits_for_the_program_that_names_it() -> None:
+    ports = {find_free_port() for _ in range(100)}
+    for _ in range(3000):  # Linux chooses among about 14,000
+        with socket.create_server(("127.0.0.1", 0)) as other:
+            assert other.getsockname()[1] not in ports
+    socket.create_server(("127.0.0.1", min(ports))).close()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ import pytest
 
 from drlctl.client.client import Client
 from drlctl.operate.founding import issue_token
+from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.errors import DrlctlError, PeerLost
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.transport.session import Session
@@ -32,8 +32,7 @@ NO_PICTURE_CODECS = "techniques.picture_codecs=[]"
 
 
 def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return f"tcp://127.0.0.1:{listener.getsockname()[1]}"
+    return f"tcp://127.0.0.1:{find_free_port()}"
 
 
 def environment(home: Path) -> dict[str, str]:

@@ -86,9 +86,9 @@ def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
     records = system.job.records
     assert {record.tau for record in records} == {1, 3}
     assert [record.round for record in records] == list(range(1, len(records) + 1))
-    assert training > 0
+    drops = [system.job.report.initial_loss - record.test_loss for record in records]  # the first rounds may raise the loss
+    assert any(training == pytest.approx(5.0 * drop) for drop in drops)
     assert len(set(counts)) > 1 or len(counts) < 2 * FEW  # visible unless all requests end before the first round
-    assert training <= 5.0 * (2.5 - min(record.test_loss or 9.0 for record in records))
 
 
 @pytest.mark.long
