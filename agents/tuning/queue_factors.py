@@ -19,6 +19,7 @@ from functools import partial
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.envs.cost.catalogue import build_catalogue_costs
@@ -76,16 +77,13 @@ def add_queue_factors(
     priced = fix_prices(scenario, profile, decisions)
     if scenario.topology.num_devices > 1:
         queue_factors, fleet_factors = tune_fleet_factors(priced, profile, decisions, varied_share)
-        return msgspec.structs.replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
-    return msgspec.structs.replace(scenario, queue_factors=tune_factors(priced, profile, decisions, varied_share))
+        return replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
+    return replace(scenario, queue_factors=tune_factors(priced, profile, decisions, varied_share))
 
 
-def tune_factors(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
-) -> QueueFactors:
+def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], varied_share: float = 0.0) -> QueueFactors:
     """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
     effort = _SLOW if list_event_driven_features(scenario) else _FAST
-    decisions = decisions or build_catalogue_costs(scenario, profile).decisions
     simulate = partial(simulate_mean_costs, scenario, profile, decisions, varied_share=varied_share)
     centre, seeds = _search(simulate, USUAL_QUEUE_FACTORS, _SPREAD, effort)
     rivals = np.array([USUAL_QUEUE_FACTORS, centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
@@ -100,16 +98,15 @@ def tune_factors(
 
 
 def tune_fleet_factors(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], varied_share: float = 0.0
 ) -> tuple[QueueFactors, FleetFactors]:
     """The best queue factors and fleet factors found for a scenario with several devices."""
     if list_event_driven_features(scenario):
         effort = _SLOW
     else:
-        effort = msgspec.structs.replace(_FAST, num_rounds=_FLEET_ROUNDS)
+        effort = replace(_FAST, num_rounds=_FLEET_ROUNDS)
     num_episodes, num_final = (scenario.scale_episodes(num) for num in (effort.num_episodes, effort.num_final))
-    effort = msgspec.structs.replace(effort, num_episodes=num_episodes, num_final=num_final)
-    decisions = decisions or build_catalogue_costs(scenario, profile).decisions
+    effort = replace(effort, num_episodes=num_episodes, num_final=num_final)
     simulate = partial(simulate_mean_costs, scenario, profile, decisions, varied_share=varied_share)
     # A row has the three queue factors, then the five of FleetFactors.  The last two of those are safety margins before the deadline.
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
@@ -133,7 +130,7 @@ def _search(
         best = drawn[costs.argsort()[: effort.num_factors // 4]]
         centre = best.mean(axis=0)
         spread = best.std(axis=0)
-        seed = seed + effort.num_episodes
+        seed += effort.num_episodes
     return np.exp(centre), range(seed, seed + effort.num_final)
 
 

@@ -30,6 +30,8 @@ from benchmarks.network import become_device
 
 TRAINING = ("quiet", "near", "over")
 """The situations whose records `drlctl-trained` learns from, with the seed 0."""
+MAX_SLOWDOWN = 1.25
+"""If the first server is slower than SERVER_S by more than this factor, HAProxy's queues are too long, and drlctl wins unfairly."""
 
 
 def read_arguments() -> argparse.Namespace:
@@ -65,6 +67,8 @@ def run_systems(names: list[str], machines: Machines, given: argparse.Namespace)
         with machines.use_server_core():
             host_s = median(time_model(work, "classifier", 12))
         print(f"{row}, seed {seed}: the classifier takes {host_s * 1e3:.0f} ms on a whole core", file=sys.stderr)
+        if host_s > MAX_SLOWDOWN * SERVER_S:
+            sys.exit(f"error: the rivals are tuned for {SERVER_S * 1e3:.0f} ms; wait for a quiet host, or give a smaller classifier")
         return min(1.0, host_s / SERVER_S)
 
     def run(name: str, system: System, row: str, seed: int) -> SiteRun:

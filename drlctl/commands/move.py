@@ -24,7 +24,7 @@ def command(
 
     Run it on the controller's host.  The move is a release, so it lasts through restarts.
     """
-    from drlctl.operate.moving import move_in_site
+    from drlctl.operate.site_move import move_in_site
     from drlctl.site.folder import find_site_dir
 
     moved = move_in_site(site or find_site_dir(), source, target, wait, note)

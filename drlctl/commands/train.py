@@ -107,17 +107,18 @@ def command(
         decisions = tuple(measured_site.keep_allowed(pack_generalist(measured_site.reference, chosen)))
         next_command = f"release --site {scenario}" if scenario else "release"
     note(*describe_training_gaps(chosen))
-    training = Training(
-        scenario=add_queue_factors(chosen, chosen_profile, decisions, chosen.training.varied_share if site else 0.0),
-        profile=chosen_profile,
-        algo=algo,
-        seed=seed,
-        timesteps=n_timesteps,
-        config=config,
-        tensorboard=tensorboard,
-        decisions=decisions,
-    )
     with ProgressLine() as progress:
+        progress("tuning the rule", 0.0)
+        training = Training(
+            scenario=add_queue_factors(chosen, chosen_profile, decisions, chosen.training.varied_share if site else 0.0),
+            profile=chosen_profile,
+            algo=algo,
+            seed=seed,
+            timesteps=n_timesteps,
+            config=config,
+            tensorboard=tensorboard,
+            decisions=decisions,
+        )
         results = train_seeds(training, range(seed, seed + seeds), folder, ray, progress)
         if measured_site is not None:
             train_tau(measured_site, training, results, folder, progress)

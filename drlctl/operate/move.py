@@ -1,4 +1,4 @@
-"""The steps of `drlctl move`, which moves a service from one edge to another.  moving.py calls them for the edges of a site.
+"""The steps of `drlctl move`, which hands one edge's devices and cached answers to another.  site_move.py calls them for a site.
 
 1. The target copies the source's cache of answers.
 2. A release tells the source to send its devices to the target.

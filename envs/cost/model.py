@@ -9,7 +9,8 @@ model.  A decision with cuts (p, q) whose exit is after `end` stages
     sends the tensors of cut q to the cloud   if q < end       (the result comes back the same way)
     runs stages [q, end) in the cloud         if q < end
 
-The exit's head runs with the last stage.  A decision with early exit has several exit paths (envs/cost/exit_paths.py).
+The exit's head runs with the last stage.  An exit path is a decision together with the exit at which a request really leaves.
+A decision with early exit has several of them (envs/cost/exit_paths.py).
 The FACTS of an exit path are its compute times, bytes, error, leakage and memory: the fields `device_s` to `memory_bytes` of CostModel.
 
 A task is a model whose exits are separate models, the smallest first.  Early exit in a task is called a cascade: a larger model runs
@@ -355,7 +356,7 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
         for p in range(end + 1)
         for q in range(p, end + 1)
         if all(profile.variants[variant].can_run((p, q), stop) for stop in (profile.exit_ends[: exit + 1] if early else (end,)))
-        # `models` is set for a task
+        # Only a task has `models`, each of which is one stage.  Without a cascade, one tier runs the chosen model.
         if not profile.models or (p <= 1 and (early or {p, q} <= {0, end}))
         for codec in (_list_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
     )

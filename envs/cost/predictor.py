@@ -32,6 +32,11 @@ A request that uses the radio also pays for waking it (the promotion), and for t
 requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
 nothing if heartbeats keep the radio awake anyway.
 
+The cost model of a network for pictures describes a file of mean size.  `_FileEffects` corrects that for each request's size.
+Such a network may also get tensors.  They are not decoded, and are so much larger that their correction needs the square of the size.
+
+`compute_queue_cost` adds what a decision costs other requests, and `find_sensible` removes decisions that no policy should take.
+
 Arrays inside are [term, V or D, N], so that rows of states are contiguous.  So are those of a Timeline.  A Prediction has [N, D].
 """
 
@@ -69,7 +74,7 @@ from drlctl.runtime.messages.telemetry import NO_PRICES
 
 BoolArray = npt.NDArray[np.bool_]
 
-CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
+CHARGES = ("charged", "sending", "one", "miss", "error_change", "extra_joules")
 """The variables in which the expected quantities are linear:
 
     charged         latency, but at most the deadline
@@ -77,7 +82,7 @@ CHARGES = ("charged", "sending", "one", "miss", "error_change", "waking")
     one             1, for constants
     miss            probability of a miss
     error_change    change of the error probability, because a late cascade answers with its first model
-    waking          further joules: of the radio's promotion and tail, and of a device that is slower than the cost model's
+    extra_joules    further joules: of the radio's promotion and tail, and of a device that is slower than the cost model's
 """
 
 ROUNDING = 1e-5
@@ -147,16 +152,16 @@ class Timeline:
         self.late_s = self.rows[: _AT["cloud_late"] + 1]
         self.latency_s, self.wait_s, self.miss, self.cost = (self.rows[_AT[name]] for name in ("latency_s", "wait_s", "miss", "cost"))
         self.charged, self.sending, self.error_change = (self.rows[_AT[name]] for name in ("charged", "sending", "error_change"))
-        self.waking = self.rows[_AT["waking"]]
-        self.error_change[:] = self.waking[:] = 0.0
+        self.extra_joules = self.rows[_AT["extra_joules"]]
+        self.error_change[:] = self.extra_joules[:] = 0.0
         self.charges = self.rows[_AT[CHARGES[0]] : _AT[CHARGES[-1]] + 1]
         self.charges_by_decision = self.charges.transpose(1, 0, 2)
         self.cost_by_decision = self.cost[:, None]
         self.imposed_s = self.rows[_AT["device_imposed"] : _AT["edge_imposed"] + 1]
         self.deadlines = Operand(self.inputs["deadline_s"], self.latency_s.shape)
         self.more_bytes: FloatArray | None = None
-        """[N]: bytes by which each picture is larger than the mean file; None if inputs are tensors."""
-        self.of_tensors: FloatArray | None = None
+        """[N]: bytes by which each picture is larger than the mean file; None if the network takes no pictures, or no size is known."""
+        self.size_powers: FloatArray | None = None
         """[3, N]: `more_bytes` to the powers 0, 1 and 2 for pictures that are tensors, and 0 for files; None if all are files."""
         self.mixed: Timeline | None = None
         """For a timeline of exit paths: the buffers for the means of each decision, which share its inputs."""
@@ -245,9 +250,9 @@ class Predictor:
         timeline.more_bytes = self._files.count_more_bytes(raw) if self._files is not None else None
         if self._files is not None and timeline.more_bytes is not None:
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
-            timeline.of_tensors = _compute_powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
-            if timeline.of_tensors is not None:
-                timeline.linear += (self._files.of_tensors @ (timeline.inputs.columns * timeline.of_tensors[:, None])).sum(axis=0)
+            timeline.size_powers = _compute_powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
+            if timeline.size_powers is not None:
+                timeline.linear += (self._files.tensor_terms @ (timeline.inputs.columns * timeline.size_powers[:, None])).sum(axis=0)
         # 2. The total wait, the latency, and the probability of a miss.
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
@@ -268,16 +273,14 @@ class Predictor:
             until_answer_s = np.maximum(timeline.charged - timeline.sending, 0.0)
             idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
             joules = compute_wake_cost(self._radio, idle_s)[1] + compute_wake_cost(self._radio, until_answer_s)[1]
-            np.multiply(self.uses["uplink"], joules, out=timeline.waking)
+            np.multiply(self.uses["uplink"], joules, out=timeline.extra_joules)
         elif had_machines:
-            timeline.waking[:] = 0.0  # the buffer still has the joules of the last call
+            timeline.extra_joules[:] = 0.0  # the buffer still has the joules of the last call
         if timeline.inputs.has_machines:  # the device may be faster or slower than the cost model's, by the factor `device_time`
-            mean_joules, per_byte = self._computing_joules
-            if timeline.more_bytes is None:
-                joules = mean_joules
-            else:
-                joules = mean_joules + per_byte * timeline.more_bytes
-            timeline.waking += joules * (timeline.inputs["device_time"] - 1)
+            joules, per_byte = self._computing_joules
+            if timeline.more_bytes is not None:
+                joules = joules + per_byte * timeline.more_bytes
+            timeline.extra_joules += joules * (timeline.inputs["device_time"] - 1)
         # 4. The cost.  A linear price needs only one more matrix product.
         if self._charge_prices is not None and (self._files is None or raw.tensor_bytes is None):
             np.matmul(self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision)
@@ -309,7 +312,8 @@ class Predictor:
     def add_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
         """[D, N] each: the cost of a Timeline plus the prices of a fleet, and that sum plus the price of later requests' waiting.
 
-        With contention, a decision pays for the time that other devices lose, and for the risk that their work makes it miss.
+        Contention is the work of other devices that the servers report.  With it, a decision pays for the time that those devices lose,
+        and for the risk that their work makes it miss.  `crowd`, from 0 to 1, grows with their requests (envs/cost/fleet_price.py).
         The first 3 rows of `factors` are the queue factors, and any further rows the fleet factors.
         """
         raw = timeline.contended
@@ -337,9 +341,9 @@ class Predictor:
             return quantities
         changes = zip(quantities, self._files.quantities, strict=True)
         quantities = ExpectedQuantities(*(mean + change[:, None] * timeline.more_bytes for mean, change in changes))
-        if timeline.of_tensors is None:
+        if timeline.size_powers is None:
             return quantities
-        return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ timeline.of_tensors[:2])
+        return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ timeline.size_powers[:2])
 
     def find_allowed(self, raw: RawState) -> BoolArray:
         """bool [N, D]: whether the tiers that the decision needs are reachable, and what it sends is within the request's limit."""
@@ -390,7 +394,9 @@ class Predictor:
         for queue, backlog in (("cloud", "cloud_left"), ("wan", "wan_queue"), ("edge", "edge_left"), ("uplink", "uplink_queue")):
             is_used = self.uses.get(queue, self.uses["wan"])
             reached_s.insert(0, np.where(is_used, timeline.inputs[backlog] - timeline[f"{queue}_late"], reached_s[0]))
-        parts_s = np.diff(np.maximum.accumulate(timeline.late_s) + reached_s, axis=0, prepend=0.0).clip(min=0.0)
+        # The request is done with queue k when it would reach the next one, plus its total wait W(k).  A part is the time since the last.
+        done_s = np.maximum.accumulate(timeline.late_s) + reached_s
+        parts_s = np.diff(done_s, axis=0, prepend=0.0).clip(min=0.0)
         return {
             "latency_s": timeline.latency_s,
             "miss": timeline.miss,
@@ -430,7 +436,7 @@ class _FileEffects:
         """[V] the change of the price per byte.  Valid only if the price is linear in the quantities."""
 
     @cached_property
-    def of_tensors(self) -> FloatArray:
+    def tensor_terms(self) -> FloatArray:
         """`build_tensor_terms` as [3, LINEAR * V, COLUMNS]."""
         return build_tensor_terms(self._cost_model).reshape(3, -1, len(COLUMNS)).astype(self._dtype)
 
@@ -464,7 +470,7 @@ def _find_unused_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
 
 def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].  A predicted miss counts as a wrong answer."""
-    charged, sending, one, miss, error_change, waking_joules = np.eye(len(CHARGES))
+    charged, sending, one, miss, error_change, extra_joules = np.eye(len(CHARGES))
 
     def build_constant(name: str) -> FloatArray:
         return np.array(getattr(cost_model, name))[:, None] * one
@@ -473,7 +479,7 @@ def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     answered = one - miss
     received_bytes = cost_model.result_bytes * find_uses(cost_model)["uplink"] * answered
     device = cost_model.compute_power, cost_model.radio_power
-    joules: Any = estimate_request_joules(*device, build_constant("device_s"), uplink_bytes, sending, received_bytes) + waking_joules
+    joules: Any = estimate_request_joules(*device, build_constant("device_s"), uplink_bytes, sending, received_bytes) + extra_joules
     if cost_model.joules:
         joules = build_constant("joules")
     every = np.ones((cost_model.num_exit_paths, 1))

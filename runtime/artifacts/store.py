@@ -48,7 +48,7 @@ class ArtifactStore:
         self._clock_ns = clock_ns
         self._held: dict[Hashable, frozenset[str]] = {}
         self.unsaved: dict[str, bytes] = {}
-        """Small files that wait for room on the disk."""
+        """Hash -> a small file that fetch.py has downloaded, and that waits for room on the disk."""
         self._lock = threading.Lock()
         _remove_temporary_files(directory, clock_ns())
 

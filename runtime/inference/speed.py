@@ -204,8 +204,7 @@ class SpeedEstimate:
         """The speed to tell other nodes, which changes only in notable steps; None while nothing is known."""
         now = self._estimate_speed(full_variant)
         before = self._reported
-        least = SMALL_CHANGE if at_s - self._reported_at_s >= SMALL_CHANGE_S else LARGE_CHANGE
-        if now is not None and (before is None or _compare_speeds(before, now) >= least):
+        if now is not None and (before is None or _is_news(before, now, at_s - self._reported_at_s)):
             self._reported, self._reported_at_s = now, at_s
         return self._reported
 
@@ -216,6 +215,16 @@ class SpeedEstimate:
             return None
         speed = _slow_down(self._measured or Speed(((full_variant, 1.0),)), self._stages.follow_jump(factor or 1.0))
         return replace(speed, decoding=limit_slowdown(self._decoding.compute_ratio(fewest) or speed.decoding))
+
+
+def _is_news(before: Speed, now: Speed, since_s: float) -> bool:
+    """Whether a speed should replace the one that was reported so long ago.
+
+    A change of decoding alone always waits for SMALL_CHANGE_S.  Decoding is so short that a CPU quota changes its time severalfold.
+    """
+    if since_s >= SMALL_CHANGE_S:
+        return _compare_speeds(before, now) >= SMALL_CHANGE
+    return _compare_speeds(before, replace(now, decoding=before.decoding)) >= LARGE_CHANGE
 
 
 def _compare_speeds(one: Speed, other: Speed) -> float:

@@ -9,10 +9,17 @@ from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only fr
     5. Measure times and accuracies (measure.py).
     6. Test how many answers each lossy choice changes (evidence.py), unless the model has no data or comes with drlctl.
 
-Three properties of the specification tell the kinds of models apart:
-    own_inputs      set for a trained network that a user has added
-    is_untouched    it is such a network, and drlctl does not train it further, so nodes run it as it is
-    graph           set if the network came as an ONNX file, and not from a PyTorch factory
+These properties of the specification tell the kinds of models apart:
+    own_inputs        set for a trained network that a user has added
+    is_untouched      it is such a network, and drlctl does not train it further, so nodes run it as it is
+    graph             set if the network came as an ONNX file, and not from a PyTorch factory
+    has_exits         the user's network came with exits, which are its outputs
+    num_exits         the user asks drlctl to add so many exits
+    is_trained_here   building the model includes a training
+    is_shipped        both the network and its data come with drlctl
+
+The examples have three splits.  `train` calibrates the lossy variants and fits exits, `validation` sets the thresholds of exits,
+and `test` is the evidence for lossy choices.
 """
 
 from __future__ import annotations
@@ -299,9 +306,10 @@ def _record_kept_variants(
     names = tuple(own.name for own in spec.own_outputs)
     notes = tuple(variants.notes)
     if graph is not None:
-        if spec.graph is not None:
+        if spec.graph is not None:  # an ONNX file was simplified before it was cut, which may change its size
             forms = {DENSE: Exported(graph.model, *onnx_file.measure_graph(graph.model))}
-        names = names if len(names) == len(graph.exit_outputs[-1]) else graph.exit_outputs[-1]
+        if len(names) != len(graph.exit_outputs[-1]):  # the network's own outputs are unknown, or include its early exits
+            names = graph.exit_outputs[-1]
         notes += spec.notes
     if EXACT not in kept:
         notes += (f"without {EXACT}, the answers of {min(kept)} count as the exact ones, although they may differ from your network's",)

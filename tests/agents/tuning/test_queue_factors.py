@@ -48,6 +48,7 @@ def test_factors_far_from_the_start_are_found() -> None:
     """In `grocery-private`, the tuned rule is within 2 % of the best of a grid around the optimum."""
     scenario, profile = resolve("grocery-private", None)
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=60))
-    factors = np.array([tune_factors(scenario, profile), *((device, 0.5, edge) for device in (3, 5) for edge in (20, 60))])
-    costs = simulate_mean_costs(scenario, profile, build_catalogue_costs(scenario, profile).decisions, factors, range(64))
+    decisions = build_catalogue_costs(scenario, profile).decisions
+    factors = np.array([tune_factors(scenario, profile, decisions), *((device, 0.5, edge) for device in (3, 5) for edge in (20, 60))])
+    costs = simulate_mean_costs(scenario, profile, decisions, factors, range(64))
     assert costs[0] < 1.02 * costs[1:].min()

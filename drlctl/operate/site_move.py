@@ -1,4 +1,7 @@
-"""`drlctl move` in a site: it finds the two edges by name, and gives move.py the function that publishes the move as a release."""
+"""`drlctl move` hands the devices and the cached answers of one edge to another edge, for example before maintenance.
+
+move.py has the steps.  This module finds the two edges by name, and publishes the release that makes the first send its devices away.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from drlctl.runtime.transport.sockets import Context
 
 
 def move_in_site(site: Path, source: str, target: str, wait_s: float, tell: Callable[[str], None]) -> Moved:
-    """Move the service between two edges of the site, given by name.  Raises like `move`, and InvalidInput and InvalidRelease."""
+    """Move devices and cached answers between two edges, given by name.  Raises like `move`, and InvalidInput and InvalidRelease."""
     old, new = (find_edge_address(site, name) for name in (source, target))
 
     def release() -> None:
