@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import gymnasium
 import msgspec
@@ -299,3 +300,15 @@ def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
 def test_each_environment_needs_a_seed() -> None:
     with pytest.raises(ValueError, match="each of the 3 environments, got 2"):
         gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=3, scenario="calm").reset(seed=[7, 8])
+
+
+@pytest.mark.parametrize(("mode", "num_frames"), [("human", 2), ("rgb_array", 0)])
+def test_only_a_window_is_drawn_without_a_call_of_render(
+    cost_model: CostModel, monkeypatch: pytest.MonkeyPatch, mode: str, num_frames: int
+) -> None:
+    renderer = Mock()
+    monkeypatch.setattr("drlctl.envs.offload.Renderer", lambda _: renderer)
+    with OffloadEnv(EventSystem(busy_scenario(), make_profile()), cost_model, render_mode=mode) as made:
+        made.reset(seed=1)
+        made.step(np.int64(0))
+    assert renderer.draw.call_count == num_frames

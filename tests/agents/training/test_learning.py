@@ -7,7 +7,7 @@ import pytest
 import torch
 from stable_baselines3.common.base_class import BaseAlgorithm
 
-from drlctl.agents.training.algorithms import PairedPPO, make_dqn, make_ppo
+from drlctl.agents.training.algorithms import PairedPPO, make_dqn, make_linear_schedule, make_ppo
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.training.train import scale_rewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
@@ -58,3 +58,8 @@ def test_learning_finds_the_optimum(make) -> None:  # type: ignore[no-untyped-de
     agent = make(seed=1)
     agent.learn(40_000)
     assert mean_cost(_decisions(agent)) <= 1.03 * mean_cost(best_policy())
+
+
+def test_the_learning_rate_falls_from_its_start_to_its_final_fraction() -> None:
+    compute_rate = make_linear_schedule(0.4, 0.25)
+    assert [compute_rate(remaining) for remaining in (1.0, 0.5, 0.0)] == pytest.approx([0.4, 0.25, 0.1])

@@ -57,3 +57,16 @@ def test_the_bound_needs_the_compiled_simulator() -> None:
     _, profile = resolve("congested", None)
     with pytest.raises(InvalidConfig, match="training job"):
         find_clairvoyant_actions(load_scenario("rush-hours"), profile, [1])
+
+
+def test_the_clairvoyant_does_not_know_which_answers_are_wrong() -> None:
+    """Its choices stay the same if as many answers are wrong, but for other examples."""
+    scenario, profile = _short(1)
+    few = build_catalogue_costs(scenario, profile).decisions[::3]
+    mirrored = {
+        name: msgspec.structs.replace(one, correct={split: tuple(bits[::-1] for bits in lines) for split, lines in one.correct.items()})
+        for name, one in profile.variants.items()
+    }
+    other = msgspec.structs.replace(profile, variants=mirrored)
+    first, second = (find_clairvoyant_actions(scenario, each, range(64), decisions=few) for each in (profile, other))
+    np.testing.assert_array_equal(first, second)

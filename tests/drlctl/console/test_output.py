@@ -59,6 +59,7 @@ def test_progress_on_a_terminal_is_one_bar_with_the_time_left(monkeypatch: pytes
             line("a long step [bold] " + "word " * 40, share)
     lines = re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", terminal.getvalue()).replace("\r", "\n").splitlines()
     assert any(re.search(r" \d0% \d:\d\d:\d\d a long step \[bold\] word.*… *$", text) for text in lines), lines
+    assert all(any(f" {percent}% " in text for text in lines) for percent in (10, 20, 30, 40, 50))
     assert all(len(text) <= 80 for text in lines)
     assert terminal.getvalue().endswith("\x1b[2K")
 

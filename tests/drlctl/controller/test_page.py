@@ -14,6 +14,7 @@ from drlctl.controller.history import History, Point
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.page.explanation import explain
 from drlctl.controller.page.routes import make_page_routes
+from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus
@@ -127,3 +128,13 @@ def test_the_page_in_a_browser(browser: Any) -> None:
         is_ready[0] = False
         tab.wait_for_selector("#state:text('No connection')")
         tab.close()
+
+
+def test_a_devices_traffic_is_in_bytes_per_second() -> None:
+    supervisor, world = supervised()
+    ended = world.run(0.25)[0]
+    supervisor.history = History(lambda: 100.0)
+    for link_bytes in ((3000, 0), (1000, 500)):
+        supervisor.history.add(world.name, replace(ended, link_bytes=link_bytes), 1.0)
+    snapshot = take_snapshot(supervisor)
+    assert snapshot.devices[0].sent_bytes_per_s == pytest.approx((4000 / snapshot.recent_s, 500 / snapshot.recent_s))

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from drlctl.agents.learned.bundle import save_bundle
 from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.holdings import BACK_S, GATHER_S, PATIENCE_S
 from drlctl.controller.metrics import Metrics
+from drlctl.controller.release_keeper import ReleaseKeeper
+from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.controller.trial import TrialState
+from drlctl.operate.founding import prepare_controller
 from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
-from drlctl.site.releases import RolloutState
+from drlctl.site.releases import ReleaseFolder, RolloutState
+from tests.drlctl.bundles import make_bundle
 from tests.drlctl.world import device_of, digest_of, released, rule_bundle, true_model
 
 
@@ -150,3 +159,35 @@ def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_tri
     supervisor.read(Sender(b"camera"), DeviceReport(name="camera", emulated=False, nodes=(), links=(), ended=(), release=view), 1.0)
     assert supervisor.loaded is old
     assert supervisor.view.news.endswith(f"is withdrawn: on camera, {view.error}")
+
+
+def make_site(folder: Path, num_releases: int) -> Path:
+    """A site with so many releases of policies.  The last one is ordered."""
+    site = folder / "site"
+    for seed in range(num_releases):
+        save_bundle(make_bundle(seed), folder / "bundle")
+        prepare_controller(site, folder / "bundle", "", "", ())
+    return site
+
+
+@pytest.mark.slow
+def test_without_a_state_or_an_order_the_controller_starts_with_the_newest_release(tmp_path: Path) -> None:
+    site = make_site(tmp_path, 2)
+    for path in ReleaseFolder(site).path.glob("order.*"):
+        path.unlink()
+    with closing(ReleaseSource(site)) as source:
+        assert number_of(source.first) == 2
+
+
+@pytest.mark.slow
+def test_an_order_is_taken_up_only_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    loader = Mock()
+    monkeypatch.setattr("drlctl.controller.release_keeper.JobThread", lambda *_: loader)
+    with closing(ReleaseSource(make_site(tmp_path, 1))) as source:
+        keeper = ReleaseKeeper(source, started(source.first), lambda: None)
+        keeper.check()
+        assert loader.submit.call_count == 0, "the controller has started with the ordered release"
+        source.folder.order(1, "direct")
+        keeper.check()
+        keeper.check()
+        assert loader.submit.call_count == 1

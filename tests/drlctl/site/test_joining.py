@@ -31,6 +31,7 @@ from drlctl.site.machine import Machine, NodeOptions, check_host, choose_machine
 from drlctl.site.members import REMEMBERED_S, edit_members, read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts
 from drlctl.site.tokens import Token, decode_token, encode_token, to_sign
+from drlctl.workflows.jobs.machines import select_machines
 
 TOKEN = Token("device", bytes(range(32)), ("10.0.0.1", "fd00::1"), 7003, bytes(32))
 
@@ -334,3 +335,17 @@ def test_a_host_without_a_default_route_listens_on_the_address_that_it_tells(
     monkeypatch.setattr("drlctl.site.machine.has_only_ipv6", lambda: False)
     monkeypatch.setattr("drlctl.site.machine.hosts_for_others", lambda: [host])
     assert make_wildcard_address(7000) == listen
+
+
+def test_a_cloud_takes_part_in_a_job_only_if_the_job_or_several_edges_need_it(site: Site) -> None:
+    def add(tier: Tier, *names: str) -> None:
+        with edit_members(site.folder) as members:
+            for name in names:
+                members.add(name, OwnKey(generate_seed()).public, tier).place = Place(port=7001)
+
+    add("cloud", "first", "second")
+    add("edge", "hall")
+    assert list(select_machines(site.folder, (), needs_cloud=False).clouds) == []
+    assert list(select_machines(site.folder, (), needs_cloud=True).clouds) == ["first"]
+    add("edge", "yard")
+    assert list(select_machines(site.folder, (), needs_cloud=False).clouds) == ["first"]

@@ -26,6 +26,7 @@ from drlctl.runtime.topology import TierConfig, Topology
 WATCHED = WorkloadConfig(inputs=InputsConfig(stream="camera"))
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")))
 NEIGHBOURS = BackgroundConfig(rate_per_s=5.0)
+RARE_BURSTS = BackgroundConfig(burst_rate_per_s=0.5)
 
 BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
     ({"topology": Topology(device=TierConfig(cache=CacheConfig()))}, "device.cache"),
@@ -36,7 +37,8 @@ BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
     ({"topology": Topology(edge=TierConfig(tenancy=TenancyConfig(admission=False)))}, "edge.tenancy"),
     ({"topology": Topology(cloud=TierConfig(batching=BatchingConfig(max_batch=2)))}, "cloud.batching"),
     ({"topology": Topology(device=TierConfig(max_waiting=8))}, "device.max_waiting"),
-    ({"topology": Topology(edge=TierConfig(max_waiting=40)), "background": NEIGHBOURS}, "edge.max_waiting"),
+    ({"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32), "background": NEIGHBOURS}, "edge.max_waiting"),
+    ({"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32), "background": RARE_BURSTS}, "edge.max_waiting"),
 )
 
 NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (

@@ -186,3 +186,9 @@ def test_only_files_that_are_not_held_make_room_on_a_full_disk(tmp_path: Path) -
         store.keep(sha256, data)
     store.hold("release", hashes[1:])
     assert [store.evict_all(), store.evict_all(), *(has(store, name) for name in hashes)] == [True, False, False, True]
+
+
+def test_a_first_download_makes_the_folders_of_the_store(tmp_path: Path) -> None:
+    store = make_store(tmp_path / "machine" / "files")
+    store.add_part(sha256(b"weights"), 0, b"wei")
+    assert store.read_beginning(sha256(b"weights")) == b"wei"

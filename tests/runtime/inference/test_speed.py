@@ -33,7 +33,8 @@ def test_slower_requests_slow_every_variant() -> None:
 
 
 def test_decoding_has_a_speed_of_its_own() -> None:
-    speed = after([10.0] * 5, decoding=Timing(0.02, 0.002))
+    assert after([10.0] * 5, decoding=Timing(0.02, 0.002)) == MEASURED, "it is reported late"
+    speed = after([10.0] * 5, decoding=Timing(0.02, 0.002), at_s=SMALL_CHANGE_S)
     assert speed is not None
     assert (speed.get_slowdown("fp32"), speed.decoding) == pytest.approx((10.0, 10.0))
 
@@ -89,3 +90,11 @@ def test_a_slow_stage_is_found_with_the_segments_of_the_tier(digits_model: Path,
     percents = dict(speed.stage_percents)
     assert percents["fp32"] == (100,) * manifest.num_stages
     assert percents["int8"][1] / percents["int8"][0] == pytest.approx(4, rel=0.03)
+
+
+def test_a_first_measurement_replaces_a_report_without_stages() -> None:
+    estimate = SpeedEstimate()
+    estimate.add("fp32", Timing(9.0, 0.01), NOT_DECODED, 1.0, is_alone=True)
+    assert estimate.report("fp32", 1.0) is not None
+    estimate.set_measured(MEASURED)
+    assert estimate.report("fp32", 2.0) == MEASURED

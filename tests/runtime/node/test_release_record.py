@@ -33,3 +33,13 @@ def test_two_early_deaths_end_a_release_unless_it_is_the_first(tmp_path: Path, e
     for end in ends.split():
         live(path, NEW, end)
     assert ReleaseRecord(path).last == last
+
+
+def test_a_release_from_before_the_reserve_is_on_probation_again(tmp_path: Path) -> None:
+    path = tmp_path / "record.json"
+    newest = ReleaseRef(number=3, sha256="3" * 64, num_bytes=1, max_drift=2)
+    for ref in (OLD, NEW, newest):
+        live(path, ref, "late")
+    for _ in range(2):
+        live(path, OLD, "kill")
+    assert ReleaseRecord(path).last == newest

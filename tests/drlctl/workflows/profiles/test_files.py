@@ -119,3 +119,9 @@ def test_a_deadline_that_cannot_be_met_is_not_measured_again() -> None:
     hasty = msgspec.structs.replace(CONGESTED, workload=msgspec.structs.replace(CONGESTED.workload, deadline_s=0.004))
     with pytest.raises(InvalidConfig, match="no decision can meet the deadline"):
         profiling.ensure_pair(hasty)
+
+
+def test_only_a_profile_with_much_steal_time_has_a_warning() -> None:
+    unknown, little, much = (msgspec.structs.replace(SHIPPED, host_steal=steal).describe_steal() for steal in (None, 0.01, 0.2))
+    assert unknown == little == []
+    assert "steal time was 20%" in " ".join(much)

@@ -11,8 +11,9 @@ from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, 
 from drlctl.envs.scenario import load_scenario, override_settings
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.progress import ignore_progress
-from drlctl.workflows.training.policy_training import Training, find_free_folder, forget_checkpoints, tabulate_seeds, train_seeds
+from drlctl.workflows.training.policy_training import Trained, Training, find_free_folder, forget_checkpoints, tabulate_seeds, train_seeds
 from tests.agents.scenarios import short_scenario
+from tests.drlctl.conftest import RunHere
 from tests.envs.profiles import make_profile
 
 
@@ -59,3 +60,14 @@ def test_settings_are_checked() -> None:
     }.items():
         with pytest.raises(InvalidConfig, match=message):
             _config("ppo", change)
+
+
+@pytest.mark.slow
+def test_a_training_without_release_only_names_the_next_command(tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
+    scores = {"learned": 1.0, "queue-price": 2.0, "greedy": 3.0}
+    trained = Trained(seed=0, bundle="best", scores=scores, seconds=1.0, gain_fraction=0.5, is_rule=False)
+    monkeypatch.setattr("drlctl.agents.tuning.queue_factors.add_queue_factors", lambda scenario, *_: scenario)
+    monkeypatch.setattr("drlctl.workflows.training.policy_training.train_seeds", lambda *_: [trained])
+    done = run_here("train", "congested", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert "next: drlctl up congested --bundle best" in done.stdout

@@ -7,12 +7,16 @@ import numpy as np
 import pytest
 
 from drlctl.envs.cost.model import list_valid_decisions
+from drlctl.envs.job_config import make_decided_tau
 from drlctl.envs.objective import compute_cost
+from drlctl.envs.observation_batch import JOB_ROW
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.inference.batching import BatchingConfig
+from tests.envs.jobs import with_job
 from tests.envs.profiles import make_profile
+from tests.envs.simulation.compiled.test_job_view import BESIDE
 from tests.envs.simulation.event_driven.episodes import steady, with_tier
 
 SEEDS = (3, 4)
@@ -107,3 +111,16 @@ def test_every_environment_needs_a_seed() -> None:
     """`reset` needs one seed per environment."""
     with pytest.raises(ValueError, match="one seed for each"):
         made().reset([1])
+
+
+def test_a_tau_counts_only_when_it_is_due() -> None:
+    """Two environments have the same seed, and get different taus only while none is due."""
+    beside, profile = with_job(steady(5.0, num_requests=20), make_profile(), BESIDE)
+    sim = EventSim(beside, profile, 2, decisions=list_valid_decisions(profile)[:1])
+    raw = sim.reset([3, 3], make_decided_tau(beside.fit, 1))
+    loss_drop = np.zeros(2)
+    for _ in range(20):
+        step = sim.step(np.zeros(2, np.int64), np.where(raw.job[JOB_ROW["tau_due"]] > 0, 0, [0, 2]))
+        loss_drop += step.loss_drop
+        raw = step.raw
+    assert loss_drop[0] == loss_drop[1] > 0

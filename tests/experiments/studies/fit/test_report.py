@@ -9,9 +9,11 @@ import pytest
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.page import write_page
 from drlctl.experiments.results.runs import RunFolder, create_run
+from drlctl.experiments.studies.fit.figures import draw_over_the_air
 from drlctl.experiments.studies.fit.report import make_fit_report
 from drlctl.experiments.studies.fit.run import FitLedger, read_fit_run
 from drlctl.runtime.messages import AirCost, AirSpec, FitJob, RoundRecord, StragglerSpec
+from tests.experiments.studies.fit.summaries import make_summary
 
 JOBS = (
     FitJob(name="federated"),
@@ -56,3 +58,8 @@ def test_a_run_without_fedavg_has_only_the_table(tmp_path: Path) -> None:
     ledger = FitLedger(folder, JOBS[1:], ())
     ledger.add(JOBS[1], records(JOBS[1]))
     assert "<img" not in page_of(folder)
+
+
+def test_the_upload_over_the_air_is_drawn_for_the_best_signal() -> None:
+    jobs = [make_summary(air=AIR_COST, snr_db=snr_db) for snr_db in (0.0, 20.0, 10.0)]
+    assert draw_over_the_air(jobs, make_summary()).axes[1].get_title() == "upload, 20 dB"

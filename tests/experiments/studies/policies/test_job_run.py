@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 
 import msgspec
+import numpy as np
 import pytest
 
 from drlctl.agents.heuristics.greedy import Greedy
@@ -15,6 +16,7 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.scenario import EvaluationConfig, Scenario, load_scenario
+from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import name_term_column
@@ -142,6 +144,19 @@ def test_a_bundle_that_decides_no_tau_runs_beside_a_job() -> None:
     simulated = simulate(scenario, profile, {"learned": [learned]}, SEEDS, learned)
     assert simulated.simulator == "compiled"
     assert simulated.results["learned"].mean(name_term_column(TRAINING_TERM)) < 0
+
+
+def test_the_requests_of_a_compiled_episode_share_the_jobs_reward() -> None:
+    """Together they get the worth of the loss's decrease once."""
+    scenario, profile = problem()
+    every = build_cost_model(profile, scenario)
+    greedy = Greedy(every.restrict(every.decisions[:1]))
+    sim = VectorSim(scenario, profile, len(SEEDS), split="test", decisions=greedy.decisions, pool_size=len(SEEDS))
+    sim.reset(SEEDS)
+    loss_drop = sum(sim.step(np.zeros(len(SEEDS), np.int64)).loss_drop for _ in range(NUM_REQUESTS))
+    shares = simulate(scenario, profile, {OWN: [greedy]}, SEEDS, greedy).results[OWN].columns[name_term_column(TRAINING_TERM)]
+    assert (loss_drop > 0).all()
+    assert shares[0].sum(axis=1) == pytest.approx(-WORTH * loss_drop)
 
 
 def test_a_system_without_a_job_has_no_rule_to_follow() -> None:

@@ -128,6 +128,7 @@ def test_a_lost_rare_class_is_not_hidden_by_the_average(tmp_path: Path, break_in
     pictures = [draw(seed, lamp) for lamp, count in ((RED, 60), (None, 60), (BLUE, 16)) for seed in range(count)]
     evidence = add_classifier(tmp_path, pictures).manifest.evidence["int8"]
     assert evidence.num_examples == 3 * evidence.num_changed, "each class has as many examples as the rarest"
+    assert evidence.saved_traffic == 0, "only a codec saves traffic"
     assert (evidence.bound, evidence.worst_class) == (1, f"blue: {evidence.num_changed} of {evidence.num_changed}")
     assert not any("int8" in choice for choice in list_choices(tmp_path, "goals.changed_answers=0.5"))
 

@@ -64,9 +64,10 @@ def test_the_same_seed_gives_the_same_guesses(pictures: tuple[np.ndarray, np.nda
 
 @pytest.mark.slow
 def test_a_linear_code_is_inverted_linearly(pictures: tuple[np.ndarray, np.ndarray]) -> None:
-    """A linear mixture of pixels is inverted by ridge regression."""
+    """A linear mixture of pixels is inverted by ridge regression, also if one of its values is constant."""
     own, unseen = pictures
     mixing = np.random.default_rng(0).normal(size=(256, 256))
+    mixing[:, 0] = 0
     mixed = [(part.reshape(len(part), -1) @ mixing).astype(np.float32) for part in (own, unseen)]
     attacker = Attacker(mixed[:1], own / 255, AttackSpec(epochs=1, width=4))
     assert attacker.method == "linear"

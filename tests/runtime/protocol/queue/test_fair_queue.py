@@ -270,3 +270,12 @@ def test_debts_do_not_outlive_a_busy_period(credit_s: float, first: int) -> None
         order += [job.request_id for job in queue.start_next(60.0)[0]]
         queue.finished()
     assert order == [first, 3 - first]
+
+
+def test_a_cleared_queue_is_like_a_new_one() -> None:
+    """Earlier service is forgotten, and no tenant starts with credit."""
+    queue = TenantQueue(1000, tenancy({"a": 1, "b": 4}, credit_s=2.0))
+    jobs = backlogged({"a": [0.25] * 4, "b": [1] * 4})
+    first = order_of(simulate(queue, jobs))
+    queue.clear_waiting()
+    assert order_of(simulate(queue, jobs)) == first == "abababab"

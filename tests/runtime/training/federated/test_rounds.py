@@ -17,6 +17,7 @@ from drlctl.runtime.messages import (
     FitJob,
     FitQuery,
     FitReady,
+    FitReport,
     FitStart,
     Join,
     LocalSpec,
@@ -36,7 +37,7 @@ from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
 from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.transport.codecs.payload import Payload
-from drlctl.runtime.transport.frames import seal
+from drlctl.runtime.transport.frames import seal, to_frames
 from tests.runtime.training.world import SESSION, STEP_S, World, examples, flat_world, job, loss_on_test_split, optimum
 
 EVERYBODY = PrivacyConfig(max_norm=0.1, noise_multiplier=1.0, sampling_fraction=1.0)
@@ -550,3 +551,19 @@ def test_a_restarted_root_goes_on_with_the_tau_that_was_decided(tmp_path: Path) 
     report = world.run()
     assert report.phase == "done"
     assert [record.tau for record in report.records] == [2, 5, 5, 5, 5, 5]
+
+
+def test_a_client_reports_that_it_is_joining_until_its_first_round() -> None:
+    world = flat_world(job(tau=TauSpec(tau=10)))
+
+    def ask_at(at_s: float) -> tuple[str, int]:
+        world.run(until_s=at_s)
+        world.deliver("session", "device-0", "down", to_frames(FitQuery(request_id=9, job="j")))
+        world.run(until_s=at_s + 0.1)
+        report = [message for _, message in world.inbox if isinstance(message, FitReport)][-1]
+        return report.phase, report.tau
+
+    world.start("cloud", "edge-0", "device-0")
+    assert ask_at(1.0) == ("joining", 0), "the server waits for the other client"
+    world.start("device-1")
+    assert ask_at(1.5) == ("training", 10)

@@ -159,3 +159,25 @@ def test_a_job_fails_when_the_training_of_its_last_peer_has_failed() -> None:
     report = world.run(until_s=300.0)
     assert report.phase == "failed"
     assert "diverged" in report.message
+
+
+def test_first_weights_that_come_again_do_not_restart_a_peer() -> None:
+    """The job ends with the same weights as without the copy."""
+
+    def train(*, repeats: bool) -> np.ndarray:
+        world = flat_world(gossip_job(2, rounds=6, peers="ring"))
+        first: list[list[bytes | memoryview]] = []
+
+        def keep(source: str, target: str, frames: list[bytes | memoryview]) -> float:
+            if target == "device-1" and isinstance(unseal([bytes(frame) for frame in frames])[0], Round):
+                first.append(frames)
+            return LINK_S
+
+        world.link_s = keep
+        world.start()
+        if repeats:
+            world.at(0.4, lambda: world.deliver("edge-0", "device-1", "up", first[0]))
+        assert world.run(until_s=300.0).phase == "done"
+        return world.trajectory[-1][1]
+
+    np.testing.assert_array_equal(train(repeats=True), train(repeats=False))
