@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
 from drlctl.envs.cost.predictor import Predictor
@@ -50,9 +50,9 @@ def pair(scenario: Scenario, profile: Profile) -> Pair:
     ) and background.variant not in profile.variants:  # the variant was chosen for another model
         whole = profile.num_stages
         on_edge = [name for name, info in profile.variants.items() if info.can_run((0, whole), whole)]
-        chosen = msgspec.structs.replace(chosen, background=msgspec.structs.replace(background, variant=min(on_edge or profile.variants)))
+        chosen = replace(chosen, background=replace(background, variant=min(on_edge or profile.variants)))
     if profile.models:  # a cascade is a decision with early exit
-        chosen = msgspec.structs.replace(chosen, techniques=msgspec.structs.replace(chosen.techniques, early_exit=True))
+        chosen = replace(chosen, techniques=replace(chosen.techniques, early_exit=True))
     if profile.scenario_digest != chosen.hash_topology():
         chosen, profile = _match_machines(chosen, profile)
     _check_measured(chosen, profile)
@@ -82,10 +82,10 @@ def _stretch_to_table(scenario: Scenario, profile: Profile) -> Scenario:
         return scenario
     topology = scenario.topology
     device_s = scenario.topology.device.full_model_s
-    tiers = {tier: msgspec.structs.replace(topology.tier(tier), full_model_s=None) for tier in TIERS}
+    tiers = {tier: replace(topology.tier(tier), full_model_s=None) for tier in TIERS}
     factor = 1.0 if device_s is None else profile.machines["device"].full_model_s / device_s
     chosen = scenario.replace_model(profile.model).stretch(max(1, math.ceil(factor)))
-    return msgspec.structs.replace(chosen, topology=msgspec.structs.replace(topology, **tiers))
+    return replace(chosen, topology=replace(topology, **tiers))
 
 
 def describe_stretch(scenario: Scenario, chosen: Scenario) -> list[str]:
@@ -132,7 +132,7 @@ def _match_machines(scenario: Scenario, profile: Profile) -> Pair:
         machine = profile.machines[tier]
         wanted_s = _find_full_model_s(config, tier, scenario, profile)
         if wanted_s is None:
-            tiers[tier] = msgspec.structs.replace(config, full_model_s=machine.full_model_s) if machine.emulated else config
+            tiers[tier] = replace(config, full_model_s=machine.full_model_s) if machine.emulated else config
         elif wanted_s != machine.full_model_s:
             factors[tier] = wanted_s / machine.full_model_s
             machines[tier] = Machine(full_model_s=wanted_s, emulated=True)
@@ -141,12 +141,12 @@ def _match_machines(scenario: Scenario, profile: Profile) -> Pair:
             f"the profile's training job ran on a device with another speed than that of scenario {scenario.name!r};"
             f" {_suggest_remedy(scenario, profile)}"
         )
-    common = msgspec.structs.replace(topology, **tiers)
+    common = replace(topology, **tiers)
     if factors:
-        converted = msgspec.structs.replace(profile.scale_times(factors), machines=machines)
+        converted = replace(profile.scale_times(factors), machines=machines)
     else:
         converted = profile
-    return Pair(msgspec.structs.replace(scenario, topology=common), converted)
+    return Pair(replace(scenario, topology=common), converted)
 
 
 def _uses_cloud(profile: Profile) -> bool:

@@ -22,6 +22,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 from safetensors import SafetensorError
 from safetensors.numpy import load as parse_tensors
 from safetensors.numpy import save as pack_tensors
@@ -125,17 +126,17 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
 
     def replace_cost_model(self, cost_model: CostModel) -> Bundle:
         """The same networks with a cost model of the same decisions, such as one with other speeds.  The result has no files."""
-        return Bundle(manifest=msgspec.structs.replace(self.manifest, cost_model=cost_model), arrays=self.arrays)
+        return Bundle(manifest=replace(self.manifest, cost_model=cost_model), arrays=self.arrays)
 
     def take_tau_network(self, other: Bundle) -> Bundle:
         """This bundle's network for requests with the other's network for tau.  Requests are decided as before."""
         assert other.manifest.tau_network is not None, "the other bundle must decide tau"
-        cost_model = msgspec.structs.replace(self.manifest.cost_model, job=other.manifest.cost_model.job)
-        shape = msgspec.structs.replace(self.manifest.network, state_size=other.manifest.tau_network.state_size)
+        cost_model = replace(self.manifest.cost_model, job=other.manifest.cost_model.job)
+        shape = replace(self.manifest.network, state_size=other.manifest.tau_network.state_size)
         arrays = self.arrays | {name: array for name, array in other.arrays.items() if name.startswith(TAU_PREFIX)}
         # A training job adds fields to the state.  The network for requests gets weights of 0 for them.
         arrays["state_weight"] = np.pad(arrays["state_weight"], [(0, 0), (0, shape.state_size - self.manifest.network.state_size)])
-        manifest = msgspec.structs.replace(
+        manifest = replace(
             self.manifest,
             cost_model=cost_model,
             feature_schema=get_schema(cost_model),
@@ -236,11 +237,11 @@ def _describe_taus(taus: tuple[int, ...]) -> str:
 def pack_bundle(bundle: Bundle) -> Bundle:
     """The bundle with its digests and its files."""
     weights = pack_tensors(dict(sorted(bundle.arrays.items())))
-    manifest = msgspec.structs.replace(bundle.manifest, weights_sha256=_sha256(weights), digest="")
-    manifest = msgspec.structs.replace(manifest, digest=_hash_manifest(manifest))
+    manifest = replace(bundle.manifest, weights_sha256=_sha256(weights), digest="")
+    manifest = replace(manifest, digest=_hash_manifest(manifest))
     text = encode_json(manifest)
     files = BundleFiles(text, weights)
-    return msgspec.structs.replace(bundle, manifest=manifest, files=files)
+    return replace(bundle, manifest=manifest, files=files)
 
 
 def save_bundle(bundle: Bundle, path: Path) -> Bundle:
@@ -288,7 +289,6 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
 
 def _reduce_to_rule(manifest: BundleManifest, files: BundleFiles) -> Bundle:
     """A bundle of older features without its corrections and its tuned factors, so that an upgraded site goes on serving."""
-    replace = msgspec.structs.replace
     size = len(list_state_fields(manifest.cost_model))
     manifest = replace(
         manifest,
@@ -345,7 +345,7 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     # `load_s` and `relieves_overload` occur only in older bundles.  They and the provenance are no sign of a newer drlctl.
     if unknown := find_unknown_fields(manifest, written, skipped={"provenance", "load_s", "relieves_overload"}):
         raise InvalidBundle(describe_newer_file(where, f"it has the field {unknown[0]}"))
-    digest = _hash_manifest(msgspec.structs.replace(manifest, digest=""), written)
+    digest = _hash_manifest(replace(manifest, digest=""), written)
     if digest != manifest.digest:
         raise InvalidBundle(
             f"{where} was changed after it was written: its digest is {digest[:12]}, expected {manifest.digest[:12]}; copy the bundle again"

@@ -177,5 +177,5 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
         (folder / FIRST_BOOT_NAME).unlink()
     note(f"this machine is the site's {machine.membership.tier} {machine.membership.name}; its controller is at {machine.controller_host}")
     if pages is not None and machine.membership.tier == "device":
-        note(f"it takes requests at http{'s' if pages.keys else ''}://{pages.address}/v2/models/NAME/infer")
+        note(f"when it has loaded its models, it takes requests at http{'s' if pages.keys else ''}://{pages.address}/v2/models/NAME/infer")
     return machine

@@ -72,7 +72,7 @@ def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     if is_installed("train") and any(variant.accuracy for variant in built.variants.values()):
         print_text(f"next: drlctl train --model {built.name}")
     else:
-        print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train, and --data or --unlabelled")
+        print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train, and a model with examples")
 
 
 def _print_description(built: Built, wide: bool) -> None:

@@ -122,7 +122,7 @@ def _judge_process(name: str, report: StatusReport | ControllerReport | Silent) 
     if isinstance(report, Silent) and report.is_refused:
         yield Problem("down", name, report.reason)
     elif isinstance(report, Silent):
-        yield blame("down", name, f"is DOWN: {report.reason}; start it, or see its log")
+        yield blame("down", name, f"is DOWN: {report.reason}; see `journalctl -u 'drlctl-*'` or its terminal, and start it again")
     elif report.stopping:
         yield blame("down", name, "is stopping; start it again")
     elif isinstance(report, StatusReport):

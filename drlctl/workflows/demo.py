@@ -14,6 +14,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import add_queue_factors
@@ -91,20 +92,20 @@ def shorten_training(scenario: Scenario) -> Scenario:
     """The scenario with a training of at most MAX_TIMESTEPS decisions, unless it sets its own number."""
     if scenario.training.timesteps or choose_training_steps(scenario) <= MAX_TIMESTEPS:
         return scenario
-    training = msgspec.structs.replace(scenario.training, timesteps=MAX_TIMESTEPS)
-    return msgspec.structs.replace(scenario, training=training)
+    training = replace(scenario.training, timesteps=MAX_TIMESTEPS)
+    return replace(scenario, training=training)
 
 
 def make_quick(scenario: Scenario) -> Scenario:
     """The scenario with little training and one short live episode per policy, to see that it works."""
-    training = msgspec.structs.replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, choose_training_steps(scenario)))
+    training = replace(scenario.training, timesteps=min(QUICK_TIMESTEPS, choose_training_steps(scenario)))
     num_requests = min(QUICK_REQUESTS, scenario.evaluation.num_requests)
     seeds = scenario.evaluation.seeds[:1]
-    evaluation = msgspec.structs.replace(scenario.evaluation, seeds=seeds, num_requests=num_requests, max_repeats=0)
+    evaluation = replace(scenario.evaluation, seeds=seeds, num_requests=num_requests, max_repeats=0)
     job = scenario.job
     if job is not None:
-        job = msgspec.structs.replace(job, num_recordings=1, record_s=min(QUICK_RECORD_S, job.record_s))
-    return msgspec.structs.replace(scenario, training=training, evaluation=evaluation, job=job)
+        job = replace(job, num_recordings=1, record_s=min(QUICK_RECORD_S, job.record_s))
+    return replace(scenario, training=training, evaluation=evaluation, job=job)
 
 
 def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int = 0, name: str | None = None) -> DemoResult:
@@ -123,9 +124,7 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int =
     write_json(folder.summary, summary)
     live = check_live(steps, evaluated, profile, bundle, summary, folder)
     with steps.step("report", "write the report"):
-        summary = msgspec.structs.replace(
-            summary, sim_to_live=compare_sim_to_live(read_records(RunFolder(folder.live).records), simulated.results)
-        )
+        summary = replace(summary, sim_to_live=compare_sim_to_live(read_records(RunFolder(folder.live).records), simulated.results))
         write_json(folder.summary, summary)
         write_report(folder)
     return DemoResult(
@@ -151,7 +150,7 @@ def learn_and_simulate(
             of_rules = pool.submit(simulate_part, rules)
             trained = train(scenario, profile, seed=seed, out_dir=folder.training, progress=line, num_evaluations=NUM_EVALUATIONS)
         with steps.step("simulate", f"compare it with the heuristics on {len(seeds)} other simulated episodes") as line:
-            learned = msgspec.structs.replace(rules, names=(LEARNED,), bundles={str(trained.bundle_path): trained.bundle})
+            learned = replace(rules, names=(LEARNED,), bundles={str(trained.bundle_path): trained.bundle})
             simulated = simulate_parts([learned], done=[(rules, of_rules.result())], progress=line)
         model.result()
     return rules.scenario, trained.bundle_path, simulated
@@ -162,11 +161,11 @@ def check_live(steps: Steps, evaluated: Scenario, profile: Profile, bundle: Path
     names = select_heuristics(summary.policies, LEARNED)[:1]
     num_episodes = min(len(evaluated.evaluation.seeds), NUM_LIVE_EPISODES)
     seeds = summary.seeds[:num_episodes]
-    evaluation = msgspec.structs.replace(evaluated.evaluation, seeds=seeds, max_repeats=min(MAX_REPEATS, evaluated.evaluation.max_repeats))
-    scenario = msgspec.structs.replace(evaluated, evaluation=evaluation)
+    evaluation = replace(evaluated.evaluation, seeds=seeds, max_repeats=min(MAX_REPEATS, evaluated.evaluation.max_repeats))
+    scenario = replace(evaluated, evaluation=evaluation)
     with (
         steps.step("live", f"deploy the policy on a live site, and compare it with {names[0]}") as line,
         open_live_matchup(scenario, profile, names, bundle) as matchup,
     ):
         check = create_run(folder.path, scenario, seeds=seeds, learned=LEARNED, name=folder.live.name)
-        return compare(msgspec.structs.replace(matchup, make_simulator=None), check, line)
+        return compare(replace(matchup, make_simulator=None), check, line)

@@ -20,6 +20,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
@@ -86,7 +87,7 @@ def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None
         info = profile.variants[decisions[0].variant]
         pace = max(1.0, (info.compute_s("device", 0, profile.end(decisions[0])) + info.head_s["device"][decisions[0].exit]) / USUAL_S)
         fewest = (FEWEST_SAMPLES + 2) * len(decisions)
-    workload = msgspec.structs.replace(
+    workload = replace(
         scenario.workload,
         num_requests=max(fewest, round(NUM_REQUESTS / pace)),
         rate_per_s=RATE_PER_S / pace,
@@ -95,7 +96,7 @@ def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None
         max_similarity=1.0,
     )
     topology = scenario.topology.strip_reuse().strip_sharing()
-    return msgspec.structs.replace(scenario, topology=topology, workload=workload, background=BackgroundConfig(), job=None)
+    return replace(scenario, topology=topology, workload=workload, background=BackgroundConfig(), job=None)
 
 
 def list_calibration_decisions(profile: Profile) -> tuple[Decision, ...]:
@@ -154,9 +155,9 @@ def _calibrate_once(profile: Profile, scenario: Scenario, live: System) -> tuple
     light_load = make_calibration_scenario(scenario, profile)
     requests = [(seen, summarise_outcome(seen.request_id, measured[seen.request_id])) for seen in observations]
     profile = fit_speeds_and_links(profile, light_load, requests)
-    without_overheads = msgspec.structs.replace(profile, overheads=Overheads())
-    calibrated = msgspec.structs.replace(profile, overheads=fit_overheads(measured, _simulate(without_overheads, light_load, measured)))
-    return calibrated, msgspec.structs.replace(compute_residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal)
+    without_overheads = replace(profile, overheads=Overheads())
+    calibrated = replace(profile, overheads=fit_overheads(measured, _simulate(without_overheads, light_load, measured)))
+    return calibrated, replace(compute_residuals(measured, _simulate(calibrated, light_load, measured)), host_steal=steal)
 
 
 def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequence[tuple[Observation, Ended]]) -> Profile:
@@ -185,7 +186,7 @@ def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequenc
             for name in (profile.full_variant, *profile.variants)
         }
         limited = tuple((name, limit_slowdown(slowdown)) for name, slowdown in slowdowns.items())[:MAX_MEASURED_VARIANTS]
-        corrected = msgspec.structs.replace(speed, slowdowns=limited, decoding=limit_slowdown(speed.decoding * usual))
+        corrected = replace(speed, slowdowns=limited, decoding=limit_slowdown(speed.decoding * usual))
         speeds[tier] = TierSpeed(corrected, machine.cores.number)
     return _fit_links(fit_profile_to_speeds(profile, speeds), [observation for observation, _ in requests])
 
@@ -196,7 +197,7 @@ def _fit_links(profile: Profile, observations: Sequence[Observation]) -> Profile
         if views := [seen.links[index] for seen in observations if seen.nodes[index + 1].reachable]:
             rate = max(statistics.median(view.rate_bytes_per_s for view in views), FLOOR_BYTES_PER_S)
             links[name] = LinkProfile(rate_bytes_per_s=rate, delay_s=statistics.median(view.delay_s for view in views))
-    return msgspec.structs.replace(profile, **links)
+    return replace(profile, **links)
 
 
 def _average_ratios(ratios: Sequence[float], otherwise: float) -> float:

@@ -86,7 +86,7 @@ def test_a_training_uses_the_prices_and_its_bundle_leaves_them_to_the_device(tmp
 def test_an_evaluation_says_that_a_goal_is_out_of_reach(tmp_path: Path) -> None:
     settings = ["--set", "goals.in_time=0.99", "--set", "goals.energy_joules=1e5", "--set", NO_TUNING]
     done = CliRunner().invoke(app, ["evaluate", "--simulated", "--policy", "greedy", "--episodes", "2", "--out", str(tmp_path), *settings])
-    assert "in_time is out of reach on 4 of 4 devices" in done.output, done.exception
+    assert "in_time is out of reach on 4 of 4 simulated devices" in done.output, done.exception
     assert list(tmp_path.glob("*/plots/goals.png"))
 
 
@@ -97,7 +97,7 @@ def test_an_evaluation_shows_what_the_limit_on_changed_answers_gains(tmp_path: P
     _, summary = evaluate_simulated(scenario, profile, names=["greedy"], num_episodes=2, root=tmp_path, progress=ignore_progress)
     latency_s = {row.factor: row.latency_s for row in summary.goals}
     assert latency_s[4] == latency_s[1] < latency_s[0.5] == latency_s[0]
-    assert "changed_answers is met on 4 of 4 devices; it means -" in report_goals(summary.goals)[0].lines[1]
+    assert "changed_answers is met on 4 of 4 simulated devices; it changes the latency by -" in report_goals(summary.goals)[0].lines[1]
 
 
 @pytest.mark.long

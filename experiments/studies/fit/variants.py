@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.job_config import make_fixed_tau
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
@@ -58,13 +58,11 @@ def choose_variants(base: FitJob, names: Sequence[str]) -> list[FitJob]:
 
 def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
     """The base job as `federated`, then its variants.  All have the same number of local steps, so a job with tau 1 has more rounds."""
-    fixed = msgspec.structs.replace(
-        base, tau=make_fixed_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None
-    )
+    fixed = replace(base, tau=make_fixed_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None)
     variants: dict[str, dict[str, Any]] = {
         "federated": {},
         "federated, tau 1": {"tau": make_fixed_tau(base, 1), "rounds": base.rounds * base.tau.tau},
-        "federated, adaptive tau": {"tau": msgspec.structs.replace(base.tau, rule="adaptive", tau=1), "privacy": None, **OPEN},
+        "federated, adaptive tau": {"tau": replace(base.tau, rule="adaptive", tau=1), "privacy": None, **OPEN},
         "hierarchical": {
             "architecture": "hierarchical",
             "privacy": None,
@@ -79,9 +77,9 @@ def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
         "gossip": {"architecture": "gossip", **WITHOUT_UPDATES},
         "gossip on a ring": {"architecture": "gossip", "peers": "ring", **WITHOUT_UPDATES},
         **{f"compressor {name}": {"compressor": name, **OPEN} for name in ("qsgd8", "qsgd4", "topk1+ef", "topk3+sign+ef", "sign+ef")},
-        "compressor dgc": {"compressor": "dgc", **OPEN, "local": msgspec.structs.replace(base.local, momentum=0.0)},
+        "compressor dgc": {"compressor": "dgc", **OPEN, "local": replace(base.local, momentum=0.0)},
         **{f"aggregator {name}": {"aggregator": name, "privacy": None, **OPEN} for name in AGGREGATORS if name != "fedavg"},
-        "FedProx": {"local": msgspec.structs.replace(base.local, proximal=0.1)},
+        "FedProx": {"local": replace(base.local, proximal=0.1)},
         "half of the clients": {"sample_fraction": 0.5, "privacy": None, **OPEN},
         "transfer 2 layers frozen": {"model": base.model or PRETRAINED, "head_only": False, "frozen_layers": 2},
         "transfer head only": {"model": base.model or PRETRAINED, "head_only": True, "frozen_layers": 0},
@@ -94,7 +92,7 @@ def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
         **_list_straggler_and_air_variants(base),
     }
     return tuple(
-        msgspec.structs.replace(fixed, name=name.replace(" ", "-").replace(",", ""), **changes)
+        replace(fixed, name=name.replace(" ", "-").replace(",", ""), **changes)
         for name, changes in variants.items()
         if base.root == "cloud" or name not in EDGES_BETWEEN
     )
@@ -102,7 +100,7 @@ def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
 
 def _list_straggler_and_air_variants(base: FitJob) -> dict[str, dict[str, Any]]:
     """Rounds that do not wait for the slowest client, and over-the-air aggregation.  Private data have no copies."""
-    plain = {**SECURE, "secure_aggregation": False, "local": msgspec.structs.replace(base.local, momentum=0.0)}
+    plain = {**SECURE, "secure_aggregation": False, "local": replace(base.local, momentum=0.0)}
     rules = {"slowest left out": "leave_out", "backup copies": "backup", "gradient coding": "coded"}
     may_copy = not base.data.private
     return {
@@ -120,4 +118,4 @@ def _list_straggler_and_air_variants(base: FitJob) -> dict[str, dict[str, Any]]:
 
 def _simplify_local(local: LocalSpec) -> LocalSpec:
     """Turn off the proximal term and gradient clipping, which need the gradient of the whole network."""
-    return msgspec.structs.replace(local, proximal=0.0, max_gradient_norm=0.0)
+    return replace(local, proximal=0.0, max_gradient_norm=0.0)

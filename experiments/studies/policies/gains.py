@@ -34,12 +34,17 @@ def _describe_saving(rival: PolicySummary) -> str:
     difference = rival.difference
     if difference is None or (saving := difference.saving) is None:
         return "has no relative saving"
+    amount = f"saves {saving.mean:.1%} of the cost"
+    low, high = saving.low, saving.high
+    if saving.mean < 0:
+        amount = f"costs {-saving.mean:.1%} more"
+        low, high = -high, -low
     if difference.interval == TOO_FEW:
         interval = TOO_FEW
     else:
-        interval = f"95 % interval {saving.low:.1%} to {saving.high:.1%}"
-    verdict = {"dearer": "", "unclear": ", which is no clear gain", "cheaper": ", which is a LOSS"}[difference.verdict]
-    return f"saves {saving.mean:.1%} of the cost ({interval}){verdict}"
+        interval = f"95 % interval {low:.1%} to {high:.1%}"
+    verdict = {"dearer": "", "unclear": ", which is no clear difference", "cheaper": ", which is a LOSS"}[difference.verdict]
+    return f"{amount} ({interval}){verdict}"
 
 
 def _describe_service(policy: PolicySummary) -> str:

@@ -93,10 +93,10 @@ def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
     for name, counts in given.states.items():
         without = next(row for row in rows if (row.changed, row.factor) == (name, 0))
         states = ", ".join(f"{state} on {counts[state]}" for state in GOAL_STATES if counts[state])
-        effect = (
-            f"{1e3 * (given.latency_s - without.latency_s):+z.0f} ms and {100 * (given.in_time - without.in_time):+z.2f} points in time"
-        )
-        lines.append(f"{name} is {states} of {sum(counts.values())} devices; it means {effect}")
+        latency = f"{1e3 * (given.latency_s - without.latency_s):+z.0f} ms"
+        in_time = f"{100 * (given.in_time - without.in_time):+z.2f} points"
+        effect = f"it changes the latency by {latency}, and the share in time by {in_time}"
+        lines.append(f"{name} is {states} of {sum(counts.values())} simulated devices; {effect}")
     grid = Grid(
         header=("goals", "in time", "mean ms", *(f"meet {name}" for name in given.states)),
         rows=tuple(_list_cells(row, given) for row in rows),

@@ -44,8 +44,12 @@ NUM_TOGETHER = 256
 """Episodes that the compiled simulator runs at the same time."""
 MOST_DEVICES_TOGETHER = 16_384
 """Limit on the total number of devices in the episodes that run at the same time.  It bounds the memory."""
+STEPS_PER_REPORT = 20
+"""Steps of the compiled simulator between two reports of progress.  On a cluster, each report is a message."""
 QUANTITIES = ("latency_s", "miss", "energy_joules", "uplink_bytes", "wan_bytes", "leakage")
 """The result columns that are copied from the cost quantities of the same name (envs/objective.py)."""
+Tell = Callable[[], None]
+"""Tells the user which policy runs.  It is called again and again, because a policy that plans ahead takes minutes."""
 
 
 class Simulated(NamedTuple):
@@ -108,11 +112,11 @@ def simulate(
     `fallback` decides when a policy cannot.  Only the event-driven simulator supports that, so all policies are then rerun in it.
     """
 
-    def run_all(simulator: Simulator, run: Callable[[EvaluatedPolicy], Results]) -> Simulated:
+    def run_all(simulator: Simulator, run: Callable[[EvaluatedPolicy, Tell], Results]) -> Simulated:
         results = {}
         for index, (name, trainings) in enumerate(policies.items()):
-            progress(f"{simulator} simulator: {name}", index / len(policies))
-            results[name] = join_trainings([run(policy) for policy in trainings])
+            tell = partial(progress, f"{simulator} simulator: {name}", index / len(policies))
+            results[name] = join_trainings([run(policy, tell) for policy in trainings])
         return Simulated(simulator, results)
 
     if not event_driven and choose_simulator(scenario, (policy for each in policies.values() for policy in each)) == "compiled":
@@ -123,20 +127,26 @@ def simulate(
     return run_all("event-driven", partial(_run_event_driven, scenario, profile, seeds, fallback))
 
 
-def _run_event_driven(scenario: Scenario, profile: Profile, seeds: Sequence[int], fallback: Policy, policy: EvaluatedPolicy) -> Results:
+def _run_event_driven(
+    scenario: Scenario, profile: Profile, seeds: Sequence[int], fallback: Policy, policy: EvaluatedPolicy, tell: Tell
+) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
     annotator = Annotator("", scenario, "simulated", RecordSources())
-    episodes = (run_on_all_devices(system, policy, seed, num_requests=scenario.num_requests, fallback=fallback) for seed in seeds)
-    return join_episodes([tabulate_records(annotator.make_records(episode)) for episode in episodes])
+    results = []
+    for seed in seeds:
+        tell()
+        episode = run_on_all_devices(system, policy, seed, num_requests=scenario.num_requests, fallback=fallback)
+        results.append(tabulate_records(annotator.make_records(episode)))
+    return join_episodes(results)
 
 
-def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy) -> Results:
+def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy, tell: Tell) -> Results:
     size = min(NUM_TOGETHER, math.ceil(MOST_DEVICES_TOGETHER / scenario.topology.num_devices))
     blocks = (seeds[first : first + size] for first in range(0, len(seeds), size))
-    return join_episodes([_run_together(scenario, profile, block, policy) for block in blocks])
+    return join_episodes([_run_together(scenario, profile, block, policy, tell) for block in blocks])
 
 
-def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], evaluated: EvaluatedPolicy) -> Results:
+def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], evaluated: EvaluatedPolicy, tell: Tell) -> Results:
     """Run one policy on all these episodes at once in the compiled simulator.  A step decides one request of each episode.
 
     The results go straight into columns of the shape [1, episodes, requests], without records.
@@ -154,7 +164,9 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
         rule.reset(seeds[0])
     raw = sim.reset(seeds, tau)
     columns["device"][:] = np.arange(sim.num_requests) // scenario.workload.num_requests
-    for _ in range(sim.num_requests):
+    for number in range(sim.num_requests):
+        if number % STEPS_PER_REPORT == 0:
+            tell()
         columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.at_s
         step = sim.step(policy.choose(raw), job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None)
         for name, values in _extract_columns(step.ended).items():

@@ -94,7 +94,8 @@ def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProc
     report = status.processes["controller"]
     assert isinstance(report, ControllerReport)
     assert report.pid == running.process.pid
-    assert status.problems == ("edge is DOWN: tcp://127.0.0.1:9 does not answer; start it, or see its log",)
+    advice = "see `journalctl -u 'drlctl-*'` or its terminal, and start it again"
+    assert status.problems == (f"edge is DOWN: tcp://127.0.0.1:9 does not answer; {advice}",)
 
 
 def test_other_versions_of_a_model_are_problems() -> None:

@@ -138,3 +138,13 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
     print_report(make_policies_report(summary, short.scenario), stream, wide=True)
     assert "100 episodes of 60 requests, SIMULATED, all policies in the compiled simulator" in stream.getvalue()
     assert "-20.0% (-20.0% to -20.0%)" in make_scenarios_grid([summary, summary]).get_column(2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("event_driven", [False, True])
+def test_progress_names_a_policy_while_it_runs(short: Pair, event_driven: bool) -> None:
+    greedy = Greedy(build_catalogue_costs(*short))
+    steps = []
+    simulate(*short, {"greedy": [greedy]}, SEEDS, greedy, event_driven=event_driven, progress=lambda step, _: steps.append(step))
+    assert len(steps) > 1
+    assert all(step.endswith("simulator: greedy") for step in steps)
