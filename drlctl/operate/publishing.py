@@ -268,11 +268,14 @@ def _choose_policies(
             if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):
                 tell(f"the policy for {name} has lossy choices that the site's description does not allow, so devices leave them out")
         elif name in choosers or name not in base.policies:
-            policy = make_general_policy(measure_reference(folder.get_model_dir(model), scenario), scenario, choosers.get(name, ""))
+            chooser = choosers.get(name, "")
+            policy = make_general_policy(measure_reference(folder.get_model_dir(model), scenario, chooser), scenario, chooser)
         else:
             policy = folder.policy(base, name)
             if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
-                policy = follow_description(policy, measure_reference(folder.get_model_dir(model), scenario), scenario, tell)
+                policy = follow_description(
+                    policy, measure_reference(folder.get_model_dir(model), scenario, policy.chooser), scenario, tell
+                )
         policy.bundle.check_built(manifest)
         _check_rule(policy)
         chosen[name] = policy

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.generalist import build_generalist
 from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
+from drlctl.agents.own_policies import find_rule
 from drlctl.envs.cost.catalogue import build_general_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
@@ -43,14 +44,17 @@ LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "link_ranges", "short
 """The fields of a cost model that a training has tuned, or that say what its networks were trained on."""
 
 
-def measure_reference(model_dir: Path, scenario: Scenario) -> Profile:
+def measure_reference(model_dir: Path, scenario: Scenario, chooser: str = "") -> Profile:
     """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
 
     If the scenario names no codecs for pictures, the profile has those whose changed answers a model's build counts.
+    For a `chooser` that is a class or an agent, it also has the default ones of the Gymnasium environments, which may be among its actions.
     """
     codecs = scenario.techniques.picture_codecs
     if codecs == NO_TECHNIQUES.picture_codecs:
         codecs = PICTURE_CODECS
+        if chooser and not find_rule(chooser):
+            codecs += NO_TECHNIQUES.picture_codecs
     return build_reference_profile(
         model_dir, sorted({*codecs, *scenario.techniques.codecs, *filter(is_for_pictures, scenario.workload.allow_lossy)})
     )

@@ -16,6 +16,7 @@ from __future__ import annotations
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.experiments.studies.fit.variants import WITHOUT_UPDATES
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -68,8 +69,8 @@ def make_training_jobs(base: FitJob) -> dict[Place, FitJob]:
     The techniques of federated rounds, such as compression and adaptive tau, are off, because not every place has updates.  No job
     stops at a target accuracy.
     """
-    tau = msgspec.structs.replace(base.tau, rule="fixed")
-    plain = msgspec.structs.replace(
+    tau = replace(base.tau, rule="fixed")
+    plain = replace(
         base,
         **WITHOUT_UPDATES,
         tau=tau,
@@ -88,7 +89,7 @@ def make_training_jobs(base: FitJob) -> dict[Place, FitJob]:
         "in-edge": {"root": "edge"},
     }
     return {
-        place: msgspec.structs.replace(plain, name=f"training-{place}", architecture=architecture, **changes.get(place, {}))
+        place: replace(plain, name=f"training-{place}", architecture=architecture, **changes.get(place, {}))
         for place, architecture in ARCHITECTURES.items()
     }
 
@@ -103,9 +104,9 @@ def fix_slowdowns(topology: Topology, full_model_s: float) -> Topology:
 
     def fix_slowdown(tier: Tier) -> object:
         config = bare.tier(tier)
-        return msgspec.structs.replace(config, slowdown=config.compute_slowdown(full_model_s), full_model_s=None)
+        return replace(config, slowdown=config.compute_slowdown(full_model_s), full_model_s=None)
 
-    return msgspec.structs.replace(bare, **{tier: fix_slowdown(tier) for tier in TIERS})
+    return replace(bare, **{tier: fix_slowdown(tier) for tier in TIERS})
 
 
 def list_allowed_cuts(place: Place, num_stages: int) -> list[tuple[int, int]]:

@@ -22,6 +22,8 @@ from PIL import Image
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.controller.candidate import LoadedRelease
+from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.make import resolve
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.experiments.studies.fit.run import TrainedVersion
 from drlctl.operate.founding import plan_release, prepare_site, read_change
@@ -471,3 +473,15 @@ class Owner(RuleBasedStateMachine):
 def test_nothing_that_the_owner_has_set_is_lost(versions: list[Path], tmp_path_factory: pytest.TempPathFactory) -> None:
     limits = settings(max_examples=8, stateful_step_count=20, deadline=None)
     run_state_machine_as_test(lambda: Owner(tmp_path_factory.mktemp("site"), versions), settings=limits)
+
+
+@pytest.mark.long
+def test_a_site_allows_the_actions_of_an_agent_from_the_environment(tmp_path: Path, digits_model: Path) -> None:
+    """Also after a change of the description."""
+    scenario, profile = resolve("congested", None)
+    actions = set(build_catalogue_costs(scenario, profile).decisions)
+    prepare_site(tmp_path, "tcp://127.0.0.1:7003", "127.0.0.1:0")
+    first, _ = publish(tmp_path, [digits_model], description=scenario, choosers={"digits-cnn": "agent.zip@0123456789ab"})
+    second, _ = publish(tmp_path, settings=["workload.deadline_s=0.3"])
+    for release in (first, second):
+        assert actions <= set(ReleaseFolder(tmp_path).policy(release, "digits-cnn").cost_model.decisions)
