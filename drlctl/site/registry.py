@@ -130,7 +130,8 @@ class Registry:
         for machine in self.members.machines:
             name = machine.name
             if name not in heard:
-                yield blame("down", name, f"has joined, but does not report; if that lasts, check it, or run `drlctl remove {name}`")
+                advice = f"if that lasts, check its power and network, or run `drlctl remove {name}`"
+                yield blame("down", name, f"has joined, but does not report; {advice}")
             if self.is_ahead(machine.key):
                 yield blame("backup", name, RESTORED)
             elif name in heard and is_overdue and self._confirmed.get(machine.key, self.members.number) != self.members.number:
