@@ -18,7 +18,7 @@ from drlctl.client.client import Client
 from drlctl.fronts.http.front import HttpFront
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.monitoring.node_metrics import NodeHealth
-from drlctl.operate import moving
+from drlctl.operate import site_move
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.operate.releasing import RolloutEnd, find_rollout_end
@@ -225,8 +225,8 @@ def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
             device = stack.enter_context(joined(site, "device", controller.address, hall.address, other_edges=(yard.address,)))
             with Session(context, hall.address) as session:
                 until(lambda: session.ask(DevicesQuery(request_id=1), DevicesReport)[0].num_devices == 1, 30.0)
-            monkeypatch.setattr(moving, "find_edge_address", lambda _, name: {"hall": hall, "yard": yard}[name].address)
-            moved = moving.move_in_site(site, "hall", "yard", 30.0, lambda _: None)
+            monkeypatch.setattr(site_move, "find_edge_address", lambda _, name: {"hall": hall, "yard": yard}[name].address)
+            moved = site_move.move_in_site(site, "hall", "yard", 30.0, lambda _: None)
             assert (moved.num_moved, moved.num_staying) == (1, 0)
             assert ReleaseFolder(site).state().view.label.endswith("hall moved to yard")
         with joined(site, "edge", controller.address, name="hall") as hall, Session(context, device.address) as session:
