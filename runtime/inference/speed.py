@@ -38,7 +38,7 @@ WINDOW_S, FEWEST_RUNS, MOST_KEPT = 4.0, 5, 64
 SMALL_CHANGE, SMALL_CHANGE_S = 1.15, 10.0
 """A speed that differs by this factor is reported after this time, because each change costs devices some milliseconds."""
 LARGE_CHANGE = 1.5
-"""A speed that differs from the reported one by this factor is reported at once."""
+"""A speed that differs from the reported one by this factor is reported at once, unless only its decoding differs."""
 SUDDEN_RUNS, SUDDEN_S = 2, 0.25
 """Older requests are ignored if the last SUDDEN_RUNS or more, which took SUDDEN_S together, all differ from them by LARGE_CHANGE.
 A single request shows a recovery if it was twice as fast as the older ones, and faster by SUDDEN_S."""
