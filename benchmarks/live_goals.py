@@ -143,7 +143,7 @@ def main() -> None:
     with ExitStack() as stack:
         work = given.work or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         work.mkdir(exist_ok=True)
-        site = Site(Machines(stack, work.absolute(), has_quotas=False), given.model.absolute(), given.pictures.absolute())
+        site = Site(Machines(stack, work.absolute(), probes_per_s=0.0), given.model.absolute(), given.pictures.absolute())
         for name in given.only:
             PARTS[name](site)
 

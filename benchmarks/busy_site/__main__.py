@@ -20,9 +20,10 @@ from statistics import median
 
 import msgspec
 
-from benchmarks.busy_site.inputs import find_fastest_s, prepare_inputs, time_model
+from benchmarks.busy_site.inputs import count_probes, prepare_inputs
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.play import play
+from benchmarks.busy_site.quotas import time_probe
 from benchmarks.busy_site.results import SiteRun, print_table, print_verdict, read_runs
 from benchmarks.busy_site.situations import SERVER_S, SITUATIONS, compute_bound
 from benchmarks.busy_site.systems import LOSSY, RIVALS, SYSTEMS, DrlctlSystem, RivalSystem, System
@@ -57,27 +58,25 @@ def takes_part(system: str, situation: str, given: argparse.Namespace) -> bool:
     return situation != "mobile" or given.traces is not None
 
 
+def choose_speed(num_probes: float) -> float:
+    """The probes a second with which a classifier of this size takes SERVER_S.  Exits if a whole core is too slow for that."""
+    host_s = num_probes * median(time_probe() for _ in range(1000))
+    if host_s > MAX_SLOWDOWN * SERVER_S:
+        sys.exit(f"error: the classifier takes {host_s * 1e3:.0f} ms, and the rivals expect {SERVER_S * 1e3:.0f}; give a smaller one")
+    return num_probes / SERVER_S
+
+
 def run_systems(names: list[str], machines: Machines, given: argparse.Namespace) -> None:
     """Play the runs that the folder lacks.  The systems take turns, because a shared host changes its speed.  The last is a site."""
     work = machines.work
     site = DrlctlSystem(names[-1], machines)
 
-    def fit_share(row: str, seed: int) -> float:
-        """The part of a core with which the classifier takes SERVER_S now.  A shared host changes its speed between runs."""
-        with machines.use_server_core():
-            host_s = median(time_model(work, "classifier", 12))
-        print(f"{row}, seed {seed}: the classifier takes {host_s * 1e3:.0f} ms on a whole core", file=sys.stderr)
-        if host_s > MAX_SLOWDOWN * SERVER_S:
-            sys.exit(f"error: the rivals are tuned for {SERVER_S * 1e3:.0f} ms; wait for a quiet host, or give a smaller classifier")
-        return min(1.0, host_s / SERVER_S)
-
     def run(name: str, system: System, row: str, seed: int) -> SiteRun:
-        if machines.has_quotas:
-            machines.share = fit_share(row, seed)
         situation = SITUATIONS[row]
         rates_mbit = situation.draw_rates(given.traces, seed)
         arrivals = (situation._replace(duration_s=2) if given.short else situation).draw_arrivals(work, seed)
-        bound = compute_bound(situation, arrivals, rates_mbit, find_fastest_s(work, situation.model) / machines.share)
+        server_s = SERVER_S * count_probes(work, situation.model) / count_probes(work, "classifier")
+        bound = compute_bound(situation, arrivals, rates_mbit, server_s)
         return SiteRun(name, row, seed, bound, play(machines, system, situation, arrivals, rates_mbit))
 
     needs_training = names[-1] == "drlctl-trained"
@@ -111,7 +110,7 @@ def main() -> None:
     (work / "runs").mkdir(parents=True, exist_ok=True)
     prepare_inputs(work, given.photos, {name: file for name in ("classifier", "detector") if (file := getattr(given, name))})
     with ExitStack() as stack:
-        machines = Machines(stack, work, has_quotas=not given.short)
+        machines = Machines(stack, work, 0.0 if given.short else choose_speed(count_probes(work, "classifier")))
         for names in ([*RIVALS, "drlctl"], ["drlctl-trained"], [*LOSSY]):
             run_systems(names, machines, given)
     runs = [run for run in read_runs(work / "runs") if run.seed in given.seeds]

@@ -8,14 +8,15 @@ import shutil
 import subprocess
 import sys
 import timeit
-from functools import cache
 from pathlib import Path
+from statistics import median
 from types import SimpleNamespace
 
 from onnxruntime import quantization
 from PIL import Image
 
 from benchmarks.busy_site.machines import make_environment
+from benchmarks.busy_site.quotas import time_probe
 from benchmarks.busy_site.rival import PlainModel
 from drlctl.runtime.pictures import find_all_pictures
 
@@ -72,19 +73,11 @@ def add_model(work: Path, name: str, file: Path) -> None:
     (work / f"{name}.json").write_text(json.dumps(answers))
 
 
-_load_model = cache(PlainModel)
-
-
-def time_model(work: Path, name: str, num_runs: int) -> list[float]:
-    """Times for a small picture on the present core."""
-    model = _load_model(work / f"{name}.onnx")
-    picture = (work / "small" / "0.jpg").read_bytes()
-    return timeit.repeat(lambda: model.answer(picture), number=1, repeat=num_runs)
-
-
-def find_fastest_s(work: Path, name: str) -> float:
-    """The least time of a model on this host.  The folder keeps the times, so that all bounds use the same one."""
-    kept = work / f"{name}.seconds"
+def count_probes(work: Path, name: str) -> float:
+    """The time of a model for a small picture, in probes (quotas.py).  The folder keeps it, so that all runs have the same speeds."""
+    kept = work / f"{name}.probes"
     if not kept.exists():
-        kept.write_text(json.dumps(time_model(work, name, 200)))
-    return float(min(json.loads(kept.read_text())))
+        model = PlainModel(work / f"{name}.onnx")
+        picture = (work / "small" / "0.jpg").read_bytes()
+        kept.write_text(str(median(timeit.timeit(lambda: model.answer(picture), number=1) / time_probe() for _ in range(100))))
+    return float(kept.read_text())

@@ -5,6 +5,7 @@ The first server has the last core of this host.  The other machines, the links 
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import subprocess
@@ -17,11 +18,11 @@ from pathlib import Path
 
 import psutil
 
+from benchmarks.busy_site.quotas import keep_speeds, set_quota
 from benchmarks.busy_site.situations import SPEEDS
 from benchmarks.network import Network
 
 CGROUPS = Path("/sys/fs/cgroup")
-PERIOD_US = 10_000
 START_S = 300.0
 
 
@@ -34,55 +35,60 @@ def make_environment(home: Path) -> dict[str, str]:
 class Machines:
     """Starts and signals processes.  `stack` ends everything."""
 
-    def __init__(self, stack: ExitStack, work: Path, *, has_quotas: bool) -> None:
+    def __init__(self, stack: ExitStack, work: Path, probes_per_s: float) -> None:
+        """`probes_per_s`: the speed of the first server (quotas.py); 0 for no quotas."""
         self.work = work
-        self.share = 1.0
-        """The first server's part of a core."""
-        self.has_quotas = has_quotas
+        self.has_quotas = probes_per_s > 0
+        self._probes_per_s = probes_per_s
+        self._keepers: list[multiprocessing.process.BaseProcess] = []
         self.cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, self.cores[:1])
         self._groups: dict[str, Path] = {}
         self._processes: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
-        for name in SPEEDS if has_quotas else ():
+        for name in SPEEDS if self.has_quotas else ():
             root = CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS
             self._groups[name] = root / f"busy-site-{os.getpid()}-{name}"
             self._groups[name].mkdir()
             stack.callback(self._remove_group, self._groups[name])
         self.network = Network(stack)
         stack.callback(self.stop, *SPEEDS)
+        stack.callback(self.lift_quotas)
 
     def _remove_group(self, group: Path) -> None:
         self.wait_until(lambda: not (group / "cgroup.procs").read_text(), f"the end of the processes in {group}")
         group.rmdir()
 
-    def set_quotas(self, *, in_force: bool) -> None:
-        """Without quotas, machines are installed faster."""
+    def enforce_quotas(self) -> None:
+        """Keep each machine at its speed from now on."""
+        if self._keepers:
+            return
+        by_core: dict[int, dict[Path, float]] = defaultdict(dict)
         for name, group in self._groups.items():
-            quota_us = round(PERIOD_US * SPEEDS[name] * self.share) if in_force else PERIOD_US
-            if (group / "cpu.max").exists():
-                (group / "cpu.max").write_text(f"{quota_us} {PERIOD_US}")
-            else:
-                (group / "cpu.cfs_period_us").write_text(str(PERIOD_US))
-                (group / "cpu.cfs_quota_us").write_text(str(quota_us))
+            by_core[self._find_core(name)][group] = SPEEDS[name] * self._probes_per_s
+        for core, speeds in by_core.items():
+            self._keepers.append(multiprocessing.get_context("fork").Process(target=keep_speeds, args=(core, speeds)))
+            self._keepers[-1].start()
 
-    @contextmanager
-    def use_server_core(self) -> Iterator[None]:
-        """Move this thread to the first server's core during the block."""
-        os.sched_setaffinity(0, self.cores[-1:])
-        try:
-            yield
-        finally:
-            os.sched_setaffinity(0, self.cores[:1])
+    def lift_quotas(self) -> None:
+        """Without quotas, machines are installed faster."""
+        while self._keepers:
+            keeper = self._keepers.pop()
+            keeper.kill()
+            keeper.join()
+        for group in self._groups.values():
+            set_quota(group, 1.0)
+
+    def _find_core(self, name: str) -> int:
+        return self.cores[-1 if name == "first" else 0]
 
     def start(self, name: str, *command: object, is_read: bool = False) -> subprocess.Popen[bytes]:
         """Start a process, whose output goes into the machine's log unless it `is_read`."""
-        core = self.cores[-1 if name == "first" else 0]
         host = "device" if name.startswith("camera") else "edge"
         enter = f"echo $$ > {self._groups[name]}/cgroup.procs; " if self._groups else ""
         home = self.work / name
         with (self.work / f"{name}.log").open("ab") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE if is_read else log, "stderr": log}
-            line = ("sh", "-ec", enter + 'exec "$@"', "-", "taskset", "-c", core, *command)
+            line = ("sh", "-ec", enter + 'exec "$@"', "-", "taskset", "-c", self._find_core(name), *command)
             process = self.network.spawn(host, *line, env=make_environment(home), cwd=home, **streams)
         self._processes[name].append(process)
         return process

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import time
-import timeit
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -44,8 +42,6 @@ class Played(msgspec.Struct):
     up_bytes: int
     down_bytes: int
     steal: float
-    probe_s: float
-    """Mean processor time of a fixed computation on the first server's core.  It shows if a shared host was slower in this run."""
 
 
 def is_same(answer: Answer, expected: Answer) -> bool:
@@ -69,28 +65,13 @@ def play(machines: Machines, system: System, situation: Situation, arrivals: Seq
     first = [Arrival(0.6 * index, device, arrivals[0].picture) for index in range(4) for device in range(situation.num_devices)]
     asyncio.run(send_all(system, situation, first, [], answers))
 
-    probes_s: list[float] = []
     changes = list(plan_changes(machines, system, situation, rates_mbit))
-    changes += [(at_s, lambda: probes_s.append(probe_core(machines))) for at_s in range(int(arrivals[-1].at_s) + 1)]
     meter = StealMeter()
     before = psutil.net_io_counters(pernic=True)["far"]
     replies = asyncio.run(send_all(system, situation, arrivals, changes, answers))
     after = psutil.net_io_counters(pernic=True)["far"]
     network.shell("modem", "tc qdisc del dev near root")
-    return Played(
-        replies,
-        after.bytes_sent - before.bytes_sent,
-        after.bytes_recv - before.bytes_recv,
-        meter.fraction() or 0.0,
-        float(np.mean(probes_s)),
-    )
-
-
-def probe_core(machines: Machines) -> float:
-    """The seconds of a matrix product on the first server's core."""
-    matrix = np.ones((256, 256), np.float32)
-    with machines.use_server_core():
-        return min(timeit.repeat(lambda: matrix @ matrix, timer=time.thread_time, number=1, repeat=2))
+    return Played(replies, after.bytes_sent - before.bytes_sent, after.bytes_recv - before.bytes_recv, meter.fraction() or 0.0)
 
 
 def plan_changes(machines: Machines, system: System, situation: Situation, rates_mbit: Sequence[float]) -> Iterator[Change]:

@@ -38,8 +38,8 @@ class SiteRun(msgspec.Struct):
         up_kb, down_kb = (num_bytes / len(played.replies) / 1e3 for num_bytes in (played.up_bytes, played.down_bytes))
         return (
             f"{self.system}, {self.situation}, seed {self.seed}: {self.count_right():.1f} % of at most {100 * self.bound:.1f},"
-            f" {num_changed} changed, {self.find_median_ms():.0f} ms, {up_kb:.1f} kB up, {down_kb:.1f} down, steal {played.steal:.1%},"
-            f" probe {played.probe_s * 1e6:.0f} us" + (f", predicted {self.predicted:.1f} %" if self.predicted is not None else "")
+            f" {num_changed} changed, {self.find_median_ms():.0f} ms, {up_kb:.1f} kB up, {down_kb:.1f} down, steal {played.steal:.1%}"
+            + (f", predicted {self.predicted:.1f} %" if self.predicted is not None else "")
         )
 
 

@@ -73,7 +73,7 @@ class RivalSystem:
 
     def deploy(self, situation: Situation) -> None:
         machines = self._machines
-        machines.set_quotas(in_force=False)
+        machines.lift_quotas()
         for server in situation.servers:
             self.start_server(server, situation)
         for device in situation.devices:
@@ -90,7 +90,7 @@ class RivalSystem:
             wait_for_answer(machines, make_url(RIVAL_PORTS[server], situation.model, f"http://{self._host}"))
         for device in situation.devices:
             wait_for_answer(machines, make_url(RIVAL_PORTS[device], situation.model), b'"first"')
-        machines.set_quotas(in_force=True)
+        machines.enforce_quotas()
 
     def start_server(self, name: str, situation: Situation) -> None:
         self._start(name, situation, RIVAL_PORTS[name], QUEUES[name])
@@ -132,7 +132,7 @@ class DrlctlSystem:
     def deploy(self, situation: Situation) -> None:
         """Machines join and leave as the situation needs.  Another model gets a new site."""
         machines = self._machines
-        machines.set_quotas(in_force=True)  # nodes measure their speed when they start
+        machines.enforce_quotas()  # nodes measure their speed when they start
         if situation.model != self._model:
             self._init(situation.model)
         wanted = [*situation.servers[1:], *situation.devices]

@@ -43,7 +43,7 @@ def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path)
 def test_a_rival_that_played_one_row_does_not_hide_the_others(capsys: pytest.CaptureFixture[str]) -> None:
     def make_run(system: str, situation: str, num_in_time: int) -> SiteRun:
         replies = [Reply(0.0, 0.1, index < num_in_time, True, None) for index in range(10)]
-        return SiteRun(system, situation, 1, 1.0, Played(replies, 0, 0, 0.0, 0.0))
+        return SiteRun(system, situation, 1, 1.0, Played(replies, 0, 0, 0.0))
 
     over = [make_run("drlctl", "over", 5), make_run("haproxy", "over", 7)]
     print_verdict([*over, make_run("drlctl", "mobile", 9), make_run("haproxy", "mobile", 6), make_run("script", "mobile", 8)])
