@@ -42,13 +42,25 @@ class Arrival(NamedTuple):
     picture: Path
 
 
+class Tuning(NamedTuple):
+    """The limits of the HAProxy on one device.
+
+    Those of the busy rows without outages did best of up to 32 sets in a queueing model of the row, with other seeds than the results have.
+    """
+
+    on_server: int = 6
+    """Most requests at once on the first server.  A slower one gets fewer."""
+    on_device: int = 1
+    queue_ms: int = 350
+    """Longest wait for one of these places."""
+
+
 class Situation(NamedTuple):
     """One row of the comparison."""
 
     duration_s: float
     rate_per_s: float
-    room: int = 6
-    """For the tuned HAProxy: the requests of one device that the first server and its link finish in 0.6 s, or in a burst."""
+    tuning: Tuning = Tuning()
     uplink_mbit: float | None = 100.0
     """None: a measured trace."""
     round_trip_s: float = 0.002
@@ -84,16 +96,16 @@ class Situation(NamedTuple):
 
 SITUATIONS = {
     "quiet": Situation(15, 3),
-    "near": Situation(25, 10),
-    "over": Situation(25, 16),
-    "bursts": Situation(15, 4.8, room=8, burst=12),
-    "mobile": Situation(40, 4, room=3, uplink_mbit=None, round_trip_s=0.05),
-    "thin": Situation(20, 4, room=1, uplink_mbit=1.5, round_trip_s=0.05, pictures="large"),
-    "noisy": Situation(32, 5, room=2, faults=(Fault("shared", 2, 12, 2), Fault("shared", 16, 21, 9))),
-    "faults": Situation(30, 4, room=2, faults=(Fault("frozen", 3, 8), Fault("killed", 14, 16))),
+    "near": Situation(25, 10, Tuning(5, 1, 500)),
+    "over": Situation(25, 16, Tuning(5, 1, 350)),
+    "bursts": Situation(15, 4.8, Tuning(8, 2, 350), burst=12),
+    "mobile": Situation(40, 4, Tuning(3, 1, 450), uplink_mbit=None, round_trip_s=0.05),
+    "thin": Situation(20, 4, Tuning(1, 2, 100), uplink_mbit=1.5, round_trip_s=0.05, pictures="large"),
+    "noisy": Situation(32, 5, Tuning(1, 1, 500), faults=(Fault("shared", 2, 12, 2), Fault("shared", 16, 21, 9))),
+    "faults": Situation(30, 4, Tuning(2, 1, 450), faults=(Fault("frozen", 3, 8), Fault("killed", 14, 16))),
     "two-servers": Situation(20, 15, servers=("first", "second")),
-    "three-devices": Situation(20, 16, room=2, num_devices=3),
-    "detector": Situation(15, 4, room=5, uplink_mbit=1000, round_trip_s=0.001, pictures="scenes", model="detector"),
+    "three-devices": Situation(20, 16, Tuning(1, 1, 500), num_devices=3),
+    "detector": Situation(15, 4, Tuning(5, 1, 200), uplink_mbit=1000, round_trip_s=0.001, pictures="scenes", model="detector"),
 }
 
 

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.busy_site.machines import Machines
-from benchmarks.busy_site.situations import DEADLINE_S, SPEEDS, Situation
+from benchmarks.busy_site.situations import DEADLINE_S, SPEEDS, Situation, Tuning
 from drlctl.controller.recorder import read_by_device
 from drlctl.site.folder import get_measured_dir
 from drlctl.workflows.training.measured_site import FEWEST_REQUESTS
@@ -21,7 +21,7 @@ PORTS = {name: 8000 + 10 * index for index, name in enumerate(SPEEDS)}
 RIVAL_PORTS = {name: port + 100 for name, port in PORTS.items()}
 QUEUES = {"first": 9, "second": 4}
 """Requests that a plain server finishes within the deadline.  A device finishes two."""
-USUAL_ROOM = 4
+USUAL_TUNING = Tuning(4, 1, 450)
 HAPROXY = """global
   nbthread 1
   maxconn 200
@@ -104,15 +104,15 @@ class RivalSystem:
         """The device takes what the servers have no room for.  Tuned for a steady site, HAProxy never gives up on a server."""
         work = self._machines.work
         is_tuned = self._name == "haproxy-tuned"
-        room = situation.room if is_tuned else USUAL_ROOM
+        tuning = situation.tuning if is_tuned else USUAL_TUNING
         is_patient = is_tuned and situation.uplink_mbit is not None and all(fault.kind == "shared" for fault in situation.faults)
-        server_ms, queue_ms = (2000, 200) if is_patient else (550, 450)
-        lines = [HAPROXY.format(port=RIVAL_PORTS[device], server_ms=server_ms, queue_ms=queue_ms)]
+        server_ms = 2000 if is_patient else 550
+        lines = [HAPROXY.format(port=RIVAL_PORTS[device], server_ms=server_ms, queue_ms=tuning.queue_ms)]
         for name in situation.servers:
             check = "" if is_patient else f"check port {RIVAL_PORTS[name]} inter 500ms fastinter 250ms fall 2 rise 1"
-            limit = round(room * SPEEDS[name])
+            limit = round(tuning.on_server * SPEEDS[name])
             lines.append(f"  server {name} {self._host}:{RIVAL_PORTS[name] + 1} ssl ca-file {work}/tls.pem maxconn {limit} {check}")
-        lines.append(f"  server device 127.0.0.1:{RIVAL_PORTS[device] + 2} maxconn 1\n")
+        lines.append(f"  server device 127.0.0.1:{RIVAL_PORTS[device] + 2} maxconn {tuning.on_device}\n")
         path = work / f"{device}.cfg"
         path.write_text("\n".join(lines))
         return path
