@@ -304,7 +304,8 @@ class Supervisor:
             if origin is None:
                 self.history.add(device.name, ended, shown_cost)
                 continue
-            self._metrics.decisions.count(ended.decided_by, origin.reason)
+            if ended.decision is not None:
+                self._metrics.decisions.count(ended.decided_by, origin.reason)
             observation = origin.observation
             speeds = read_reported_speeds(report.nodes, observation.version)
             policy = loaded.find_policy(origin)

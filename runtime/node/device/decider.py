@@ -8,7 +8,7 @@ The device's state machine (machine.py) calls `decide`, and carries out the resu
 `record_outcome`. `tick` then collects the ended requests into a DeviceReport (runtime/protocol/reports/feedback.py), for the policies
 and the controller. The requests of episodes are not reported.
 
-A request's `origin` keeps the observation and the reason behind its decision. It is None if the request never came to `decide`.
+A request's `origin` keeps the observation and the reason behind its decision. It is None if the request was never observed.
 There are three budgets: the time for a client's decision (`budget_s`), the retries, and the bytes of the traffic goal (`_fit_budget`).
 """
 
@@ -140,6 +140,13 @@ class Decider:
             return [self._fall_back(request, "no_policy")]
         heapq.heappush(self._timeouts, (at_s + self._budget_s, task.request_id))
         return [Send(target="down", peer=client, message=observation)]
+
+    def leave_undecided(self, request: DeviceRequest, observation: Observation, at_s: float) -> None:
+        """Give an origin to a request for which no machine had room, so that trials and the site's records count its miss."""
+        self._node.counters["refused_wait"] += 1
+        request.asked_at_s = at_s
+        digest = request.policy.digest if request.policy is not None else ""
+        request.origin = DecisionOrigin(observation=observation, reason="refused", digest=digest, turn=request.turn)
 
     def _ask_policy(self, request: DeviceRequest, observation: Observation, policy: DevicePolicy) -> Chosen:
         policy.fallback.follow(self._node.speeds)

@@ -101,7 +101,7 @@ class Hedging:
         if task.unsure is not None and task.decision is not None:
             return _decide_on_device(task.hosted.manifest, task.decision.variant, 0)
         wait_s = self._node.scheduler.estimate_wait_s(task.tenant, at_s)
-        return self._get_backups(task.hosted)[choose_backup(self._estimate_times_s(task.hosted), wait_s, task.expires_at_s - at_s)]
+        return self.get_backups(task.hosted)[choose_backup(self._estimate_times_s(task.hosted), wait_s, task.expires_at_s - at_s)]
 
     def has_time(self, task: Task, at_s: float) -> bool:
         """Whether the device could still answer a request itself."""
@@ -115,11 +115,8 @@ class Hedging:
             return at_s + self._estimate_times_s(task.hosted)[-1] <= task.expires_at_s
         return self.has_time(task, at_s)
 
-    def would_admit(self, task: Task, at_s: float) -> bool:
-        """Whether the device's queue would accept the request with its fastest allowed decision."""
-        return self._node.scheduler.would_admit(task, self._get_backups(task.hosted)[-1], at_s)
-
-    def _get_backups(self, hosted: HostedModel) -> tuple[Decision, ...]:
+    def get_backups(self, hosted: HostedModel) -> tuple[Decision, ...]:
+        """The model's backups under its present allowance, the fastest last."""
         allowance = hosted.allowance
         if (hosted.key, allowance) not in self._backups:
             self._backups[hosted.key, allowance] = list_backup_decisions(hosted.manifest, allowance)
@@ -128,7 +125,7 @@ class Hedging:
     def _estimate_times_s(self, hosted: HostedModel) -> list[float]:
         """Seconds of each backup at the device's recent speed. The fastest is the last."""
         scheduler = self._node.scheduler
-        return [scheduler.pace.last * scheduler.estimate_s(hosted, decision) for decision in self._get_backups(hosted)]
+        return [scheduler.pace.last * scheduler.estimate_s(hosted, decision) for decision in self.get_backups(hosted)]
 
     def watch_sent(self, request: DeviceRequest, at_s: float) -> None:
         """Start to watch a request that was sent on the uplink. A request that came with its client's decision is not hedged."""

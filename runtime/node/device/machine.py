@@ -4,7 +4,7 @@
                              ^------------ Lost ------------+
                                            Hedging ---------^  if the answer from above is overdue
 
-During an outage, a request may first stay in the WaitingRoom. A refused one may stay on Standby, and be decided again.
+While all machines are full or away, a request stays in the WaitingRoom: before its decision, and once more after a refusal.
 
 With a filter or a cache, the input is inspected first. If the frame filter skips a frame, the device answers
 at once. The device looks in the result cache after the decision, because the decision is part of the key.
@@ -44,12 +44,12 @@ from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.observer import Observer
 from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, is_well_formed, read_answer, read_objects
 from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.node.device.standby import Refused, Standby
-from drlctl.runtime.node.device.waiting import WaitingRoom
+from drlctl.runtime.node.device.waiting import WaitingRequest, WaitingRoom
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import (
     Announced,
     Computed,
+    ComputedBatch,
     ConnectionChanged,
     Event,
     Inspected,
@@ -70,6 +70,7 @@ from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 Effects = Sequence[Effect | Chosen]
+REFUSALS = ("overload", "deadline")
 
 
 class ObservedJob(Protocol):
@@ -80,6 +81,13 @@ class ObservedJob(Protocol):
 
     def set_tau(self, tau: int, at_s: float) -> list[Instruction]:
         """Apply the `tau` of a decision to the training job."""
+
+
+def _may_make_room(event: Event) -> bool:
+    """Whether the event can show that a machine has room for a waiting request."""
+    if isinstance(event, Received):
+        return isinstance(event.message, messages.Result | messages.Pong)
+    return isinstance(event, Computed | ComputedBatch)
 
 
 class DeviceMachine:
@@ -121,7 +129,6 @@ class DeviceMachine:
         )
         self.hedging = Hedging(node, self.requests, hedges=topology.hedge)
         self._waiting = WaitingRoom(node, self.requests, self.hedging)
-        self._standby = Standby(node, self.requests)
         self.outcomes = Outcomes(node, topology.compute_power, self._radio)
 
     def handle(self, event: Event) -> list[Instruction]:
@@ -138,10 +145,10 @@ class DeviceMachine:
             out += self._act(effects, event.at_s)
             while (overdue := self.hedging.take_overdue(event.at_s)) is not None:
                 out += self._act([self._hedge(overdue, event.at_s)], event.at_s)
-            while (waiting := self._waiting.take(event.at_s)) is not None:
-                out += self._act(self._decide(waiting, event.at_s), event.at_s)
-            while (found := self._standby.find_next(event.at_s)) is not None:
-                out += self._act(self._end_standby(*found, event.at_s), event.at_s)
+            if _may_make_room(event) or event.at_s >= self._waiting.next_tick_at_s:
+                # The device is usually the slowest machine, so it gets the request with the most time.
+                for waiting, has_room in self._waiting.take_all(event.at_s, newest_first=isinstance(event, Computed)):
+                    out += self._act(self._end_wait(waiting, has_room, event.at_s), event.at_s)
             if (audit := self._auditor.take_next(self.observer.sizes, event.at_s)) is not None:
                 self.requests[audit.task.request_id] = audit
                 out += self._act(self._decide(audit, event.at_s), event.at_s)
@@ -151,7 +158,7 @@ class DeviceMachine:
             out += node.on_fault(event, exc)
             for request_id in self.requests.keys() - node.pipeline.tasks.keys():  # their tasks ended in the same event
                 del self.requests[request_id]
-                self._standby.forget(request_id)
+                self._waiting.forget(request_id)
         return out
 
     def _on_event(self, event: Event) -> Effects:
@@ -280,7 +287,7 @@ class DeviceMachine:
         inspection = self.intake.plan_inspection(request)
         if inspection is not None:
             return [inspection]
-        return self._decide(request, event.at_s)
+        return self._decide_or_wait(request, event.at_s)
 
     def _find_next_version(self, submit: Submit) -> str:
         """The version of the model to which the client should change; empty if it need not change."""
@@ -298,8 +305,17 @@ class DeviceMachine:
         request = self.requests[task.request_id]
         last = self.intake.skip(request, event)
         if last is None:
-            return self._decide(request, event.at_s)
+            return self._decide_or_wait(request, event.at_s)
         return [self._answer(request, "ok", "", event.at_s, last, last.outputs if request.submit.with_output else NO_PAYLOAD)]
+
+    def _may_wait(self, request: DeviceRequest) -> bool:
+        return request.is_of_application and self.hedging.hedges and request.submit.decision is None
+
+    def _decide_or_wait(self, request: DeviceRequest, at_s: float) -> Effects:
+        """With a cache, the decision comes first, because a cached answer needs no room."""
+        if self._may_wait(request) and not self.node.cache.in_use and self._waiting.keep(request, at_s):
+            return []
+        return self._decide(request, at_s)
 
     def _decide(self, request: DeviceRequest, at_s: float) -> Effects:
         """Get a decision. The request continues in `_carry_out`: at once, or when the client has answered."""
@@ -307,11 +323,12 @@ class DeviceMachine:
             request.asked_at_s = at_s
             self.observer.routes.choose_unseen(request, at_s)
             return [Chosen(request, request.submit.decision, "client")]
-        if request.is_of_application and self.hedging.hedges and self._waiting.keep(request, at_s):
-            return []
+        return self.decider.decide(request, self._observe(request, at_s), at_s)
+
+    def _observe(self, request: DeviceRequest, at_s: float) -> messages.Observation:
         observation = self.observer.observe(request, self.job.view(at_s), at_s)
         self.observer.update_trends(observation, at_s)
-        return self.decider.decide(request, observation, at_s)
+        return observation
 
     def _carry_out(self, chosen: Chosen, at_s: float) -> Effects:
         """Act on a decision: take its route, then answer from the cache, or start the request, or hold it back if it would be late."""
@@ -341,29 +358,33 @@ class DeviceMachine:
         return [*tau, pipeline.withhold(task, refusal)]
 
     def _on_failed(self, failed: Failed, at_s: float) -> Effects:
-        """End a request. One that has waited too long for the device goes back to its policy once, because a server may have time."""
+        """End a request. After its first refusal it may wait for room, or go back to its policy if the device's queue has dropped it."""
         task = failed.task
         request = self.requests[task.request_id]
-        is_dropped = task.state == "queued" and request.decided_at_s < at_s < task.expires_at_s
-        if request.is_of_application and self.hedging.hedges and request.submit.decision is None:
-            if is_dropped and not request.num_losses:
-                return self._decide_again(request, at_s)
-            if self._standby.keep(request, failed, at_s):
+        if failed.status in REFUSALS and self._may_wait(request) and not request.was_refused and request.overdue is None:
+            request.was_refused = True
+            if self._waiting.keep(request, at_s, failed):
                 return []
+            if task.state == "queued" and request.decided_at_s < at_s < task.expires_at_s:
+                return self._decide_again(request, at_s)
         return [self._answer(request, failed.status, failed.message, at_s)]
 
-    def _end_standby(self, refused: Refused, has_time: bool, at_s: float) -> Effects:
-        task = refused.request.task
-        self._standby.forget(task.request_id)
-        request = self.requests[task.request_id]
-        if has_time and self.decider.spend_retry(request):
-            request.failed_on = ()
-            return self._decide_again(request, at_s)
-        self.node.pipeline.remove(task)
-        return [self._answer(refused.request, refused.failed.status, refused.failed.message, at_s)]
+    def _end_wait(self, waiting: WaitingRequest, has_room: bool, at_s: float) -> Effects:
+        """Decide a request that has waited, or refuse it."""
+        request, refusal, _ = waiting
+        if has_room and refusal is None:
+            return self._decide(request, at_s)
+        if has_room and self.decider.spend_retry(request):
+            return self._decide_again(self.requests[request.task.request_id], at_s)
+        self.node.pipeline.remove(request.task)
+        if refusal is not None:
+            return [self._answer(request, refusal.status, refusal.message, at_s)]
+        self.decider.leave_undecided(request, self._observe(request, at_s), at_s)
+        return [self._answer(request, "overload", "no machine had room for the request in time", at_s)]
 
     def _decide_again(self, request: DeviceRequest, at_s: float) -> Effects:
         self.node.counters["decided_again"] += 1
+        request.failed_on = ()
         self._begin_again(request, at_s)
         self.node.pipeline.hold(request.task)
         return self._decide(request, at_s)
@@ -388,7 +409,7 @@ class DeviceMachine:
     def _try_elsewhere(self, request: DeviceRequest, status: Status, at_s: float) -> Chosen | None:
         """Decide a request again, for another server or for the device. None if its client has decided it, or nobody can answer in time."""
         task = request.task
-        is_refused = status in ("overload", "deadline")
+        is_refused = status in REFUSALS
         if request.submit.decision is not None or at_s >= task.expires_at_s or (is_refused and not self.hedging.hedges):
             return None
         reason: Reason = "peer_lost"
@@ -474,7 +495,7 @@ class DeviceMachine:
         task = request.task
         del self.requests[task.request_id]
         self.hedging.stop_watching(request)
-        self._standby.forget(task.request_id)
+        self._waiting.forget(task.request_id)
         self._used_at_s = at_s
         outcome = self.outcomes.record_end(request, status, message, answer, self._find_next_version(request.submit), at_s)
         if task.decision is not None:
@@ -576,8 +597,7 @@ class DeviceMachine:
     @property
     def next_tick_at_s(self) -> float:
         """When a Tick is due."""
-        waiting_until_s = min(self._waiting.next_tick_at_s, self._standby.next_tick_at_s)
-        return min(self.decider.next_tick_at_s, self.hedging.next_tick_at_s, waiting_until_s, self.node.next_tick_at_s)
+        return min(self.decider.next_tick_at_s, self.hedging.next_tick_at_s, self._waiting.next_tick_at_s, self.node.next_tick_at_s)
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status, with the ended requests and the edges. `request_id`: the id of the status query."""

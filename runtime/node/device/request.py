@@ -60,9 +60,9 @@ class DeviceRequest:
     num_losses: int = 0
     """How often a tier above has lost, refused or failed it, or was overdue."""
     failed_on: tuple[tuple[bytes, Tier], ...] = ()
-    """The route and the tier of each refusal or error. The request goes there again only if it stands by."""
-    has_stood_by: bool = False
-    """Whether it has stood by: it has waited after a refusal for the server to run out of work (standby.py)."""
+    """The route and the tier of each refusal or error. The request goes there again only after it has waited for room."""
+    was_refused: bool = False
+    """Whether all its ways were refused once. It may then wait for room (waiting.py), and the next refusal is final."""
     first_decision: Decision | None = None
     """The request's first decision, if it was decided again; else None."""
     hedge_at_s: float = math.inf

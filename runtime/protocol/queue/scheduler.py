@@ -87,11 +87,6 @@ class Scheduler:
             key=self._make_batch_key(manifest, run),
         )
 
-    def would_admit(self, task: Task, decision: Decision, at_s: float) -> bool:
-        """Whether admission control expects this node's stages to end in time."""
-        lane = self._identity.tenancy.choose_lane(task.tenant)
-        return self._queue.refuse_if_late(lane, self.estimate_s(task.hosted, decision), task.expires_at_s, at_s) is None
-
     def count_passing(self, task: Task, at_s: float) -> Refusal | None:
         """Count a request without stages on this node towards its tenant's rate limit. Returns None if it may pass."""
         return self._queue.count_passing(self._identity.tenancy.choose_lane(task.tenant), at_s)

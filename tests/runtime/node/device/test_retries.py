@@ -10,9 +10,23 @@ from msgspec.structs import replace
 from drlctl.runtime.inference.tenancy import TenancyConfig
 from drlctl.runtime.messages import Ack, Decision, Failure, NodeTelemetry, Observation, Pong, Result, Span, Status
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.device.waiting import MAX_WAITING
 from drlctl.runtime.protocol.events import ConnectionChanged, Instruction
 from tests.runtime.node.device.test_hedging import ON_DEVICE, TO_EDGE, outcome_in
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_identity, pass_time, received, runs, sent, submit
+from tests.runtime.node.device.test_policies import FixedPolicy
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    make_device,
+    make_identity,
+    pass_time,
+    received,
+    runs,
+    sent,
+    submit,
+    tick,
+)
 
 
 def offload(observation: Observation) -> Decision:
@@ -117,23 +131,20 @@ def test_without_a_recent_pace_only_an_idle_device_accepts_what_seems_too_late()
     assert outcome_in(device.handle(submit(2, 1.0, ON_DEVICE, deadline_s=0.05))).status == "overload"
 
 
-def make_device_in_a_burst(num_refused: int = 1) -> tuple[DeviceMachine, list[Instruction]]:
-    """The edge has requests 1 and 2, and refuses the later ones, for which the device is too slow.  Their deadline is at 1.02 s."""
+def make_device_in_a_burst() -> tuple[DeviceMachine, list[Instruction]]:
+    """The edge has requests 1 and 2, and refuses request 3, for which the device is too slow.  Its deadline is at 1.02 s."""
     device = make_device(fallback=offload, max_in_flight=16)
     device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge"),)), at_s=0.9, source="up"))
     for request_id in (1, 2):
         device.handle(submit(request_id, 1.0))
-    out = []
-    for request_id in range(3, 3 + num_refused):
-        assert sent(device.handle(submit(request_id, 1.0, deadline_s=0.02)), "up")
-        out += answer(device, request_id, "overload", 1.0)
-    return device, out
+    assert sent(device.handle(submit(3, 1.0, deadline_s=0.02)), "up")
+    return device, answer(device, 3, "overload", 1.0)
 
 
 @pytest.mark.parametrize("status", ["ok", "overload"])
 def test_a_refused_request_is_sent_once_more_when_the_edge_runs_out_of_work(status: Status) -> None:
     device, out = make_device_in_a_burst()
-    assert not out
+    assert not out + device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge"),)), at_s=1.001, source="up"))
     (work,) = sent(answer(device, 1, "ok", 1.005), "up")
     assert (work.request_id, work.budget_s) == (3, pytest.approx(0.015))
     outcome = outcome_in(answer(device, 3, status, 1.01))
@@ -148,16 +159,66 @@ def test_a_refusal_comes_before_the_deadline_if_the_edge_stays_busy() -> None:
     assert device.node.pipeline.usage.get_usage("").num_requests == 2
 
 
-def test_a_refusal_comes_with_the_last_answer_if_the_edge_has_the_work_of_others() -> None:
+def test_a_refused_request_is_not_sent_again_while_the_edge_has_the_work_of_others() -> None:
     device, _ = make_device_in_a_burst()
-    device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.5),)), at_s=1.001, source="up"))
-    out = answer(device, 1, "ok", 1.002) + answer(device, 2, "ok", 1.003)
-    assert [outcome.status for outcome in sent(out, "down")] == ["ok", "ok", "overload"]
+    out = device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.5),)), at_s=1.001, source="up"))
+    out += answer(device, 1, "ok", 1.002) + answer(device, 2, "ok", 1.003)
+    assert not sent(out, "up")
+    assert outcome_in(pass_time(device, 1.003, 1.03)).status == "overload"
 
 
-def test_only_the_last_four_refused_requests_stand_by() -> None:
-    _, out = make_device_in_a_burst(6)
-    assert [(outcome.request_id, outcome.status) for outcome in sent(out, "down")] == [(3, "overload"), (4, "overload")]
+def make_full_device(*above: NodeTelemetry) -> tuple[DeviceMachine, FixedPolicy]:
+    """The device and its edge each have three requests of 31 ms.  So neither has room for one with a deadline of 0.15 s."""
+    policy = FixedPolicy("a", TO_EDGE)
+    identity = replace(make_identity("device"), slowdowns_above=(1.0, 1.0))
+    device = make_device(policy=policy, controller=True, max_in_flight=100, identity=identity)
+    device.handle(received(Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", pace=1.0), *above)), at_s=0.9, source="up"))
+    for request_id, given in enumerate([TO_EDGE] * 3 + [ON_DEVICE] * 3):
+        device.handle(submit(request_id, 1.0, given))
+    return device, policy
+
+
+@pytest.mark.parametrize(("is_on_edge", "released"), [(True, 10), (False, 11)])
+def test_room_on_a_server_is_for_the_most_urgent_request_and_on_the_device_for_the_least(is_on_edge: bool, released: int) -> None:
+    device, policy = make_full_device()
+    assert not device.handle(submit(10, 1.0, deadline_s=0.14)) + device.handle(submit(11, 1.0, deadline_s=0.15))
+    assert policy.seen is None
+    if is_on_edge:
+        answer(device, 0, "ok", 1.001)
+    else:
+        policy.decision = ON_DEVICE
+        device.handle(computed(3, 1.0, 1.016, [LOGITS]))
+    assert [request_id for request_id in (10, 11) if device.requests[request_id].task.decision] == [released]
+
+
+def test_a_request_without_room_costs_no_decision_and_counts_against_its_policy() -> None:
+    device, policy = make_full_device()
+    device.handle(submit(10, 1.0, deadline_s=0.15))
+    out = pass_time(device, 1.0, 1.14)
+    outcome = outcome_in(out)
+    assert (outcome.status, outcome.decided_by, policy.seen) == ("overload", "nobody", None)
+    assert outcome.breakdown.total_s() == pytest.approx(0.135)
+    device.decider.report_at(1.14)
+    (report,) = sent(device.handle(tick(1.14)), "controller")
+    assert report.origins_by_id[10].digest == policy.digest
+    assert device.node.pipeline.usage.get_usage("").num_requests == 6
+
+
+def test_a_request_does_not_wait_beside_an_idle_cloud() -> None:
+    device, policy = make_full_device(NodeTelemetry(tier="cloud", pace=1.0))
+    policy.decision = decision((0, 0))
+    assert sent(device.handle(submit(10, 1.0, deadline_s=0.15)), "up")
+
+
+def test_a_request_does_not_wait_if_idle_machines_would_be_too_slow() -> None:
+    device, _ = make_full_device()
+    assert outcome_in(device.handle(submit(10, 1.0, deadline_s=0.02))).status == "deadline"
+
+
+def test_a_full_waiting_room_refuses_at_once() -> None:
+    device, _ = make_full_device()
+    out = [each for index in range(MAX_WAITING + 1) for each in device.handle(submit(10 + index, 1.0, deadline_s=0.06))]
+    assert (outcome_in(out).request_id, outcome_in(out).status) == (10 + MAX_WAITING, "overload")
 
 
 def make_cut_off_device(at_s: float) -> tuple[DeviceMachine, list[Instruction]]:
@@ -179,15 +240,22 @@ def test_a_request_waits_for_the_end_of_an_outage() -> None:
 def test_a_waiting_request_is_refused_before_its_deadline_and_at_once_in_a_long_outage() -> None:
     device, _ = make_cut_off_device(1.0)
     outcome = outcome_in(pass_time(device, 1.0, 1.1))
-    assert (outcome.status, outcome.latency_s) == ("deadline", pytest.approx(0.027))
+    assert (outcome.status, outcome.latency_s) == ("overload", pytest.approx(0.027))
     assert outcome_in(make_cut_off_device(40.0)[1]).status == "deadline"
+
+
+def test_in_an_outage_an_idle_device_tries_whether_it_has_become_faster() -> None:
+    device = make_device(fallback=offload)
+    device.node.scheduler.pace.assume(4.0)
+    device.handle(ConnectionChanged(source="up", change="closed", at_s=0.9))
+    assert runs(device.handle(submit(1, 1.0, deadline_s=0.1)))
 
 
 def test_a_short_deadline_does_not_wait_behind_a_longer_one() -> None:
     device, _ = make_cut_off_device(1.0)
     device.handle(submit(3, 1.0, deadline_s=0.01))
     outcome = outcome_in(pass_time(device, 1.0, 1.012))
-    assert (outcome.request_id, outcome.status, outcome.latency_s) == (3, "deadline", pytest.approx(0.009))
+    assert (outcome.request_id, outcome.status, outcome.latency_s) == (3, "overload", pytest.approx(0.009))
 
 
 def test_without_admission_control_the_device_queues_every_request_in_an_outage() -> None:
