@@ -27,10 +27,10 @@ STALL_S = 0.2
 """A server is away if it is lost, or if its acknowledgement is this late."""
 LONG_OUTAGE_S = 30.0
 """No request waits for a server that has been silent for longer."""
-ROOM_SLACK = 0.7
+ROOM_SLACK = 0.55
 """A machine has room if the wait there takes at most this share of the request's slack. Admission control allows more.
 
-It did best of 0.5, 0.7 and 0.9 in a simulation of the situations of benchmarks/busy_site."""
+With 0.7, the overloaded server of benchmarks/busy_site computed answers that came too late."""
 LAST_SHARE = 0.1
 """Share of its deadline that a request has left when it stops waiting at the latest."""
 MAX_WAITING = 32

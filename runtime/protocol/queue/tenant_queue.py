@@ -206,13 +206,10 @@ class TenantQueue:
         return None
 
     def _check_quota_and_time(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
+        """Apply the tenant's rate limit, and then admission control (runtime/protocol/admission.py)."""
         retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
         if retry_after_s > 0:
             return _refuse_over_quota(tenant, retry_after_s)
-        return self.refuse_if_late(tenant, expected_s, due_at_s, at_s)
-
-    def refuse_if_late(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
-        """Admission control (runtime/protocol/admission.py): a Refusal if the job is expected to end too late, else None."""
         objective_s = self._tenants[tenant].deadline_s
         left_s = min(due_at_s - at_s, math.inf if objective_s is None else objective_s)
         if left_s == math.inf or not self._admission:

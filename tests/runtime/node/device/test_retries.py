@@ -168,7 +168,7 @@ def test_a_refused_request_is_not_sent_again_while_the_edge_has_the_work_of_othe
 
 
 def make_full_device(*above: NodeTelemetry) -> tuple[DeviceMachine, FixedPolicy]:
-    """The device and its edge each have three requests of 31 ms.  So neither has room for one with a deadline of 0.15 s."""
+    """The device and its edge each have three requests of 31 ms.  So neither has room for one with a deadline of up to 0.18 s."""
     policy = FixedPolicy("a", TO_EDGE)
     identity = replace(make_identity("device"), slowdowns_above=(1.0, 1.0))
     device = make_device(policy=policy, controller=True, max_in_flight=100, identity=identity)
@@ -181,7 +181,7 @@ def make_full_device(*above: NodeTelemetry) -> tuple[DeviceMachine, FixedPolicy]
 @pytest.mark.parametrize(("is_on_edge", "released"), [(True, 10), (False, 11)])
 def test_room_on_a_server_is_for_the_most_urgent_request_and_on_the_device_for_the_least(is_on_edge: bool, released: int) -> None:
     device, policy = make_full_device()
-    assert not device.handle(submit(10, 1.0, deadline_s=0.14)) + device.handle(submit(11, 1.0, deadline_s=0.15))
+    assert not device.handle(submit(10, 1.0, deadline_s=0.16)) + device.handle(submit(11, 1.0, deadline_s=0.18))
     assert policy.seen is None
     if is_on_edge:
         answer(device, 0, "ok", 1.001)
