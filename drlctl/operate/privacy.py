@@ -19,7 +19,7 @@ from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress, scale_progress
+from drlctl.runtime.progress import Progress, divide_progress
 
 with needs_extra("train", "the attack network that measures privacy"):
     from drlctl.runtime.models.privacy.leakage import CutPrivacy, measure_privacy
@@ -102,7 +102,6 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
     own = splits["train"].array
     unseen = splits["test"].array
     privacy: Privacy = {}
-    for number, variant in enumerate(manifest.variants):
-        part = scale_progress(progress, number / len(manifest.variants), (number + 1) / len(manifest.variants))
+    for variant, part in divide_progress(progress, manifest.variants):
         privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, part)
     return Attacked(unseen=unseen, privacy=privacy)

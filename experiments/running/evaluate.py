@@ -23,7 +23,7 @@ from drlctl.experiments.running.rollout import EvaluatedPolicy, run_on_all_devic
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.keep_awake import keep_host_awake
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
-from drlctl.runtime.progress import Progress, ignore_progress, scale_progress
+from drlctl.runtime.progress import Progress, divide_progress, ignore_progress, scale_progress
 
 logger = logging.getLogger(__name__)
 
@@ -202,8 +202,8 @@ def run_turns(
 
     with keep_host_awake(keep_awake if any(turn.runner.system_kind == "live" for turn in turns) else False) as awake:
         try:
-            for index, turn in enumerate(turns):
-                first = turn.runner.run(turn, scale_progress(progress, index / len(turns), (index + 1) / len(turns)), awake=awake)
+            for turn, part in divide_progress(progress, turns):
+                first = turn.runner.run(turn, part, awake=awake)
                 if isinstance(first, str):
                     failures.append(EpisodeFailure(policy=turn.name, seed=turn.seed, error=first))
                 elif max_repeats and is_disturbed(_get_steal(first)):

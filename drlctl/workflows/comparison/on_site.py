@@ -33,7 +33,7 @@ from drlctl.policy.choosers import name_chooser
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.progress import Progress, scale_progress
 from drlctl.site.devices import SiteDevice
 from drlctl.workflows.comparison.evaluation import override_evaluation
 from drlctl.workflows.comparison.matchup import find_heuristics, make_record_sources
@@ -82,6 +82,8 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
     if bundle is None and site.policy.chooser:
         subject = _find_chooser(site.policy.chooser, names)
         site = site._replace(notices=[*site.notices, f"the site runs {subject}; {LEARNED} is the network that it replaces"])
+    elif bundle is None and not site.policy.bundle.manifest.provenance.timesteps:
+        site = site._replace(notices=[*site.notices, f"{LEARNED} is the pretrained generalist, which the site runs"])
     live_names = sorted({subject, *names, *(f"{tier}-only" for tier in TIERS)} - absent)
     all_names = sorted({*live_names, *(names or get_default_simulated_names(scenario))} - absent)
     find_heuristics(all_names, scenario, [LEARNED])  # only to raise for an unknown name
@@ -144,7 +146,7 @@ def evaluate_site(
         root, scenario, seeds=scenario.evaluation.seeds, learned=learned, reference=reference, name=name, nodes=site.notices
     )
     keep_world(live, folder.path)
-    _, simulated = simulate_site(plan, num_episodes, folder.path, folder.world.name, ray, progress)
+    _, simulated = simulate_site(plan, num_episodes, folder.path, folder.world.name, ray, scale_progress(progress, 0.0, 0.5))
     best = next((name for name in select_heuristics(simulated.policies, LEARNED) if name != learned), learned)
     bundle = load_bundle(plan.bundle)
     names = tuple(sorted({*plan.live_names, reference, best}))
@@ -172,7 +174,7 @@ def evaluate_site(
         sources=make_record_sources(scenario, profile, cost_model, site.model_dir),
     )
     began_at_s = time.time()
-    compare(matchup, folder, progress)
+    compare(matchup, folder, scale_progress(progress, 0.5, 1.0))
     num_of_applications = sum(request.at_s > began_at_s for one in read_timelines(site.folder) for request in one.requests)
     notice = f"the live inputs were the model's examples, of {profile.input_bytes / 1e3:,.1f} kB"
     notice += f"; applications sent {num_of_applications} requests meanwhile"

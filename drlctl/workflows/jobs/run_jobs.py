@@ -11,7 +11,7 @@ from drlctl.experiments.studies.fit.summary import explain_left_out
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidModel, PeerLost, RoundFailed, SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
-from drlctl.runtime.progress import Progress, scale_progress
+from drlctl.runtime.progress import Progress, divide_progress, scale_progress
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.workflows.jobs.fit_checks import resolve_job
@@ -30,10 +30,9 @@ def run_remaining(nodes: RunningNodes, ledger: FitLedger, progress: Progress, re
     `result`: the file for the trained state dict, if the run has only one job.
     Raises what `run_job` raises; refusals and RoundFailed only if no job succeeds.
     """
-    jobs = ledger.remaining
-    for index, job in enumerate(jobs):
+    for job, part in divide_progress(progress, ledger.remaining):
         try:
-            records = run_job(nodes, job, scale_progress(progress, index / len(jobs), (index + 1) / len(jobs)), result)
+            records = run_job(nodes, job, part, result)
         except (InvalidConfig, InvalidInput, InvalidModel, RoundFailed) as exc:
             if not ledger.run.jobs and len(ledger.remaining) == 1:
                 raise

@@ -123,7 +123,7 @@ def _list_findings(summary: Summary) -> list[str]:
         *conclusions.differences,
         conclusions.headline,
         *(f"  but: {line}" for line in conclusions.losses[:MAX_LOSSES]),
-        *([f"  {num_more} more such points are in report.html"] if num_more > 0 else []),
+        *([f"  `drlctl report` writes {num_more} more such points into report.html"] if num_more > 0 else []),
         *describe_few_seeds(summary),
         *describe_fallbacks(summary),
         *(f"  lost: {line}" for line in describe_lost_episodes(summary)),

@@ -32,7 +32,7 @@ from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, is_batc
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress, ignore_progress
+from drlctl.runtime.progress import Progress, divide_progress, ignore_progress
 
 logger = logging.getLogger(__name__)
 
@@ -48,8 +48,6 @@ STEPS_PER_REPORT = 20
 """Steps of the compiled simulator between two reports of progress.  On a cluster, each report is a message."""
 QUANTITIES = ("latency_s", "miss", "energy_joules", "uplink_bytes", "wan_bytes", "leakage")
 """The result columns that are copied from the cost quantities of the same name (envs/objective.py)."""
-Tell = Callable[[], None]
-"""Tells the user which policy runs.  It is called again and again, because a policy that plans ahead takes minutes."""
 
 
 class Simulated(NamedTuple):
@@ -112,11 +110,10 @@ def simulate(
     `fallback` decides when a policy cannot.  Only the event-driven simulator supports that, so all policies are then rerun in it.
     """
 
-    def run_all(simulator: Simulator, run: Callable[[EvaluatedPolicy, Tell], Results]) -> Simulated:
+    def run_all(simulator: Simulator, run: Callable[[EvaluatedPolicy, Progress], Results]) -> Simulated:
         results = {}
-        for index, (name, trainings) in enumerate(policies.items()):
-            tell = partial(progress, f"{simulator} simulator: {name}", index / len(policies))
-            results[name] = join_trainings([run(policy, tell) for policy in trainings])
+        for name, part in divide_progress(progress, policies):
+            results[name] = join_trainings([run(*each) for each in divide_progress(part, policies[name])])
         return Simulated(simulator, results)
 
     if not event_driven and choose_simulator(scenario, (policy for each in policies.values() for policy in each)) == "compiled":
@@ -128,25 +125,25 @@ def simulate(
 
 
 def _run_event_driven(
-    scenario: Scenario, profile: Profile, seeds: Sequence[int], fallback: Policy, policy: EvaluatedPolicy, tell: Tell
+    scenario: Scenario, profile: Profile, seeds: Sequence[int], fallback: Policy, policy: EvaluatedPolicy, progress: Progress
 ) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
     annotator = Annotator("", scenario, "simulated", RecordSources())
     results = []
-    for seed in seeds:
-        tell()
+    for seed, part in divide_progress(progress, seeds):
+        part(f"event-driven simulator: {policy.name}", 0.0)
         episode = run_on_all_devices(system, policy, seed, num_requests=scenario.num_requests, fallback=fallback)
         results.append(tabulate_records(annotator.make_records(episode)))
     return join_episodes(results)
 
 
-def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy, tell: Tell) -> Results:
+def _run_compiled(scenario: Scenario, profile: Profile, seeds: Sequence[int], policy: EvaluatedPolicy, progress: Progress) -> Results:
     size = min(NUM_TOGETHER, math.ceil(MOST_DEVICES_TOGETHER / scenario.topology.num_devices))
-    blocks = (seeds[first : first + size] for first in range(0, len(seeds), size))
-    return join_episodes([_run_together(scenario, profile, block, policy, tell) for block in blocks])
+    blocks = [seeds[first : first + size] for first in range(0, len(seeds), size)]
+    return join_episodes([_run_together(scenario, profile, block, policy, part) for block, part in divide_progress(progress, blocks)])
 
 
-def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], evaluated: EvaluatedPolicy, tell: Tell) -> Results:
+def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], evaluated: EvaluatedPolicy, progress: Progress) -> Results:
     """Run one policy on all these episodes at once in the compiled simulator.  A step decides one request of each episode.
 
     The results go straight into columns of the shape [1, episodes, requests], without records.
@@ -166,7 +163,7 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
     columns["device"][:] = np.arange(sim.num_requests) // scenario.workload.num_requests
     for number in range(sim.num_requests):
         if number % STEPS_PER_REPORT == 0:
-            tell()
+            progress(f"compiled simulator: {evaluated.name}", number / sim.num_requests)
         columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.at_s
         step = sim.step(policy.choose(raw), job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None)
         for name, values in _extract_columns(step.ended).items():

@@ -142,9 +142,11 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("event_driven", [False, True])
-def test_progress_names_a_policy_while_it_runs(short: Pair, event_driven: bool) -> None:
+def test_progress_names_a_policy_and_advances_while_it_runs(short: Pair, event_driven: bool) -> None:
     greedy = Greedy(build_catalogue_costs(*short))
     steps = []
-    simulate(*short, {"greedy": [greedy]}, SEEDS, greedy, event_driven=event_driven, progress=lambda step, _: steps.append(step))
-    assert len(steps) > 1
-    assert all(step.endswith("simulator: greedy") for step in steps)
+    simulate(*short, {"greedy": [greedy]}, SEEDS, greedy, event_driven=event_driven, progress=lambda *told: steps.append(told))
+    shares = [share for _, share in steps]
+    assert shares == sorted(set(shares))
+    assert 0.5 <= shares[-1] < 1
+    assert all(step.endswith("simulator: greedy") for step, _ in steps)

@@ -59,7 +59,7 @@ def test_few_points_against_the_learned_policy_are_printed() -> None:
     losses = conclude(summary).losses
     assert len(losses) > MAX_LOSSES
     assert lines == [f"  but: {line}" for line in losses[:MAX_LOSSES]]
-    assert f"  {len(losses) - MAX_LOSSES} more such points are in report.html" in printed(summary)
+    assert f"  `drlctl report` writes {len(losses) - MAX_LOSSES} more such points into report.html" in printed(summary)
 
 
 def test_the_difference_to_a_reference_is_explained() -> None:
