@@ -45,7 +45,7 @@ class Arrival(NamedTuple):
 class Tuning(NamedTuple):
     """The limits of the HAProxy on one device.
 
-    Those of the busy rows without outages did best of up to 32 sets in a queueing model of the row, with other seeds than the results have.
+    A busy row without outages has one of the two best of up to 32 sets, by a queueing model with other seeds than the results have.
     """
 
     on_server: int = 6
