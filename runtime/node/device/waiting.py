@@ -1,8 +1,8 @@
 """Requests that wait on the device until a machine has room for them.
 
 A request in a server's queue cannot move, and the end of a long queue is hard to predict. So while all machines are full or away,
-further requests stay undecided. One for which nobody gets room then costs the device no decision. A refused request may wait too, once.
-This is called late binding. Source: Ousterhout et al., Sparrow, SOSP 2013, section 3.4.
+further requests stay undecided. The policy does not run for those that find no room. A refused request may wait too, once.
+This is called late binding. Source: Ousterhout et al., Sparrow, SOSP 2013.
 
 The requests of episodes never wait, because an agent gets them in the order of their arrival. So the simulators do not model this.
 """
@@ -131,7 +131,7 @@ class WaitingRoom:
                 yield Place(math.inf, 0.0)
 
     def _list_servers(self, peer: Peer, request: DeviceRequest, fastest: Decision, at_s: float) -> Iterator[Place]:
-        """The places on one route. They are optimistic until the request is refused, so that it does not wait while a policy has a way.
+        """The places on one route. They are optimistic until the request is refused, because the policy may find a faster decision.
 
         A codec may shrink its input, its tenant may pass the work of others, and an idle server may have become faster.
         """
