@@ -306,7 +306,10 @@ class FitSession:
         """Raise PeerLost if no client is reachable. Otherwise the server would wait for deadlines, and an observer forever."""
         if self.job.architecture == "centralised" and (report.joined or report.phase != "joining"):
             return  # the server already has examples to train on
-        if all(self._is_cut_off(name) for name in self._clients):
+        clients = set(self._clients)
+        if self._places[self._server].role == "observer" and report.phase == "training":
+            clients.intersection_update(report.joined)
+        if all(map(self._is_cut_off, clients)):
             gone = ", ".join(filter(self._is_gone, self._sort_nodes()))
             raise PeerLost(f"job {self.job.name!r} cannot continue without clients; ended nodes: {gone}")
 

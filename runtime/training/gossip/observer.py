@@ -118,8 +118,9 @@ class GossipObserver(RoleBase):
         return compute_consensus(list(self._latest.values())).astype(np.float32)
 
     def report(self, request_id: int, since_round: int) -> FitReport:
-        """Progress of the job."""
-        return self._progress.report(request_id, since_round, tau=self._job.tau.tau, joined=tuple(self._peers))
+        """Progress of the job. A peer whose training has failed no longer counts as joined."""
+        joined = tuple(name for name in self._peers if name not in self._failed)
+        return self._progress.report(request_id, since_round, tau=self._job.tau.tau, joined=joined)
 
     # ------------------------------------------------------------ details
 

@@ -6,8 +6,10 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.messages import FitJob, Gossip, LocalSpec, Message, PeerState, Round
+from drlctl.runtime.training.role_assignment import assign_roles
+from drlctl.runtime.training.session import FitSession
 from drlctl.runtime.transport.frames import count_frame_bytes, unseal
 from tests.runtime.training.world import LINK_S, World, flat_world, job, optimum
 
@@ -159,6 +161,26 @@ def test_a_job_fails_when_the_training_of_its_last_peer_has_failed() -> None:
     report = world.run(until_s=300.0)
     assert report.phase == "failed"
     assert "diverged" in report.message
+
+
+def test_a_session_stops_waiting_when_one_peer_is_killed_and_the_other_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the session knows of the kill, and only the observer of the failure."""
+    world = flat_world(gossip_job(2, rounds=100, evaluate_every=10))
+
+    def diverge(client: int) -> np.ndarray:
+        if world.now_s > 1.0:
+            raise InvalidInput("the loss is not finite")
+        return optimum(client)
+
+    world.optimum = diverge
+    world.at(0.5, lambda: world.kill("device-0"))
+    world.start()
+    report = world.run(until_s=300.0)
+    places = assign_roles(world.job, world.upstreams, dict.fromkeys(world.upstreams, ""))
+    with FitSession(world.job, places, lambda name: not world.nodes[name].alive) as session:
+        monkeypatch.setattr(session, "report", lambda _: report)
+        with pytest.raises(PeerLost, match="without clients; ended nodes: device-0"):
+            session.run(timeout_s=10)
 
 
 def test_first_weights_that_come_again_do_not_restart_a_peer() -> None:
