@@ -71,7 +71,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     |---|---|---|---|
     | `state` | `(S,)` | -5 to 5 | queues, link rates, delays, and the deadline of the request |
     | `candidates` | `(K, F)` | -5 to 5 | predicted cost, latency, waiting time and error of each decision |
-    | `mask` | `(K,)` | 0 or 1 | 0 if the decision is not allowed, is hopeless, or is worse in every respect than plain offloading |
+    | `mask` | `(K,)` | 0 or 1 | 0 if the decision is not allowed, is hopeless, or is a detour (see `Predictor.find_sensible`) |
 
     docs/reference/features.md describes every feature.  `action_masks` returns the mask for MaskablePPO.  An action with mask 0
     is executed like any other.

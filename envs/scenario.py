@@ -33,7 +33,7 @@ class Techniques(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Codecs that a decision may choose for the tensors on the links. `identity` must be among them."""
     picture_codecs: tuple[str, ...] = ("jpeg20", "webp1", "webp30")
     """Formats in which the device may encode a picture before it sends it: avif, jpeg or webp with a quality of 1 to 100. `webp30/2` also
-    halves both sides. They have no effect on models whose input is no picture."""
+    halves both sides. They have no effect on models whose input is no picture. A site replaces the default by jpeg75 and webp30."""
     early_exit: bool = False
     """Whether a request may leave the network at the first exit that is confident enough.
     That may change answers, within `goals.changed_answers` if you set it."""

@@ -47,6 +47,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -329,7 +330,7 @@ class LiveSystem:
         if not episode.requests.perturbed[index]:
             return self._examples.get_sent_inputs(example)
         image, *others = self._examples.inputs(example)
-        perturbed = perturb_picture(self.scenario.workload.inputs, episode.seed, index, image)
+        perturbed = perturb_picture(self.scenario.workload.inputs, episode.seed, self._index * self.num_requests + index, image)
         if self._examples.count_file_bytes() is not None:
             perturbed = np.frombuffer(find_codec(PERTURBED_CODEC).encode(perturbed).frame, np.uint8)
         return [perturbed, *others]
@@ -438,9 +439,7 @@ def launch_live(
         *model_dirs,
         entry=entry,
         cost_model=cost_model,
-        max_similarity=scenario.workload.max_similarity,
-        allowance=scenario.allowance,
-        goals=scenario.episode_goals,
+        limits=RequestLimits(max_similarity=scenario.workload.max_similarity, allowance=scenario.allowance, goals=scenario.episode_goals),
         num_devices=scenario.num_devices,
         training=build_job_access(scenario),
     )

@@ -23,7 +23,7 @@ from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.policy import Fallback, RequestLimits
+from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.training.common.invitations import ReadInvitation, trust_nobody
 from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
@@ -60,7 +60,6 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     """The state machine of a node."""
     topology = config.topology
     tier = topology.get_machine(config.tier, config.name)
-    limits = RequestLimits(max_similarity=config.max_similarity, allowance=config.allowance, goals=config.goals)
     node = NodeMachine(
         _build_identity(config, equipment),
         equipment.models,
@@ -68,7 +67,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         Downstream(equipment.bytes_of, topology.telemetry_period_s),
         cache=tier.cache,
         power=(topology.compute_power, topology.radio_power) if config.tier == "device" else None,
-        release=equipment.release or HeldRelease(None, equipment.models.in_use, limits=limits),
+        release=equipment.release or HeldRelease(None, equipment.models.in_use, limits=config.limits),
         read_invitation=equipment.read_invitation,
     )
     if config.tier != "device":

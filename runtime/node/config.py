@@ -7,15 +7,13 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.config import FilePath, locate_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import get_keys_dir
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.messages.common import Fraction
-from drlctl.runtime.messages.goals import NO_GOALS, Goals
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, RequestLimits
 from drlctl.runtime.topology import Topology, make_node_name
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.sockets import check_listen, is_local
@@ -56,10 +54,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Largest number of OpenTelemetry traces that a device sends to `traces_url` in a second. Both come from a scenario's [site]."""
     measures_power: bool = False
     """Device only: whether its energy counters, if it has any, replace `topology.compute_power`."""
-    max_similarity: Fraction = 1.0
-    allowance: Allowance = DEFAULT_ALLOWANCE
-    goals: Goals = NO_GOALS
-    """With `max_similarity` and `allowance`, the RequestLimits of a device without a site. Other devices get theirs with each release."""
+    limits: RequestLimits = DEFAULT_LIMITS
+    """Only for a device without a site. Other devices get theirs with each release."""
     ledger: FilePath = ""
     """Device only: the file that keeps the accounts of its goals."""
     allowed_policies: tuple[str, ...] = ()

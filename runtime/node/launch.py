@@ -9,12 +9,11 @@ from pathlib import Path
 
 import msgspec
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
-from drlctl.runtime.messages.goals import NO_GOALS, Goals
 from drlctl.runtime.node.config import NodeConfig, make_node_configs
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, RequestLimits
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
@@ -121,19 +120,16 @@ def launch_nodes(
     *model_dirs: Path,
     entry: str = "drlctl.runtime.node",
     cost_model: str = "",
-    max_similarity: float = 1.0,
-    allowance: Allowance = DEFAULT_ALLOWANCE,
-    goals: Goals = NO_GOALS,
+    limits: RequestLimits = DEFAULT_LIMITS,
     num_devices: int = 1,
     preload: bool = True,
     training: TrainingAccess | None = None,
 ) -> RunningNodes:
     """Start cloud, edges and devices as processes that communicate over loopback TCP.
 
-    Devices are distributed evenly over the edges. All use `cost_model` for their fallback.
+    Devices are distributed evenly over the edges. All keep to `limits`, and use `cost_model` for their fallback.
     `preload`: whether nodes load and measure their models before they serve.
     `training`: permissions of training jobs; None: drlctl's own networks and built-in data, without state on disk.
-    `max_similarity`, `allowance` and `goals`: the devices' RequestLimits, which are the privacy limit, the allowed loss and the goals.
 
     `entry` is the module that runs a node: `drlctl.runtime.node`, or one with a fallback policy for the device.
     Raises InvalidConfig for more than MOST_DEVICES or a shared cell, and SystemFailure if a node does not start, after stopping the others.
@@ -146,9 +142,7 @@ def launch_nodes(
             tier="device",
             cost_model=cost_model,
             model_dirs=tuple(map(str, model_dirs)),
-            max_similarity=max_similarity,
-            allowance=allowance,
-            goals=goals,
+            limits=limits,
             topology=topology,
             preload=preload,
             training=training or TrainingAccess(),

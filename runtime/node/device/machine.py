@@ -147,7 +147,7 @@ class DeviceMachine:
                 out += self._act([self._hedge(overdue, event.at_s)], event.at_s)
             if _may_make_room(event) or event.at_s >= self._waiting.next_tick_at_s:
                 # The device is usually the slowest machine, so it gets the request with the most time.
-                for waiting, has_room in self._waiting.take_all(event.at_s, newest_first=isinstance(event, Computed)):
+                for waiting, has_room in self._waiting.take_all(event.at_s, newest_first=isinstance(event, Computed | ComputedBatch)):
                     out += self._act(self._end_wait(waiting, has_room, event.at_s), event.at_s)
             if (audit := self._auditor.take_next(self.observer.sizes, event.at_s)) is not None:
                 self.requests[audit.task.request_id] = audit

@@ -22,6 +22,7 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.reference import build_reference_profile
+from drlctl.runtime.protocol.policy import RequestLimits
 from tests.runtime.models.answering_networks import unlabelled_pictures
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
@@ -50,7 +51,7 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     scenario = msgspec.structs.replace(
         scenario, workload=workload, goals=Goals(changed_answers=1), techniques=Techniques(codecs=("identity", CODEC))
     )
-    with launch_nodes(scenario.topology, directory, allowance=scenario.allowance) as nodes:
+    with launch_nodes(scenario.topology, directory, limits=RequestLimits(allowance=scenario.allowance)) as nodes:
         profile = build_reference_profile(directory, (CODEC,), is_for_experiments=True)
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:
             systems: tuple[System, ...] = (live, EventSystem(scenario, profile, split="test"))

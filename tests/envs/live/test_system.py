@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import gymnasium
 import msgspec
@@ -17,11 +18,11 @@ import pytest
 from gymnasium.utils.env_checker import check_env
 
 import drlctl  # noqa: F401  # registers the environments
-from drlctl.envs.inputs import InputsConfig
+from drlctl.envs.inputs import InputsConfig, perturb_picture
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.make import load_shipped_profile, make_live_devices
 from drlctl.envs.offload import OffloadEnv
-from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.scenario import Scenario, load_scenario, override_settings
 from drlctl.envs.simulation.calibration import NUM_REQUESTS, calibrate, compute_residuals, fit_overheads, make_calibration_scenario
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
@@ -190,3 +191,17 @@ def test_each_device_has_an_environment_of_its_own(digits_model: Path) -> None:
     finally:
         envs[0].close()
     assert live_threads() == before
+
+
+@pytest.mark.long
+def test_two_devices_get_the_noise_that_they_get_in_the_simulator(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The simulator numbers the requests of an episode device by device, and that number seeds a picture's noise."""
+    scenario = override_settings(short(3), ["topology.num_devices=2", "workload.inputs.perturbation=noise"])
+    spy = Mock(wraps=perturb_picture)
+    monkeypatch.setattr("drlctl.envs.live.system.perturb_picture", spy)
+    with launch_live(scenario, profile=load_shipped_profile("digits-cnn")) as first:
+        for device in (first, *first.other_devices):
+            step = device.reset(3)
+            while step.observation is not None:
+                step = device.execute(Decision(model="digits-cnn", variant="int8", cuts=(7, 7), exit=2))
+    assert {call.args[2] for call in spy.call_args_list} == set(range(6))

@@ -11,7 +11,7 @@ from drlctl.runtime.inference.tenancy import TenancyConfig
 from drlctl.runtime.messages import Ack, Decision, Failure, NodeTelemetry, Observation, Pong, Result, Span, Status
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.waiting import MAX_WAITING
-from drlctl.runtime.protocol.events import ConnectionChanged, Instruction
+from drlctl.runtime.protocol.events import ComputedBatch, ConnectionChanged, Instruction
 from tests.runtime.node.device.test_hedging import ON_DEVICE, TO_EDGE, outcome_in
 from tests.runtime.node.device.test_policies import FixedPolicy
 from tests.runtime.protocol_helpers import (
@@ -178,16 +178,17 @@ def make_full_device(*above: NodeTelemetry) -> tuple[DeviceMachine, FixedPolicy]
     return device, policy
 
 
-@pytest.mark.parametrize(("is_on_edge", "released"), [(True, 10), (False, 11)])
-def test_room_on_a_server_is_for_the_most_urgent_request_and_on_the_device_for_the_least(is_on_edge: bool, released: int) -> None:
+@pytest.mark.parametrize(("ended", "released"), [("on the edge", 10), ("alone", 11), ("in a batch", 11)])
+def test_room_on_a_server_is_for_the_most_urgent_request_and_on_the_device_for_the_least(ended: str, released: int) -> None:
     device, policy = make_full_device()
     assert not device.handle(submit(10, 1.0, deadline_s=0.16)) + device.handle(submit(11, 1.0, deadline_s=0.18))
     assert policy.seen is None
-    if is_on_edge:
+    if ended == "on the edge":
         answer(device, 0, "ok", 1.001)
     else:
         policy.decision = ON_DEVICE
-        device.handle(computed(3, 1.0, 1.016, [LOGITS]))
+        row = computed(3, 1.0, 1.016, [LOGITS])
+        device.handle(row if ended == "alone" else ComputedBatch(rows=(row,), at_s=row.at_s))
     assert [request_id for request_id in (10, 11) if device.requests[request_id].task.decision] == [released]
 
 
