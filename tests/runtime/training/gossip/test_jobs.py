@@ -176,7 +176,7 @@ def test_a_session_stops_waiting_when_one_peer_is_killed_and_the_other_has_faile
     world.at(0.5, lambda: world.kill("device-0"))
     world.start()
     report = world.run(until_s=300.0)
-    places = assign_roles(world.job, world.upstreams, dict.fromkeys(world.upstreams, ""))
+    places = assign_roles(world.job, world.upstreams, dict.fromkeys(world.upstreams, "tcp://127.0.0.1:9"))
     with FitSession(world.job, places, lambda name: not world.nodes[name].alive) as session:
         monkeypatch.setattr(session, "report", lambda _: report)
         with pytest.raises(PeerLost, match="without clients; ended nodes: device-0"):
