@@ -1,5 +1,5 @@
 # Two commands need nothing but python3 and make:  `make demo` and `make test`.
-# Each makes .venv when it is missing, and makes it up to date when pyproject.toml or constraints.txt changed.
+# Each makes .venv when it is missing, and makes it up to date when the dependencies or drlctl's version changed.
 
 PYTHON ?= python3
 SEEDS ?= 20
@@ -115,7 +115,7 @@ $(OPENVINO)/.installed: $(STAMP)
 	@mv $(OPENVINO)/drlctl.pth $(OPENVINO)/lib/python*/site-packages/
 	@touch $@
 
-$(STAMP): pyproject.toml constraints.txt $(MISSING_LINKS)
+$(STAMP): pyproject.toml constraints.txt drlctl/__init__.py $(MISSING_LINKS)
 	@command -v $(PYTHON) >/dev/null || { echo "error: no $(PYTHON) here; install Python 3.11 or newer" >&2; exit 1; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "error: $(PYTHON) is $$($(PYTHON) -V 2>&1); drlctl needs Python 3.11 or newer: make PYTHON=python3.11 ..." >&2; exit 1; }
