@@ -88,7 +88,7 @@ class _AfterGymnasium(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         """Replace Gymnasium's loader by this one.  The hook stays until the import, because a caller may only look for the package."""
         if name != "gymnasium":
             return None
-        sys.meta_path.remove(self)
+        sys.meta_path.remove(self)  # or else the search would call this method again
         try:
             spec = importlib.util.find_spec(name)
         finally:

@@ -30,8 +30,10 @@ def replay_arrival_times(path: str, seed: int, rate_per_s: float, count: int, de
     # A scenario may have more devices than the file.  Each further turn through the file's devices draws another start.
     turn, place = divmod(device, len(of_devices))
     longest = max(of_devices, key=np.sum)
-    before_end = longest[np.random.default_rng([seed & 0xFFFFFFFF, turn]).integers(len(longest)) :].sum()
+    drawn = np.random.default_rng([seed & 0xFFFFFFFF, turn]).integers(len(longest))
+    before_end = longest[drawn:].sum()  # the time from the drawn arrival to the last one; all times here are in mean gaps
     gaps = of_devices[place]
+    # `start` is as long before this device's last arrival, counted from its first.  `first` is the gap in which `start` lies.
     start = -before_end % gaps.sum()
     first = np.searchsorted(gaps.cumsum(), start + ROUNDING)
     times: np.ndarray = gaps[:first].sum() + gaps.take(first + np.arange(count), mode="wrap").cumsum()
@@ -53,6 +55,7 @@ def _read_relative_gaps(path: str) -> list[np.ndarray]:
     except (OSError, EOFError, zlib.error, csv.Error, UnicodeDecodeError) as exc:
         raise InvalidConfig(f"cannot read workload.arrivals {path}: {exc}") from exc
     by_device: dict[str, list[float]] = {}
+    # Each of `rows` is (line number, first two cells).  Without DEVICE_HEADER as the first, all times are of one device.
     for place, (number, row) in enumerate(rows):
         if (time_s := _parse_seconds(row[0])) is not None:
             by_device.setdefault(row[-1] if rows[0][1] == DEVICE_HEADER else "", []).append(time_s)

@@ -86,6 +86,7 @@ def draw_examples(config: InputsConfig, rng: np.random.Generator, num_requests: 
         examples = rng.permutation(num_examples)[_draw_zipf_ranks(config.zipf_exponent, rng, num_requests, num_examples)]
     if config.frames_per_picture > 1:
         new = rng.random(num_requests) < 1 / config.frames_per_picture
+        # Each request takes the picture of the latest request that is `new`, or else that of the first.
         examples = examples[np.maximum.accumulate(np.where(new, np.arange(num_requests), 0))]
     return examples
 

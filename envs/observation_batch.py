@@ -203,6 +203,7 @@ class RawState:
         matrix = np.array([_list_values(observation) for observation in observations], dtype=np.float64).T.copy()
         sizes = np.array([observation.file_bytes for observation in observations], dtype=np.float64)
         tensor_bytes = np.array([observation.tensor_bytes for observation in observations], dtype=np.float64)
+        # File sizes count only if every observation has a size, as a file or as tensors.
         file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
         limits = np.array([observation.max_similarity for observation in observations])
         contention = np.array(list(map(_list_contention, observations))).T
@@ -242,7 +243,7 @@ def _list_values(observation: Observation) -> tuple[float, ...]:
     device, edge, cloud = observation.nodes
     uplink, wan = observation.links
     trends = observation.trends
-    if not trends.num_requests:
+    if not trends.num_requests:  # there are no means yet, so start them from this observation
         trends = advance_trends(trends, observation.deadline_s, uplink.rate_bytes_per_s, edge.backlog_s, observation.neighbours_load)
     return (
         device.backlog_s,

@@ -149,6 +149,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self._step: SystemStep | None = None
         self._features: Features | None = None
         self._early: tuple[Outcome, ...] = ()
+        """Requests that ended before the first decision.  `reset` has no reward, so they count in the first step."""
         self._num_ended = self._num_answered = 0
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:

@@ -45,9 +45,8 @@ def pair(scenario: Scenario, profile: Profile) -> Pair:
     else:
         chosen = stretch_to_model(scenario, profile.model, profile.host_full_model_s)
     background = chosen.background
-    if (
-        profile.table or profile.model != scenario.model
-    ) and background.variant not in profile.variants:  # the variant was chosen for another model
+    may_replace_variant = profile.table or profile.model != scenario.model  # the variant was chosen for another model
+    if may_replace_variant and background.variant not in profile.variants:
         whole = profile.num_stages
         on_edge = [name for name, info in profile.variants.items() if info.can_run((0, whole), whole)]
         chosen = replace(chosen, background=replace(background, variant=min(on_edge or profile.variants)))
@@ -112,14 +111,15 @@ def _match_machines(scenario: Scenario, profile: Profile) -> Pair:
             f" of an earlier version; {_suggest_remedy(scenario, profile)}"
         )
     for link in ("uplink", "wan"):
-        if profile.table and (getattr(topology, link).emulated or (link == "wan" and not _uses_cloud(profile))):
+        is_unused = profile.table and link == "wan" and not _uses_cloud(profile)
+        if getattr(topology, link).emulated or is_unused:
             continue
         if profile.table:
             raise InvalidConfig(
                 f"scenario {scenario.name!r} uses the real {link}, but {profile.model!r} is only a table; give the link a rate:"
                 f" [topology.{link}] with delay_s and rate"
             )
-        if not getattr(topology, link).emulated and link not in profile.real_links:
+        if link not in profile.real_links:
             raise InvalidProfile(
                 f"scenario {scenario.name!r} uses the real {link}, but it was emulated when the profile was measured;"
                 f" {_suggest_remedy(scenario, profile)}"
@@ -143,10 +143,8 @@ def _match_machines(scenario: Scenario, profile: Profile) -> Pair:
         )
     common = replace(topology, **tiers)
     if factors:
-        converted = replace(profile.scale_times(factors), machines=machines)
-    else:
-        converted = profile
-    return Pair(replace(scenario, topology=common), converted)
+        profile = replace(profile.scale_times(factors), machines=machines)
+    return Pair(replace(scenario, topology=common), profile)
 
 
 def _uses_cloud(profile: Profile) -> bool:
@@ -206,9 +204,9 @@ def _check_measured(scenario: Scenario, profile: Profile) -> None:
 
 def _check_deadline(scenario: Scenario, profile: Profile) -> None:
     """Raise InvalidConfig if no decision meets the deadline with idle nodes and links at their median rates."""
-    ends = [(exit, end) for exit, end in enumerate(profile.exit_ends)]
     valid = list_allowed_decisions(profile, scenario)
-    whole = {(exit, cuts) for exit, end in ends for cuts in ((end, end), (0, end), (0, 0))}  # on one tier: few, and mostly enough
+    # First try the decisions that compute on one tier.  They are few, and mostly enough.
+    whole = {(exit, cuts) for exit, end in enumerate(profile.exit_ends) for cuts in ((end, end), (0, end), (0, 0))}
     deadline_s = scenario.workload.deadline_s
     try:
         fastest_s = _predict_fastest_s(

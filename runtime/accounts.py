@@ -119,7 +119,7 @@ def restart(accounts: Accounts) -> None:
 
 def advance(accounts: Accounts, duration_s: float) -> None:
     """Let time pass, which pays off debts and moves the windows."""
-    share = min(duration_s / accounts.period_s, 2.0)
+    share = min(duration_s / accounts.period_s, 2.0)  # in periods; two of them empty every window
     _pay_off(accounts, accounts.traffic, share)
     _pay_off(accounts, accounts.energy, share)
     num_slots = share * NUM_SLOTS
@@ -130,7 +130,7 @@ def advance(accounts: Accounts, duration_s: float) -> None:
         _fade(accounts.dear_misses, step / accounts.slot_left)
         _fade(accounts.traffic.spent, step / accounts.slot_left)
         _fade(accounts.energy.spent, step / accounts.slot_left)
-        accounts.slot_left = accounts.slot_left - step or 1.0
+        accounts.slot_left = accounts.slot_left - step or 1.0  # at 0, `_fade` has begun a new slot
         num_slots -= step
 
 
@@ -195,6 +195,7 @@ def count_request(accounts: Accounts, is_missed: bool) -> None:
 
 def measure_reserve(budget: Budget) -> float:
     """The share of a budget that could be spent at once."""
+    # The part of the period in which nothing was counted is taken as spent at `STEADY_PACE`.
     return max(0.0, USABLE_SHARE - STEADY_PACE * budget.unknown_share - budget.spent.total / budget.limit)
 
 
@@ -202,6 +203,7 @@ def measure_debt(budget: Budget) -> float:
     """The relative debt of a budget, which sets its price: 0 for no price, 1 for the highest."""
     if not budget.limit:
         return 0.0
+    # The first term rises if the device spends too fast.  The second rises from 0 to 1 while the `LAST_SHARE` is spent.
     return min(max(budget.debt / (MOST_DEBT * budget.limit), 1 - measure_reserve(budget) / LAST_SHARE), 1.0)
 
 
@@ -235,8 +237,10 @@ def view_goals(accounts: Accounts) -> list[GoalView]:
         share = max(0.0, float(1 - accounts.misses.total / max(1, accounts.requests.total)))
         is_failing = share < accounts.in_time
         debt_share = accounts.miss_debt / MOST_MISSES
+        # The price may have fallen since, but in this period even a price near its maximum did not prevent a miss.
         if is_failing and accounts.dear_misses.total >= 1:
             debt_share = 1.0
+        # A device that has used at most half of its allowed misses meets the goal, whatever its debt is.
         state = "met" if share >= (1 + accounts.in_time) / 2 else _judge(is_failing, debt_share)
         views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))
     if accounts.traffic.limit:

@@ -188,6 +188,7 @@ def _describe_allowed(message: str, kind: Any) -> str:
     """For an error about an unknown or missing key or an invalid value, a hint that lists the allowed keys or values; else empty."""
     if not any(words in message for words in ("unknown field", "missing required field", "Invalid enum value", "Invalid value")):
         return ""
+    # msgspec ends a message with the place, as in "- at `$.topology.edge`". The loop follows it to the type of that field.
     place = message.rsplit("- at `$", 1)[1].rstrip("`") if "- at `$" in message else ""
     parent = None
     for name in [part for part in place.split(".") if part]:
@@ -199,6 +200,7 @@ def _describe_allowed(message: str, kind: Any) -> str:
         names = _list_literals(kind) if "enum value" in message else list(_map_fields(kind))
     if not names:
         return ""
+    # The first quoted word of the message is the wrong key or value.
     wrong = re.search(r"`(.*?)`|'(.*?)'", message)
     if wrong is not None and "missing" not in message:
         similar = find_similar_name(wrong[1] or wrong[2] or "", names)

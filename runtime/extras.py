@@ -70,6 +70,7 @@ def list_requirements(extra: str) -> dict[str, str]:
     """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as in `format_install_command`."""
     from importlib.metadata import requires  # nodes do not need it to start
 
+    # A line is like `torch>=2.7; extra == "train"`. The marker follows the semicolon.
     parts = [line.partition(";") for line in requires("drlctl") or ()]
     chosen = [text for text, _, marker in parts if (extra in re.findall(r"extra == .([\w-]+)", marker) if extra else not marker)]
     return {re.split(r"[^\w.-]", text)[0]: text for text in chosen}

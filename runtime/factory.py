@@ -33,8 +33,7 @@ def import_factory(target: str) -> Callable[..., Any]:
     if not callable(factory):
         problem = "does not exist" if factory is None else f"is of type {type(factory).__name__}"
         raise InvalidInput(f"{attribute!r} in module {module_name!r} must be a function or class, but it {problem}")
-    checked: Callable[..., Any] = factory
-    return checked
+    return factory
 
 
 def _import_file(path: Path) -> ModuleType:

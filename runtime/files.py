@@ -185,7 +185,7 @@ def read_with_spare(path: Path, kind: type[T], what: str, error: type[DrlctlErro
     for each in copies:
         with contextlib.suppress(error):
             return read_json(each, kind, what, error=error)
-    if copies:
+    if copies:  # all are damaged, so this raises the error of the first
         return read_json(copies[0], kind, what, error=error, fix=fix)
     return None
 
@@ -258,8 +258,6 @@ def _ignore_unsupported() -> Iterator[None]:
     """Ignore errors about operations that the file system does not support."""
     try:
         yield
-    except BlockingIOError:
-        raise
     except OSError as exc:
         if exc.errno not in _NOT_SUPPORTED:
             raise

@@ -131,6 +131,7 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
         """Raise InvalidConfig unless mean and std fit the scale, and pictures with so many channels."""
         white = 255 * self.scale
         for number in map(abs, self.mean + self.std):
+            # The number seems meant for 0..255 with values of 0..1, or the other way round.
             if number > MAX_MEAN_OR_STD * white or 0 < number < 1 <= self.scale:
                 raise InvalidConfig(
                     f"the mean {self.mean} and the std {self.std} do not fit values of 0 to {white:g}; give --mean and --std for that"
@@ -201,6 +202,7 @@ class Frame(NamedTuple):
         """
         width, height = picture.size if isinstance(picture, Image.Image) else picture.shape[1::-1]
         placed = placed or self.place(width, height)
+        # The part inside the frame has `size` and starts at (left, top) in the resized picture. In the original it is x1, y1, x2, y2.
         size = min(self.width, placed.width), min(self.height, placed.height)
         left = max(0, -placed.left)
         top = max(0, -placed.top)
@@ -240,19 +242,22 @@ def _resize_like_opencv(values: np.ndarray, size: tuple[int, int], box: tuple[fl
     With floats, about one value in eight would differ from OpenCV's.
     """
     height, width = values.shape[:2]
-    lines = values.reshape(height, -1)  # numpy is slow along an axis of three channels
+    lines = values.reshape(height, -1)  # [H, W * C], because numpy is slow along an axis of three channels
     channels = lines.shape[1] // width
+    # `size` is the new (width, height), and `box` the part's x1, y1, x2, y2.
+    # For the left neighbours, and perhaps the right ones: their places in a line and their weights, each [new width * C].
     columns = [
         ((indices[:, None] * channels + np.arange(channels)).ravel(), weights.repeat(channels))
         for indices, weights in _find_neighbours(width, size[0], box[0], box[2])
     ]
-    rows = _find_neighbours(height, size[1], box[1], box[3])
+    rows = _find_neighbours(height, size[1], box[1], box[3])  # the same for the upper and lower neighbours, each [new height]
     resized = np.empty((size[1], size[0] * channels), np.uint8)
     for top in range(0, size[1], _BAND_ROWS):
         band = slice(top, top + _BAND_ROWS)
         quarters = 2  # in quarters of a level; it starts at half a level, so that the last shift rounds
         for indices, row_weights in rows:
             line = sum(lines[indices[band]].take(places, 1) * weights for places, weights in columns)
+            # `line` is [rows of the band, new width * C]. The two weights add 22 bits, and the shifts leave 2 of them.
             quarters += ((line >> 4) * row_weights[band, None]) >> 16
         resized[band] = quarters >> 2
     return Image.fromarray(resized.reshape(size[1], size[0], *values.shape[2:]))

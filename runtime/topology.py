@@ -85,7 +85,7 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 
     def __post_init__(self) -> None:
         check_ranges(self)
-        append_cpu(self.providers or ())
+        append_cpu(self.providers or ())  # called only for its check of the names
 
     @property
     def emulated(self) -> bool:
@@ -298,6 +298,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def list_names(self, tier: Tier) -> tuple[str, ...]:
         """The names of a tier's nodes."""
         groups: Mapping[str, NodeGroup] = self.devices if tier == "device" else self.edges if tier == "edge" else {}
+        # Without named groups, the nodes form one group with the name of their tier.
         counts = {name: group.count for name, group in groups.items()} or {tier: (self.num_devices, self.num_edges, 1)[TIERS.index(tier)]}
         return tuple(make_node_name(name, index) for name, count in counts.items() for index in range(count))
 
@@ -320,7 +321,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             return self._devices.get(name, (_USUAL_DEVICE, name))[0]
         if tier == "edge":
             return self._edges.get(name, _USUAL_EDGE)
-        return _USUAL_EDGE
+        return _USUAL_EDGE  # the cloud has no groups, and any default group serves
 
     def get_machine(self, tier: Tier, name: str) -> TierConfig:
         """The usual machine with the cores of one node."""
@@ -446,9 +447,7 @@ def _describe_batch_model(batching: BatchingConfig) -> str:
 
 def strip_emulation(topology: Topology) -> Topology:
     """The same tiers and links, none of them slowed down or delayed."""
-    real: dict[str, object] = {
-        tier: msgspec.structs.replace(topology.tier(tier), slowdown=1.0, full_model_s=None) for tier in ("device", "edge", "cloud")
-    }
+    real: dict[str, object] = {tier: msgspec.structs.replace(topology.tier(tier), slowdown=1.0, full_model_s=None) for tier in TIERS}
     for key in ("devices", "edges"):
         real[key] = {name: msgspec.structs.replace(group, time_factor=1.0) for name, group in getattr(topology, key).items()}
     return msgspec.structs.replace(topology, **real).map_links(lambda _, link: msgspec.structs.replace(link, emulated=False))

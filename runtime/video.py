@@ -171,7 +171,7 @@ def _read_and_reconnect(source: str, frames: Generator[VideoFrame], stopping: th
     details = {"source": hide_password(source)}
     number = 1
     first_s = time.monotonic()
-    pause_s = 0.0
+    pause_s = 0.0  # above 0 exactly while the source is lost
     while not stopping.wait(pause_s):
         reason = "it has ended"
         try:

@@ -98,7 +98,7 @@ class LinUCB(Bandit):
         timeline = self._predictor.run(RawState.from_observation(observation))
         predicted = timeline.cost[:, 0].copy()
         with_queues = self._predictor.compute_queue_cost(timeline)[:, 0]
-        xs = np.insert(features.candidates[0].astype(np.float64), 0, 1.0, axis=1)
+        xs = np.insert(features.candidates[0].astype(np.float64), 0, 1.0, axis=1)  # [D, size], with a leading 1 for the intercept
         values = with_queues + self.estimate.mean(xs) - self.ALPHA * self.estimate.compute_uncertainty(xs)
         return self.take(observation, values, features.mask[0], xs, predicted)
 
@@ -138,24 +138,24 @@ class MuLinUCB(Bandit):
     def reset(self, seed: int) -> None:
         """Forget everything."""
         super().reset(seed)
-        self._num = 0
+        self._num_requests = 0
         self._horizon = self.HORIZON
 
     def decide(self, observation: Observation) -> Decision:
         """The cut with the least optimistic latency."""
-        self._num += 1
-        self._horizon *= 2 if self._num > self._horizon else 1
+        self._num_requests += 1
+        self._horizon *= 2 if self._num_requests > self._horizon else 1
         allowed = self._predictor.find_allowed(RawState.from_observation(observation))[0]
-        if self._num % math.ceil(self._horizon**self.MU) == 0 and (allowed & self._leaves).any():
+        if self._num_requests % math.ceil(self._horizon**self.MU) == 0 and (allowed & self._leaves).any():
             allowed = allowed & self._leaves
-        size = self._xs.shape[1]
-        alpha = 1 + self.NOISE * math.sqrt(size * math.log((1 + self._horizon) / self.DELTA))
+        alpha = 1 + self.NOISE * math.sqrt(self._size * math.log((1 + self._horizon) / self.DELTA))
         optimism = alpha * math.sqrt(1 - self.IMPORTANCE) * self.estimate.compute_uncertainty(self._xs)
         return self.take(observation, self._device + self.estimate.mean(self._xs) - optimism, allowed, self._xs, self._device)
 
     def observe(self, outcome: Outcome) -> None:
         """Learn the delay after the device, if the request left it."""
         remembered = self.open.pop(outcome.request_id, None)
+        # `remembered` has the index of the decision, its context, and its time on the device.
         if remembered is not None and self._leaves[remembered[0]]:
             latency_s = OutcomeQuantities(outcome).latency_s
             self.estimate.add(remembered[1], latency_s / self.cost_model.deadline_s - remembered[2])

@@ -62,10 +62,9 @@ def select_device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str
     A picture can be sent in every accurate format.  For a task, a decision that stays on the device is kept whatever its exit,
     because a device runs only the task's first model.
     """
-    wanted = frozenset(exits)
     is_task = bool(cost_model.models)
     found = select(
-        cost_model, lambda d, end: is_plain(d) and (d.exit in wanted or (is_task and d.cuts[0] == end)) and d.cuts[1] == end, what
+        cost_model, lambda d, end: is_plain(d) and (d.exit in exits or (is_task and d.cuts[0] == end)) and d.cuts[1] == end, what
     )
     return cost_model.restrict([each for decision in found for each in list_accurate_formats(cost_model, decision)])
 

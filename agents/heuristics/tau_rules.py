@@ -49,6 +49,7 @@ class DecreasingTau:
 
     def reset(self, seed: int) -> None:
         """Start a job."""
+        # These arrays have one element at first, and become [N] by broadcasting.
         self._tau: NDArray[np.float64] = np.array([float(self._first_tau)])
         self._num_rounds, self._waited_s = np.zeros((2, 1))
 
@@ -62,6 +63,7 @@ class DecreasingTau:
         self._tau = np.where(is_over, np.where(by_loss < self._tau, by_loss, np.ceil(SHRINK * self._tau)), self._tau)
         self._waited_s = np.where(is_over, 0.0, waited_s)
         self._num_rounds = num_rounds.copy()
+        # The distances [N, taus] are ratios, so the nearest tau is found on a logarithmic scale.
         nearest: NDArray[np.int64] = self._taus[np.abs(np.log(np.maximum(self._tau, 1)[:, None] / self._taus)).argmin(axis=1)]
         return nearest
 

@@ -380,7 +380,7 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
 def _parse_number(features: str) -> int:
     """The number in front of a name like `1+job`; 0 for none."""
     number = features.partition("+")[0]
-    if number.isdecimal() and len(number) < 6:
+    if number.isdecimal() and len(number) < 6:  # a longer one is a digest (OLDER_FEATURES) that happens to have only digits
         return int(number)
     return 0
 
@@ -427,6 +427,7 @@ def _hash_manifest(manifest: BundleManifest, written: dict[str, Any] | None = No
 
 def _as_written(value: Any, written: Any) -> Any:
     """`value` without the fields, at any depth, that `written` lacks, and with those that a newer drlctl has added."""
+    # The digest depends on the order of the fields.  With unknown fields, only the file has that order.
     if isinstance(value, dict) and written.keys() - value.keys():
         return {name: _as_written(value[name], part) if name in value else part for name, part in written.items()}
     if isinstance(value, dict):

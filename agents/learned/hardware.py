@@ -43,18 +43,16 @@ class Hardware(msgspec.Struct, frozen=True, kw_only=True):
         return [
             f"the bundle was trained for another {name}: {trained.describe()}; here: {parts[name].describe()}"
             for name, trained in self._collect_parts().items()
-            if name in parts
-            and max(_get_figure(trained), _get_figure(parts[name])) > NOTABLE_RATIO * min(_get_figure(trained), _get_figure(parts[name]))
+            if name in parts and _differ_notably(trained, parts[name])
         ]
 
     def _collect_parts(self) -> dict[str, Machine | Link]:
         return {**self.machines, **self.links}
 
 
-def _get_figure(part: Machine | Link) -> float:
-    if isinstance(part, Machine):
-        return part.full_model_s
-    return part.rate_bytes_per_s
+def _differ_notably(*parts: Machine | Link) -> bool:
+    figures = [part.full_model_s if isinstance(part, Machine) else part.rate_bytes_per_s for part in parts]
+    return max(figures) > NOTABLE_RATIO * min(figures)
 
 
 def derive_hardware(scenario: Scenario, profile: Profile) -> Hardware:

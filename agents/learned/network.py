@@ -96,7 +96,7 @@ class ScoringNetwork:
         """Many observations: state [N, S], candidates [N, K, F], mask [N, K] -> logits [N, K]."""
         rows = _take_root(candidates).reshape(mask.size, -1)  # one large product is faster than N small ones
         first = rows @ self._candidate_weight
-        by_state = first.reshape(*mask.shape, -1)
+        by_state = first.reshape(*mask.shape, -1)  # [N, K, hidden]; a view, so the next line changes `first`
         by_state += (state @ self._state_weight + self._state_bias)[:, None, :]
         self._apply_activation(first)
         second = first @ self._hidden_weight

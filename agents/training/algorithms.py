@@ -28,7 +28,7 @@ class PairedPPO(PPO):
         assert self.env is not None
         (size,) = self.env.get_attr("group_size", 0)
         if size > 1:
-            groups = self.rollout_buffer.advantages.reshape(-1, size)
+            groups = self.rollout_buffer.advantages.reshape(-1, size)  # a view of [steps, environments], with a row per step and group
             groups -= groups.mean(axis=1, keepdims=True)
         super().train()
 
@@ -63,8 +63,9 @@ class ExploringDQN(DQN):
         return actions.numpy(), state
 
     def _sample_action(self, learning_starts: int, action_noise: Any = None, n_envs: int = 1) -> tuple[NDArray[Any], NDArray[Any]]:
+        """Explore by `predict` from the first step on.  Before `learning_starts`, the base class would also draw masked candidates."""
         assert self._last_obs is not None, "learn() resets the environments first"
-        actions, _ = self.predict(self._last_obs, deterministic=False)
+        actions, _ = self.predict(self._last_obs)
         return actions, actions
 
 

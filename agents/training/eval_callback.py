@@ -146,10 +146,11 @@ class EvalCallback(BaseCallback):
         # A network learns corrections to the queue price.  Without them, the bundle is that rule, and it is the first `best`.
         self.best = self.best or self._save(bundle.as_rule(), self._rule_costs)
         best_costs = [self.best.manifest.scores.get(f"learned{each.suffix}", np.inf) for each in self._episodes]
+        weighted = self._weight_costs(costs)
         # Index 0 has the episodes of the scenario itself.
         is_best = (
-            bool(self._weight_costs(costs).mean() < self._weight_costs(best_costs).mean())
-            and is_clearly_less(self._weight_costs(costs), self._weight_costs(self._rule_costs))
+            bool(weighted.mean() < self._weight_costs(best_costs).mean())
+            and is_clearly_less(weighted, self._weight_costs(self._rule_costs))
             and is_clearly_less(costs[0], self._rule_costs[0])
         )
         if is_best:

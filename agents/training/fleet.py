@@ -68,7 +68,7 @@ def estimate_advantages(steps: SortedSteps, rewards: NDArray[Any], values: NDArr
     envs = np.arange(values.shape[1])
     is_complete = steps.is_complete
     for step in reversed(range(len(values))):
-        following = steps.following[step]
+        following = steps.following[step]  # [N]; with -1 a step is not complete, and its `later` is not used
         later = values[following, envs] + gae_lambda * advantages[following, envs]
         advantages[step] = np.where(is_complete[step], rewards[step] + gamma * later - values[step], 0.0)
     return advantages
@@ -114,11 +114,12 @@ class FleetDQN(ExploringDQN):
         self._last_obs = new_obs
 
     def _store_complete(self, buffer: ReplayBuffer) -> None:
-        """Add the complete steps to the replay buffer, in batches of one step per environment."""
+        """Add the complete steps to the replay buffer, each with the next observation of its device."""
         steps, rewards = _take_steps(self, self.reward_scale)
         observations: Any = {name: np.stack([seen[name] for seen, _ in self._collected]) for name in self._collected[0][0]}
         actions = np.stack([action for _, action in self._collected])
         self._collected = []
+        # Each row is a pair (step, environment).  The buffer takes exactly `n_envs` transitions at once, so a remainder is dropped.
         complete = np.argwhere(steps.is_complete)
         for start in range(0, len(complete) - self.n_envs + 1, self.n_envs):
             step, env = complete[start : start + self.n_envs].T

@@ -124,10 +124,10 @@ class CandidateScorer(nn.Module):
 
     def forward(self, obs: ObsTensors) -> Tensor:
         """Scores [N, K].  Only the allowed candidates are computed."""
-        rows, columns = obs["mask"].nonzero(as_tuple=True)
-        candidates = take_root(obs["candidates"][rows, columns])
+        rows, columns = obs["mask"].nonzero(as_tuple=True)  # [A] each: observation and index of the A allowed candidates
+        candidates = take_root(obs["candidates"][rows, columns])  # [A, F]
         state_weight, candidate_weight, bias = self._fold_first_layer()
-        of_states = torch.addmm(bias, obs["state"], state_weight.T)
+        of_states = torch.addmm(bias, obs["state"], state_weight.T)  # [N, hidden]; computed once for all candidates of a state
         first = self._activate(torch.addmm(of_states.index_select(0, rows), candidates, candidate_weight.T))
         learned = self._activate(self.hidden(first)) @ self.output.weight[0]
         scores = self.log_kappa.exp() * (OUTPUT_GAIN * learned - candidates[:, self.shape.prior_index])
@@ -136,6 +136,7 @@ class CandidateScorer(nn.Module):
     def load(self, arrays: Mapping[str, Float32]) -> None:
         """Load weights named as by `arrays`, but keep kappa.  The scorer then ranks as those weights do, and explores as before."""
         given = {name: torch.tensor(arrays[name]) for name in self.shape.list_tensor_shapes()}
+        # The given weights take raw features, so the standardisation is taken out of them.  This reverses `_fold_first_layer`.
         values = {
             "from_candidate.weight": given["candidate_weight"] / self.of_candidate.gain,
             "from_state.bias": given["state_bias"] + self._project_means(given["state_weight"], given["candidate_weight"]),
@@ -215,6 +216,7 @@ class CandidateScoringPolicy(ActorCriticPolicy):
         super().__init__(*args, **kwargs)
 
     def _build(self, lr_schedule: Schedule) -> None:
+        """Make the scorer and the value network in place of the base class's layers.  So the methods that use those are replaced too."""
         space = cast(spaces.Dict, self.observation_space)
         shape = self.scoring.shape(space)
         self.scorer = CandidateScorer(shape, self.scoring.kappa)
@@ -278,5 +280,5 @@ class CandidateScoringDQNPolicy(DQNPolicy):
 
     def make_q_net(self) -> ScoringQNetwork:
         """Make the online or the target network."""
-        arguments = self._update_features_extractor(self.net_args, features_extractor=None)
+        arguments = self._update_features_extractor(self.net_args)
         return ScoringQNetwork(scoring=self.scoring, **arguments).to(self.device)

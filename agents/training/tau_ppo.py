@@ -58,6 +58,7 @@ class Decided(NamedTuple):
 
 def compute_group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray[Any]) -> NDArray[np.float64]:
     """[R, N] advantage of a decision at each request.  `request_rewards`: [R, N]; `job_rewards`: [N], of the whole episodes."""
+    # [R, groups, GROUP_SIZE]: the reward from each request to the end.  So row 0 has that of the whole episodes.
     to_go = (request_rewards[::-1].cumsum(axis=0)[::-1] + job_rewards).reshape(len(request_rewards), -1, GROUP_SIZE)
     centred = to_go - to_go.mean(axis=2, keepdims=True)
     advantages: NDArray[np.float64] = centred / (centred[0].std(axis=1, keepdims=True) + LEAST_SPREAD)
@@ -66,6 +67,7 @@ def compute_group_advantages(request_rewards: NDArray[Any], job_rewards: NDArray
 
 def find_last_of_rounds(envs: NDArray[np.int64], rounds: NDArray[np.int64]) -> NDArray[np.int64]:
     """Indices of the last decision in each round of each environment, for decisions in the order of their time."""
+    # `unique` finds the first of each pair (environment, round), so it gets them in reverse.
     _, from_end = np.unique(np.stack([envs, rounds])[:, ::-1], axis=1, return_index=True)
     return len(envs) - 1 - from_end
 
@@ -104,7 +106,7 @@ class TauPPO(PPO):
         self.rollout_buffer = self._build_buffer(
             decided, compute_group_advantages(request_rewards, job_rewards)[decided.request, decided.env]
         )
-        self.batch_size = -(-len(kept) // NUM_MINIBATCHES)
+        self.batch_size = -(-len(kept) // NUM_MINIBATCHES)  # rounded up
         callback.on_rollout_end()
         return callback.on_step()
 
@@ -119,7 +121,7 @@ class TauPPO(PPO):
         parts: list[Decided] = []
         request_rewards: list[NDArray[np.float64]] = []
         job_rewards = np.zeros(env.num_envs)
-        while True:
+        while True:  # all episodes have the same number of steps, and end together
             actions = np.zeros(env.num_envs, np.int64)
             due = env.get_job_row("tau_due").nonzero()[0]
             if len(due):

@@ -1,8 +1,8 @@
-"""Clairvoyant: a bound on what any policy can save, from rollouts in the simulator that know all future arrivals and link rates.
+"""Clairvoyant: an estimate of what foresight can save, from rollouts in the simulator that know future arrivals and link rates.
 
 For every request it tries the candidates that the queue price likes best, each in a copy of the running episode.  There the queue price
 decides the next requests, with the arrivals and rates that will really come.  The candidate with the least total cost is executed.  This
-improves on the queue price, but it is not the optimum, so a policy can in principle cost less.
+improves on the queue price, but it is not the optimum, so a policy can cost less.  Reports still call it a "bound".
 
 Source: the rollout algorithm, Bertsekas, Tsitsiklis, Wu, "Rollout algorithms for combinatorial optimization", 1997.
 """
@@ -27,7 +27,7 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
 NUM_LATER = 15
-"""Number of later requests in each rollout.  More of them change the bound by less than its standard error."""
+"""Number of later requests in each rollout.  More of them change the cost by less than its standard error."""
 NUM_TRIED = 8
 """Number of candidates that are tried for each request."""
 _BLOCK = 128
@@ -61,19 +61,22 @@ def find_clairvoyant_actions(
 def _find_block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> NDArray[np.int64]:
     """The clairvoyant choices, [seeds, requests].  Each episode runs in several equal environments, and copy c tries the c-th best."""
     num_tried = min(NUM_TRIED, len(rule.decisions))
-    episode, rank = np.divmod(np.arange(len(seeds) * num_tried), num_tried)
-    batch = EpisodeBatch(setup, len(episode))
+    envs = np.arange(len(seeds) * num_tried)  # [N]; the copies of an episode are adjacent
+    episode, rank = np.divmod(envs, num_tried)  # [N] each: the episode of an environment, and which copy of it that is
+    batch = EpisodeBatch(setup, len(envs))
     chosen = []
-    batch.start(Pool(setup, seeds), episode, episode)
+    batch.start(Pool(setup, seeds), episode, episode)  # both the workload and the links are those of the episode
     while not batch.over:
         raw = batch.observe()
-        values = np.where(rule.predictor.find_allowed(raw).T, rule.values(raw), np.inf)
-        tried = values.argsort(axis=0, kind="stable")[rank, np.arange(len(episode))]
-        allowed = np.isfinite(values[tried, np.arange(len(episode))])
+        values = np.where(rule.predictor.find_allowed(raw).T, rule.values(raw), np.inf)  # [decisions, N]
+        cheapest_first = values.argsort(axis=0, kind="stable")  # [decisions, N] indices of decisions
+        tried = cheapest_first[rank, envs]  # [N] the decision that each environment tries
+        allowed = np.isfinite(values[tried, envs])  # [N]; fewer than `num_tried` decisions may be allowed
         costs = np.where(allowed, _run_rollout(batch.copy(), rule, tried), np.inf)
-        best = costs.reshape(len(seeds), num_tried).argmin(axis=1)
-        chosen.append(tried[np.arange(len(seeds)) * num_tried + best])
-        batch.decide(chosen[-1][episode])
+        best_rank = costs.reshape(len(seeds), num_tried).argmin(axis=1)  # [seeds]
+        winners = tried[rank == best_rank[episode]]  # [seeds] the decision of each episode's cheapest copy
+        chosen.append(winners)
+        batch.decide(winners[episode])  # all copies take it, so they stay equal
     return np.stack(chosen, axis=1)
 
 
@@ -83,7 +86,7 @@ def _run_rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray) -> Fl
     actions = first
     for index in range(NUM_LATER + 1):
         ended = batch.decide(actions)
-        cost += np.bincount(ended.env, ended.cost, len(first))
+        cost += np.bincount(ended.env, ended.cost, len(first))  # the sum for each environment
         if batch.over:
             return cost
         if index < NUM_LATER:

@@ -98,7 +98,7 @@ def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decis
 
 
 def tune_fleet_factors(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], varied_share: float = 0.0
+    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], varied_share: float
 ) -> tuple[QueueFactors, FleetFactors]:
     """The best queue factors and fleet factors found for a scenario with several devices."""
     if list_event_driven_features(scenario):
@@ -151,6 +151,7 @@ def simulate_mean_costs(
         scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1, varied_share=varied_share
     )
     predictor = Predictor(sim.cost_model, np.float32)
+    # Environment c * len(seeds) + s has row c of the factors, and seed s.  `each` has a column for each environment.
     each = np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
     raw = sim.reset(np.tile(seeds, len(factors)))
     cost = np.zeros(sim.num_envs)

@@ -27,6 +27,7 @@ def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
     try:
         saved: Any = load_from_zip_file(path, device="cpu")
         data, parameters, _ = saved
+        # The third argument is the schedule of the learning rate, which does not matter for deciding.
         network = data["policy_class"](data["observation_space"], data["action_space"], lambda _: 0.0, **data["policy_kwargs"])
         network.load_state_dict(parameters["policy"])
         network.predict(network.observation_space.sample())  # the first call is slow
@@ -69,9 +70,9 @@ class AgentPolicy:
         seen = self._view(raw, features)
         if isinstance(seen, dict):
             seen = {name: seen[name] for name in self._network.observation_space}
-        decides_tau = bool(self._network.action_space.shape)
+        decides_tau = bool(self._network.action_space.shape)  # an action is then a pair: decision, index of tau
         options = {}
-        if "action_masks" in self._network.predict.__code__.co_varnames:
+        if "action_masks" in self._network.predict.__code__.co_varnames:  # as in MaskablePPO of sb3-contrib
             masks: Any = [features.mask, features.tau_mask] if decides_tau else [features.mask]
             options["action_masks"] = np.hstack(masks)
         actions, self._memory = self._network.predict(seen, self._memory, deterministic=True, **options)

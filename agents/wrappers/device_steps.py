@@ -69,6 +69,7 @@ class DeviceSteps(OffloadWrapper):
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment, and record the step."""
         ids = self._offload_env.sim.request_ids  # request k of device d has the id d * requests per device + k
+        # So the device's previous request is `ids - 1`, unless this is its first.
         self._previous_steps.append(np.where(ids % self._requests_per_device > 0, self._step_of[self._envs, ids - 1], -1))
         self._step_of[self._envs, ids] = len(self._fleet_costs)
         raw = self._offload_env.raw
@@ -84,7 +85,9 @@ class DeviceSteps(OffloadWrapper):
         """The steps since the last call, at least one."""
         steps, envs, own = map(np.concatenate, zip(*self._ended, strict=True))
         costs = np.full((len(self._fleet_costs), self.num_envs), np.nan)
-        costs[steps[steps >= 0], envs[steps >= 0]] = own[steps >= 0]
+        is_recorded = steps >= 0  # the other requests were decided before the last call
+        costs[steps[is_recorded], envs[is_recorded]] = own[is_recorded]
+        # Reverse the links [T, N]: each step follows its previous step.
         earlier = np.array(self._previous_steps)
         steps, envs = np.nonzero(earlier >= 0)
         following = np.full(costs.shape, -1)

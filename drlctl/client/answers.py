@@ -184,6 +184,7 @@ def _read_objects(
     picture = sent.tensors[0]
     if not manifest.reading.boxes or (sent.picture_size is None and len(picture) != 1):
         return ()
+    # A row of `found` is x1, y1, x2, y2, class, probability.  A picture's corners are mapped back to its size before the resizing.
     if sent.picture_size is not None:
         frame = manifest.frame
         if has_objects:
@@ -192,6 +193,7 @@ def _read_objects(
             found = find_objects(outputs, manifest.reading, (frame.height, frame.width))
         found[:, :4] = frame.to_picture(found[:, :4], *sent.picture_size, clip=has_objects != "all")
     else:
+        # The caller gave the model's own tensor: [1, H, W, C] if it is turned, else [1, C, H, W].
         is_turned = picture.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])
         height, width = picture.shape[1:3] if is_turned else picture.shape[2:]
         found = find_objects(outputs, manifest.reading, (height, width))

@@ -118,21 +118,21 @@ class Client:
         num_sent = num_ended = num_repeats = 0
         while num_ended < count:
             try:
-                reply = ended.get(timeout=max(0.0, due_s - time.perf_counter()) if num_sent < count else None)
-            except queue.Empty:
+                reply = ended.get(timeout=max(0.0, due_s - time.perf_counter()) if num_sent < count else None).result()
+            except queue.Empty:  # the next request is due
                 self._submitter.send(request._replace(began_at_s=due_s)).add_done_callback(ended.put)
                 num_sent += 1
                 due_s += random.expovariate(rate_per_s)
             else:
-                newer = self._submitter.follow(options, reply.result()[0])
-                if newer is not None and _is_refused(reply.result()) and num_repeats < MAX_REPEATS:
+                newer = self._submitter.follow(options, reply[0])
+                if newer is not None and _is_refused(reply) and num_repeats < MAX_REPEATS:
                     newer.result()  # wait for the new version's description; the request is then sent again
                     num_repeats += 1
                     num_sent -= 1
                 else:
-                    num_repeats *= _is_refused(reply.result())  # back to 0 once the device takes an input
+                    num_repeats *= _is_refused(reply)  # back to 0 once the device takes an input
                     num_ended += 1
-                    yield reply.result()[0]
+                    yield reply[0]
             # The input is prepared only once for all requests, and again when the model's description changes.
             if (asking := self._submitter.model(options)).done() and asking.result() is not model:
                 model = asking.result()
@@ -251,6 +251,7 @@ def _iterate_items(batch: Iterable[Data], in_flight: int) -> Iterator[Data]:
     """The items of a batch.  Arrays are copied, because a camera may reuse its buffer before a request is prepared a second time."""
     is_single = isinstance(batch, str | bytes | bytearray | os.PathLike | Mapping)
     if isinstance(batch, np.ndarray):
+        # uint8 [height, width, channels] is one frame of a camera.
         is_single = batch.ndim == 0 or (batch.dtype == np.uint8 and batch.ndim == 3 and batch.shape[2] in {1, 3, 4})
     if is_single or not isinstance(batch, Iterable):
         raise InvalidInput(f"a batch is a list of inputs, got a single {type(batch).__name__}; give that to `infer`")

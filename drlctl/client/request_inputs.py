@@ -45,6 +45,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
     Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit, and InvalidInput for a wrong index.
     """
     is_drawing = takes_drawing(manifest, ink)
+    # For a model whose only input is text, a str is that text.  For all others it is a path.
     if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
         data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
     if bgr and isinstance(data, str | os.PathLike | bytes | bytearray | memoryview | Image.Image):
@@ -65,6 +66,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         if first.ndim == 1 or first.shape[1:] == (1,):  # as from numpy.fromfile and cv2.imencode
             return _from_content(first.tobytes(), manifest, is_drawing)
         if _is_frame(first, manifest):
+            # The quick way needs three channels in both the frame [H, W, C] and the model's input [1, C, H, W].
             if first.shape[2:] == manifest.input.shape[1:2] == (3,) and 0 < first.size <= 3 * MAX_PIXELS and not is_drawing:
                 return _from_colours(first, manifest, bgr)
             return _from_image(_to_image(first, bgr), manifest, is_drawing)

@@ -161,7 +161,7 @@ class Submitter:
     Only `close` blocks, and only for a moment.  So threads, event loops and signal handlers may all call its methods.
     """
 
-    def __init__(self, address: str, keys: str | Path | None = None) -> None:
+    def __init__(self, address: str, keys: str | Path | None) -> None:
         self._locate: Callable[[], str] = lambda: address or find_device()
         self._keys = str(keys or "")
         self._models: dict[str, ServedModel] = {}
@@ -221,7 +221,7 @@ class Submitter:
                 if other.manifest.model == manifest.model and other.manifest.version != manifest.version:
                     with suppress(InvalidInput):
                         return _prepare(data, options, other, began_at_s)
-            if self._may_ask_again:
+            if self._may_ask_again:  # the data may fit a new version, which a later request can then use
                 self._ask_in_thread(options.get("model", ""))
             raise
 
@@ -246,6 +246,7 @@ class Submitter:
                     known[key] = model._replace(deadline_s=deadline_s)
 
     def _ask_in_thread(self, name: str) -> Future[ServedModel]:
+        """Ask the device for a model's description.  Callers share a query that is under way, so none of them can cancel it."""
         future: Future[ServedModel] = Future()
         future.set_running_or_notify_cancel()
         asking = self._asking.setdefault(name, future)
@@ -279,6 +280,7 @@ class Submitter:
             known = self._models.get(name)
             model = self._ask(known.manifest.model if known is not None else name)
             version = model.manifest.version
+            # Keep the newest NUM_VERSIONS, this one last.  All get the present `num_breaks`, so that `follow` causes no new query.
             others = [(key, one) for key, one in self._versions.items() if key != version]
             self._versions = {
                 key: one._replace(num_breaks=model.num_breaks) for key, one in [*others[1 - NUM_VERSIONS :], (version, model)]

@@ -103,7 +103,7 @@ def command(
     without a profile is measured.  Exit code 1 if an episode failed.
     With --simulated, all policies run in the same simulator: the compiled one if it can run them all, else the slower event-driven one.
 
-    With --site, the released policy or --bundle meets all heuristics in the site's recorded world.  Unless you give --simulated, it then
+    With --site, the released policy or --bundle meets the heuristics in the site's recorded world.  Unless you give --simulated, it then
     runs on the site's devices, as do the best heuristic, each tier alone, and each --policy.  Applications go on being served.
     """
     bundles = bundle or []

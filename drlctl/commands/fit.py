@@ -129,6 +129,7 @@ def command(
     site = site or find_site_dir()
     if release:
         read_site_key(site)  # fails before the training
+    # A scenario or --clients starts nodes on this host.  So does a command without --model, --site or --client, if there is no site.
     is_on_site = not (scenario or clients) and bool(model or ON_MACHINES & given or has_members(site))
     names = read_classes(classes) if classes is not None else ()
     options = [
@@ -154,9 +155,9 @@ def command(
             raise typer.BadParameter("it needs --model", param_hint="--release")
         start = partial(fitting.fit, chosen, (chosen.fit,), root=out, run_name=name)
     trained = run_and_show(start, wide=wide, as_json=as_json, build=build)
-    if release and trained is None:
-        raise typer.BadParameter("this run has trained no model", param_hint="--release")
-    if release and trained is not None:
+    if release:
+        if trained is None:
+            raise typer.BadParameter("this run has trained no model", param_hint="--release")
         _release(site, *trained, trial=trial)
 
 

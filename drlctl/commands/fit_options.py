@@ -134,6 +134,7 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
     from drlctl.runtime.errors import InvalidConfig
 
     scenario = load_scenario(name_or_path)
+    # The setting has two spellings: without quotes from --set, and with them from --architecture.
     if {"fit.architecture=split", *as_settings(architecture="split")} & set(settings) and not scenario.fit.cut:
         first_cut = ["fit.cut=1"]
     else:

@@ -107,6 +107,7 @@ def command(
         raise typer.BadParameter("--rate keeps no answers; leave out one of the two", param_hint="--output")
     options["tensors"] = output is not None
     with Client(address) as client:
+        # `_print_frames` and `_summarise` end the command.
         if is_video(data) or is_live is not None:
             if rate is not None or output is not None:
                 raise typer.BadParameter("--rate and --output are for a single input, not for a video")
@@ -218,6 +219,7 @@ def _show(answer: Answer) -> None:
         print_text(f"object      {one.name}  (confidence {one.probability:.1%})  at {corners}")
     if len(answer.objects) > SHOWN_OBJECTS:
         print_text(f"others      {len(answer.objects) - SHOWN_OBJECTS} objects; --json has them all")
+    # A classifier's only output is left out, because its classes are printed above.
     for name, tensor in answer.tensors.items() if answer.answer is None or len(answer.tensors) > 1 else ():
         print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_format_values(tensor)}")
     for left_out in answer.notes:

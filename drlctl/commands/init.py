@@ -91,6 +91,7 @@ def command(
     units: list[services.Unit] = []
 
     def prepare() -> list[services.Unit]:
+        """Write the site's folder, and fill `units` with the processes to run."""
         from drlctl.operate import founding
         from drlctl.site.machine import NodeOptions, choose_machine_name
 
@@ -126,7 +127,7 @@ def command(
 
 
 def _print_ready(folder: Path, how: str, options: str = "") -> None:
-    """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone."""
+    """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone and can save them."""
     from drlctl.operate.founding import format_page_address, issue_token
     from drlctl.site.description import read_site_scenario
     from drlctl.site.folder import describe_disk

@@ -116,8 +116,16 @@ def command(
         services.check_systemd()
     if token and decode_token(token).tier in TIERS:  # the others are tokens of people, who may use any system
         require_posix()
-    given = NodeOptions(listen=listen, http=http, address=address, providers=tuple(provider) if provider else None, backend=servers)
-    given = replace(given, data=parse_named_paths(filter(None, data)) if data else None, train_on=train_on)
+    # None keeps a saved option.  For data, networks and policies, a lone '' gives an empty collection, which clears it.
+    given = NodeOptions(
+        listen=listen,
+        http=http,
+        address=address,
+        providers=tuple(provider) if provider else None,
+        backend=servers,
+        data=parse_named_paths(filter(None, data)) if data else None,
+        train_on=train_on,
+    )
     if allow_network:
         given = replace(given, networks=tuple(filter(None, allow_network)))
     if policies:

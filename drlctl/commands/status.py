@@ -74,7 +74,7 @@ def _watch(ask: Callable[[], SystemStatus], as_json: bool) -> NoReturn:
             if earlier:
                 print_status(subtract_status(status, earlier[0]), screen, f"in the last {len(earlier) * PERIOD_S:g} s")
             else:
-                print_status(status, screen, "since the start")
+                print_status(status, screen)
             clear = "\x1b[H\x1b[J" if sys.stdout.isatty() else ""
             sys.stdout.write(f"{clear}{time.strftime('%H:%M:%S')}  {screen.getvalue()}\n")
             sys.stdout.flush()

@@ -214,6 +214,7 @@ class Daemon:
         at_s = self._ticked_at_s
         loaded = self._supervisor.loaded
         holdings = self._supervisor.holdings  # the nodes that report, and their releases
+        # No cloud counts as silent until the nodes have had time to connect.
         clouds = frozenset(
             one.name for one in self._registry.members.machines if one.tier == "cloud" and at_s - self._started_at_s > SILENT_S
         )
@@ -249,15 +250,16 @@ class Daemon:
                 self._shares.spend(name, time.monotonic() - began_at_s)
 
     def _answer(self, router: Router, peer: bytes, frames: list[Frame]) -> None:
+        """Answer one message.  The order of the branches is the access control: each refusal guards all branches below it."""
+        sender = Sender(peer, router.sender)
         try:
             message, payload = unseal(frames)  # tensors stay encoded, because decoding them may take long
         except OtherVersion as exc:
-            self._refuse_version(router, Sender(peer, router.sender), exc)
+            self._refuse_version(router, sender, exc)
             return
         except MalformedMessage:
             self.metrics.malformed.inc()
             return  # without a request id there is no answer
-        sender = Sender(peer, router.sender)
         holder = router.sender
         assert holder is not None, "the router has keys"
         if isinstance(message, JoinQuery | MembershipQuery):
@@ -292,7 +294,7 @@ class Daemon:
         concerns_devices = isinstance(answer, Membership) and answer.tier != "device"
         for change in self._registry.take_changes(only_servers=not concerns_devices):  # so that its peers know a member before it connects
             self._send(router, *change)
-        if isinstance(query, MembershipQuery) and query.number is not None:
+        if isinstance(query, MembershipQuery) and query.number is not None:  # a running node asks, not a command
             self._relay.connect(router, holder.name, peer)
 
     def _answer_report(self, router: Router, sender: Sender, report: DeviceReport | NodeReport) -> None:

@@ -88,13 +88,15 @@ class FairLog(Generic[T]):
         own = self._by_device.setdefault(device, deque())
         own.append((number, entry))
         self._move(device, len(own) - 1)
-        if number >= self._max_entries:
+        if number >= self._max_entries:  # the log is full, and stays so
             longest = max(self._by_length)
+            # Among equals the adding device loses an entry, unless that is its only one.
             most = device if len(own) == longest > 1 else next(iter(self._by_length[longest]))
             self._by_device[most].popleft()
             self._move(most, longest)
 
     def _move(self, device: str, length_before: int) -> None:
+        """File a device in `_by_length` under its new number of entries.  A device without any is forgotten."""
         if length_before:
             del self._by_length[length_before][device]
             if not self._by_length[length_before]:

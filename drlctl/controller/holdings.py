@@ -111,13 +111,16 @@ class Holdings:
 
     def find_killed(self, number: int) -> list[str]:
         """The names of the nodes that have crashed twice with this release.  Empty unless they include a server or half of the devices."""
-        reports = self.reports
         error = KILLS.format(number)
-        killed = [report for report in reports if report.release.error == error]
-        num_devices = sum(report.tier == "device" for report in reports)
-        if any(report.tier != "device" for report in killed) or 2 * len(killed) >= num_devices:
+        killed = [report for report in self.reports if report.release.error == error]
+        if self._are_essential(killed):
             return [report.name for report in killed]
         return []
+
+    def _are_essential(self, nodes: list[NodeReport]) -> bool:
+        """Whether these nodes include a server, or at least half of the devices."""
+        num_devices = sum(tier == "device" for _, tier in self._nodes)
+        return any(report.tier != "device" for report in nodes) or 2 * len(nodes) >= num_devices
 
     def list_lacking(self, number: int) -> list[NodeReport]:
         """The nodes that do not hold this release."""
@@ -139,8 +142,7 @@ class Holdings:
         late = self.list_lacking(number)
         if not late or (is_rollback and at_s - self._awaited_since_s >= BACK_S):
             return True
-        num_devices = sum(report.tier == "device" for report in self.reports)
-        if any(report.tier != "device" for report in late) or 2 * len(late) >= num_devices:
+        if self._are_essential(late):
             self._most_ready_since_s = None
         elif self._most_ready_since_s is None:
             self._most_ready_since_s = at_s

@@ -297,6 +297,7 @@ class Supervisor:
                 candidate.count(device.name, ended, origin, device.heard_at_s)
                 if candidate.loaded.find_policy(origin):
                     loaded = candidate.loaded
+            # A request without a decision, or for an unknown model, is priced as one for the first model.
             comparer = loaded.comparers.get(ended.decision.model if ended.decision else "") or next(iter(loaded.comparers.values()))
             cost = comparer.compute_cost(ended)
             shown_cost = cost if ended.correct is None else comparer.compute_cost(ended, by_label=True)
@@ -337,13 +338,16 @@ class Supervisor:
         self._withdraw()
         self._has_failed = False
         self._offered_at_s = self._now_s
+        # An order for the release in use only withdraws the candidate.
         if candidate.number == self.loaded.release.number:
             return
         self._candidate = candidate
-        if candidate.trial is None and candidate.needs_fetching:
+        if candidate.trial is not None:  # it goes on from before a restart
+            return
+        if candidate.needs_fetching:
             self.holdings.begin_waiting()
             self._tell("a candidate is being fetched", "release", candidate.name)
-        elif candidate.trial is None:
+        else:
             self._begin(candidate)
 
     def refuse(self, name: str, reason: str, *, is_ordered: bool = False) -> None:
@@ -389,6 +393,7 @@ class Supervisor:
         self._end(candidate, verdict.result.replace("_", " "), verdict.reason, "info" if verdict.result == "accepted" else "warning")
 
     def _use(self, candidate: Candidate) -> None:
+        """Make the candidate the release in use.  A rollback drops it and all later releases from `_earlier`."""
         if candidate.mode == "back":
             self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
         else:

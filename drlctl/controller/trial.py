@@ -137,9 +137,9 @@ class Trial:
         votes = []
         rounds = []
         for voters in state.voters.values():
-            if counted := [
-                voter for voter in voters.values() if not self._has_stopped_measuring(voter) or self._get_vote(voter) is not None
-            ]:
+            # A voter abstains if it has stopped measuring and has no vote.  A device abstains if all its voters do.
+            counted = [voter for voter in voters.values() if not self._has_stopped_measuring(voter) or self._get_vote(voter) is not None]
+            if counted:
                 votes.append(min(map(self._get_vote, counted), key=_rank_vote))
                 rounds.append(min(len(voter.pairs) for voter in counted))
         self.num_rounds = statistics.median_low(rounds or [0])
@@ -156,6 +156,7 @@ class Trial:
             needs_pause = any(voter.harm.needs_pause for voter in voters.values())
             if is_long and (num_requests or needs_pause):
                 return True
+            # Nobody waits for a device that has long been idle.  One that pauses has nothing to do in the candidate's turn.
             if num_requests or not all(map(self._has_stopped_measuring, voters.values())):
                 finished.append(num_requests >= TURN_REQUESTS or (is_tried and needs_pause))
         return 2 * sum(finished) > len(finished)

@@ -91,7 +91,7 @@ class HarmWatch(msgspec.Struct):
 
     def add(self, turn: int, cost: float, *, is_candidates: bool, has_failed: bool) -> bool:
         """Count a request, and return whether the harm has repeated."""
-        if self.suspect_turn is not None and turn <= self.suspect_turn:
+        if self.suspect_turn is not None and turn <= self.suspect_turn:  # the rest of that turn may belong to the same outage
             return False
         is_bad = has_failed or cost > HARM_FACTOR * self.usual.mean_cost
         if not is_candidates:
@@ -105,6 +105,7 @@ class HarmWatch(msgspec.Struct):
             return False
         if self.suspect_turn is not None and self.has_recovered:
             return True
+        # This is the first harm, or the present policy has not done well since the last one.
         self.num_in_row = 0
         self.suspect_turn = turn
         self.has_recovered = False

@@ -136,6 +136,7 @@ def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tu
         if wanted.parameters is not None and wanted.parameters.shared_memory_region:
             raise InvalidInput("shared memory is not supported; ask for binary outputs")
     names = [given.name for given in request.inputs]
+    # A model's only input may have any name.
     if sorted(names) != sorted(manifest.input_names) and not len(names) == len(manifest.input_names) == 1:
         raise InvalidInput(f"the inputs of {manifest.model} are {', '.join(manifest.input_names)}; got {', '.join(names)}")
     takes_files = len(names) == 1 and (manifest.pictures is not None or manifest.sampling_rate_hz > 0)
@@ -167,7 +168,7 @@ def _quote_not_finite(text: bytes) -> bytes:
 def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> np.ndarray | bytes:
     if given.datatype not in DATATYPES:
         raise InvalidInput(describe_unknown_name("datatype", given.datatype, DATATYPES))
-    if (binary is None) == (not given.data):
+    if (binary is None) == (not given.data):  # neither or both
         raise InvalidInput(f"input {given.name!r} needs either `data` or the parameter `binary_data_size`")
     if given.datatype == BYTES and takes_files:
         return _read_file(given, binary)

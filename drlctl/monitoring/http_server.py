@@ -49,7 +49,7 @@ class HttpServer:
         """`address`: HOST:PORT.
 
         The application keeps in `waiting` the addresses of the clients with an inference, and adds to `trusted` those that have shown
-        the token.  Their connections are the last to be ended.
+        the token, if one is needed.  With too many connections, `_Listener` chooses by them which one to end.
         """
         SSLProtocol.max_size = TLS_BUFFER_BYTES
         host, port = parse_host_port(address)
@@ -89,6 +89,7 @@ class HttpServer:
 def _make_tls(load_certificate: LoadCertificate) -> ssl.SSLContext:
     """A context whose handshakes get a certificate that was loaded within RENEW_S.  Raises InvalidConfig."""
 
+    # `_period` is only the key of the cache, so that the certificate is loaded once in each period.
     @lru_cache(maxsize=1)
     def load(_period: float) -> ssl.SSLContext:
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -103,7 +104,7 @@ def _make_tls(load_certificate: LoadCertificate) -> ssl.SSLContext:
             connection.context = load(time.monotonic() // RENEW_S)
 
     first = load(time.monotonic() // RENEW_S)
-    first.set_servername_callback(renew)
+    first.set_servername_callback(renew)  # called in each handshake
     return first
 
 
@@ -136,6 +137,10 @@ class _BoundedProtocol(HttpToolsProtocol):
     It would tell only the last pipelined request that the connection has ended.
     It would skip the body of a request that offers an upgrade to HTTP/2, as Java's do.
     When it stops, it would wait for the endless stream of a live page, and then log a traceback.
+
+    There is one instance for each connection.  `data_received` feeds the parser.  For each request, that calls `on_message_begin`,
+    `on_header`, `on_body` and `on_message_complete`.  A cycle is a request with its response, and `self.cycle` is the newest one.
+    `self.pipeline` has the requests that wait for the answer to an earlier one.
     """
 
     _num_other_bytes = 0
@@ -147,6 +152,7 @@ class _BoundedProtocol(HttpToolsProtocol):
     """The requests that were unanswered when the last one began."""
 
     def connection_made(self, transport: Any) -> None:
+        """Limit the read buffer of TLS, and find `_wire`: the TCP transport, in whose buffer unsent responses wait."""
         super().connection_made(transport)
         self._wire = transport
         if self.scheme == "https":
@@ -155,12 +161,15 @@ class _BoundedProtocol(HttpToolsProtocol):
             self._wire = transport._ssl_protocol._transport
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Tell the earlier requests that their client is gone, so that they stop waiting for it.  uvicorn tells the newest."""
         for cycle in self._earlier:
             cycle.disconnected = True
             cycle.message_event.set()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
+        """Remove the header Upgrade, so that the parser reads the body.  Limit the headers' bytes, also within an unfinished header."""
+        # Only the headers are searched.  They end at the first empty line; without one, nothing is searched.
         if self._is_between_requests and (upgrade := _UPGRADE.search(data, 0, max(0, data.find(b"\r\n\r\n")))):
             data = data[: upgrade.start()] + data[upgrade.end() :]
         self._is_between_requests = False
@@ -170,6 +179,7 @@ class _BoundedProtocol(HttpToolsProtocol):
             self.send_400_response(f"The headers have more than {MAX_HEADER_BYTES} bytes.")
 
     def on_message_begin(self) -> None:
+        """Note the unanswered requests for `connection_lost`.  End the connection if requests pile up, or a response is still unsent."""
         self._earlier = [cycle for cycle in (*self._earlier, self.cycle) if cycle and not cycle.response_complete]
         if len(self.pipeline) >= MAX_PIPELINED or self._wire.get_write_buffer_size():
             self._wire.abort()
@@ -177,11 +187,13 @@ class _BoundedProtocol(HttpToolsProtocol):
         super().on_message_begin()
 
     def on_header(self, name: bytes, value: bytes) -> None:
+        """Limit the number of headers, because many short ones take much memory."""
         if len(self.headers) >= MAX_HEADERS:
             raise ValueError("too many headers")  # uvicorn answers with status 400
         super().on_header(name, value)
 
     def on_response_complete(self) -> None:
+        """Keep unsent responses within MAX_UNSENT_BYTES, by ending the connections that have the most."""
         if self._wire.get_write_buffer_size():
             unsent = {one._wire: one._wire.get_write_buffer_size() for one in self.connections if isinstance(one, _BoundedProtocol)}
             unsent[self._wire] = 0  # its client has had no time to read
@@ -190,20 +202,23 @@ class _BoundedProtocol(HttpToolsProtocol):
                 largest.abort()
                 del unsent[largest]
         super().on_response_complete()
-        if self.pipeline:
+        if self.pipeline:  # uvicorn has just resumed reading, which would add to the requests that wait
             self.flow.pause_reading()
 
     def on_body(self, body: bytes) -> None:
+        """A body does not count towards MAX_HEADER_BYTES."""
         self._num_other_bytes = 0
         super().on_body(body)
 
     def on_message_complete(self) -> None:
+        """Note the time from which the request's deadline counts, and expect the headers of the next request."""
         self.scope["state"]["received_at_s"] = time.perf_counter()  # in a burst, the application sees the request much later
         self._is_between_requests = True
         self._num_other_bytes = 0
         super().on_message_complete()
 
     def shutdown(self) -> None:
+        """End a streamed response at once, because it may be endless."""
         if self.cycle is not None and self.cycle.chunked_encoding:
             self.transport.close()
         super().shutdown()
@@ -223,7 +238,7 @@ class _Listener(socket.socket):
             self.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             self.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or else a body waits 40 ms behind its headers
             self.bind((host, port))
-            self.listen(MAX_CONNECTIONS)
+            self.listen()  # clients can connect from now on; asyncio sets the backlog when the server's thread starts
         except OSError:
             self.close()
             raise
@@ -231,6 +246,7 @@ class _Listener(socket.socket):
     def accept(self) -> tuple[socket.socket, object]:
         """Accept a connection.  The event loop calls it, also for connections that never finish their TLS handshake."""
         connection, address = super().accept()
+        # Forget the closed connections.  Their addresses lose the trust, because another client may get them.
         self._accepted = {each: client for each, client in self._accepted.items() if each.fileno() >= 0}
         self._trusted.intersection_update(self._accepted.values())
         if len(self._accepted) >= MAX_CONNECTIONS:
@@ -242,6 +258,7 @@ class _Listener(socket.socket):
 
     def _choose_to_end(self) -> socket.socket:
         """The oldest untrusted connection of the host that has most of them.  If few are untrusted, the oldest without an inference."""
+        # `min` and `max` return the first of equal connections, which is the oldest.
         strangers = {each: client[0] for each, client in self._accepted.items() if client not in self._trusted}
         if len(strangers) < MAX_CONNECTIONS // 4:  # each new client needs time to show its token
             return min(self._accepted, key=lambda each: self._accepted[each] in self._waiting)

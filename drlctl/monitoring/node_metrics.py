@@ -83,6 +83,7 @@ def _count_results(report: StatusReport) -> Samples:
     counters = report.counters
     for result in RESULTS:
         number = counters.get("results" if result == "ok" else f"failed_{result}", 0)
+        # A node counts some bad inputs as "bad_input", without the prefix: those that it refuses on arrival.
         yield (result,), number + (counters.get("bad_input", 0) if result == "bad_input" else 0)
 
 
@@ -91,6 +92,7 @@ def _wrap_value(value: float) -> Samples:
     return (((), value),)
 
 
+# `report.telemetry` has the node itself, and then the nodes above that it reaches.  `report.links[0]` is its own link upwards.
 NODE_METRICS = (
     NodeMetric(
         "drlctl_node_info",

@@ -50,7 +50,8 @@ def build_route_map(routes: Mapping[str, Sequence[RouteReport]], sent: Mapping[s
         states[device] = frozenset((route.edge, route.state) for route in own if route.state in (IN_USE, SILENT))
         for route in own:
             seen[route.edge].append(route)
-    names = sorted(sorted(seen, key=lambda edge: -len(seen[edge]))[:MAX_EDGES], key=lambda edge: (strip_number(edge), len(edge), edge))
+    most_seen = sorted(seen, key=lambda edge: -len(seen[edge]))[:MAX_EDGES]
+    names = sorted(most_seen, key=lambda edge: (strip_number(edge), len(edge), edge))  # edge-2 comes before edge-10
     total = _count_sent_by_edge(sent, routes)
     edges = [_merge_routes(seen[name], total[name]) for name in names]
     # `slowdown` is the time of the model on an edge over a reference time, or 0 if unknown.  The fastest edge gets the speed 1.

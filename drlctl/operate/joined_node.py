@@ -97,6 +97,7 @@ def make_node_config(folder: Path, machine: Machine, description: str = "") -> N
         other_edges=tuple(address for address in options.servers or () if address in machine.above),
         edges_in_keyring=reaches_all,
         ledger=str(folder / "ledger.json"),
+        # A device measures its power only if the description has the default one, and does not emulate the device.
         measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
         discover=scenario.site.discovery,
         traces_url=scenario.site.traces_url,
@@ -222,7 +223,7 @@ def configure_pages(folder: Path, machine: Machine) -> PagesConfig | None:
     return PagesConfig(address=http, keys=folder / "keys", hosts=(machine.options.address or "", machine.membership.name))
 
 
-def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = False) -> int:
+def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> int:
     """Run the machine's node until SIGTERM, and return the exit code.  Raises InvalidConfig, also if it runs already.
 
     If a new membership or release changes its configuration, the node finishes its requests, and this program starts again.
@@ -232,9 +233,10 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool = Fals
     configurator = SiteConfigurator(member)
     if machine.options.code_dir:
         sys.path.append(machine.options.code_dir)
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"))
-        stack.enter_context(contextlib.closing(Follower(member, configurator.follow_membership)))
+    with (
+        occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"),
+        contextlib.closing(Follower(member, configurator.follow_membership)),
+    ):
         try:
             code = configurator.run_node(exit_with_parent=exit_with_parent)
         except BaseException:  # a node that is still starting ends on SIGTERM with an exception

@@ -83,6 +83,7 @@ def launch_site(
 
         options = _allow_scenario(scenario, chooser)
         first_device = scenario.topology.list_names("device")[0]
+        # The servers come first, so their addresses are known when a device starts.
         for planned in make_node_configs(NodeConfig(name="device", tier="device", topology=scenario.topology), scenario.num_devices):
             home = folder / f"{NODE_NAME}-{planned.name}"
             own = replace(options, listen=f"tcp://127.0.0.1:{find_free_port()}")

@@ -51,21 +51,25 @@ def move(context: Context, source: str, target: str, wait_s: float, tell: Callab
         tell(f"{target_offer.name} copies the cache of {source_offer.name}")
         copied = _take_over(new, target_offer.name, TakeOver(request_id=next(ids), source=source))
         tell(f"{source_offer.name} sends its devices to {target_offer.name}")
-        first = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
+
+        def ask_devices() -> DevicesReport:
+            return old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
+
+        first = ask_devices()
         release()
-        left = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
+        staying = ask_devices()
         until_s = time.monotonic() + wait_s
-        while left.num_devices and time.monotonic() < until_s:
+        while staying.num_devices and time.monotonic() < until_s:
             time.sleep(POLL_S)
-            left = old.ask(DevicesQuery(request_id=next(ids)), DevicesReport)[0]
+            staying = ask_devices()
         rest = _take_over(new, target_offer.name, TakeOver(request_id=next(ids), source=source, after=copied.last))
     return Moved(
         source=source_offer.name,
         target=target_offer.name,
         num_answers=copied.num_answers + rest.num_answers,
-        num_moved=max(0, first.num_devices - left.num_devices),
-        num_staying=left.num_devices,
-        staying=left.devices,
+        num_moved=max(0, first.num_devices - staying.num_devices),
+        num_staying=staying.num_devices,
+        staying=staying.devices,
         duration_s=time.monotonic() - began_s,
     )
 

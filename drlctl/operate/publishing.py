@@ -119,7 +119,7 @@ def assign_chooser(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[
     if chooser == "generalist":
         chooser = ""
     elif chooser == target and ":" not in target and target not in TUNED_NAMES:
-        find_factory(target)
+        find_factory(target)  # only to raise for an unknown name
     models = [load_manifest(model_dir).model for model_dir in model_dirs]
     return dict.fromkeys(models or parse_description(read_description(site)).models, chooser)
 
@@ -162,6 +162,7 @@ def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMo
     if mode != "trial" or not in_use:
         return mode
     coming, coming_mode = folder.coming()
+    # `untried` names what must come into use without a trial.
     untried = sorted(changes.keys() - select_keys(changes, TRIED_KEYS))
     if coming not in (0, in_use) and coming_mode != "trial":
         untried.append(f"release {coming}")

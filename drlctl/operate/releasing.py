@@ -79,6 +79,7 @@ def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:
             in_use_at_s = in_use_at_s or now_s
             most_nodes = max(most_nodes, state.view.num_nodes)
         num_gone = max(0, most_nodes - state.view.num_nodes)
+        # The limit on waiting begins when the release comes into use.
         is_patient = now_s - (in_use_at_s or now_s) < (RESTART_S if num_gone else CATCH_UP_S)
         if (end := find_rollout_end(order, state, is_patient=is_patient, num_gone=num_gone)) is not None:
             return end

@@ -72,8 +72,8 @@ class Questions:
                 answer = self._read(name, request_id)
                 if answer is not None:
                     answers[name] = answer
-        silent = {name: Silent(reason=f"{self._addresses[name]} does not answer") for name in self._dealers}
-        return build_status({name: answers.get(name, silent[name]) for name in self._dealers})
+        silent = {name: Silent(reason=f"{address} does not answer") for name, address in self._addresses.items()}
+        return build_status(silent | answers)
 
     def close(self) -> None:
         """Close all connections."""
@@ -107,9 +107,10 @@ def build_status(processes: Mapping[str, StatusReport | ControllerReport | Silen
             name = report.name
         else:
             name = "controller" if isinstance(report, ControllerReport) else given
-        named[given if name in named else name] = report
+        named[given if name in named else name] = report  # of two with one name, the second keeps the name by which it was asked
     controllers = [report for report in named.values() if isinstance(report, ControllerReport)]
     asked = {name: report.goals for name, report in named.items() if isinstance(report, StatusReport) and report.tier == "device"}
+    # A controller's summary of the goals is better if it covers more devices than were asked.
     goals = next((report.goals for report in controllers if report.num_devices > len(asked)), summarise_goals(asked))
     own = [problem for name, report in named.items() for problem in _judge_process(name, report)]
     known = {(problem.kind, problem.machine) for problem in own}  # a node's own word is newer than the controller's
@@ -134,7 +135,7 @@ def _choose_route_map(processes: Mapping[str, StatusReport | ControllerReport | 
     routes = {name: report.routes for name, report in processes.items() if isinstance(report, StatusReport) and report.tier == "device"}
     asked = build_route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
     told = [report.routes for report in processes.values() if isinstance(report, ControllerReport)]
-    return max(asked, *told, RouteMap(), key=lambda each: each.num_devices)
+    return max([asked, *told], key=lambda each: each.num_devices)
 
 
 def subtract_status(now: SystemStatus, before: SystemStatus) -> SystemStatus:
@@ -151,6 +152,7 @@ def _subtract_report(now: StatusReport, before: StatusReport | None) -> StatusRe
     """A node's report with only the requests that have ended since `before`; with all of them if it has restarted since then."""
     if before is None or before.pid != now.pid:
         return now
+    # A count with `num_requests=0` serves as the key of its kind of decision.
     counted = {msgspec.structs.replace(one, num_requests=0): one.num_requests for one in before.decisions}
     decisions = [
         msgspec.structs.replace(one, num_requests=one.num_requests - counted.get(msgspec.structs.replace(one, num_requests=0), 0))

@@ -71,6 +71,7 @@ def _tabulate_edges(routes: RouteMap) -> Grid:
     rows = [
         (
             _clip_label(edge.seen.edge),
+            # A longer reason than "stopping" would make the column too wide.
             "LOST" if edge.seen.state == SILENT else edge.seen.state if len(edge.seen.state) <= len("stopping") else "unusable",
             str(edge.num_devices),
             f"{edge.seen.num_sent / total:.0%}" if total else "-",
@@ -189,7 +190,7 @@ def _tabulate_links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
                 continue
             home = node.routes[0].edge if node.routes else "edge"
             names = {"edge": home, node.tier: node.name}
-            state = "up" if len(node.telemetry) > index + 1 else "DOWN"
+            state = "up" if len(node.telemetry) > index + 1 else "DOWN"  # up: the node has telemetry of the link's upper end
             rate = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s"
             way = f"{link.outstanding_bytes / 1e3:.3g} kB"
             rows.append((f"{names[lower]} to {names.get(upper, upper)}", state, rate, _format_time(link.delay_s), way))
@@ -204,8 +205,8 @@ def _describe_answers(devices: Sequence[StatusReport], since: str) -> list[str]:
     numbers = [sum(column) for column in zip(*(device.latencies.numbers for device in devices if device.latencies), strict=True)]
     num_answered = sum(numbers)
     num_failed = failed.total()
-    missed = f"{num_failed} missed ({num_failed / max(1, num_answered + num_failed):.1%})"
     total = num_answered + num_failed
+    missed = f"{num_failed} missed ({num_failed / max(1, total):.1%})"
     lines = [f"{total} request{'s' if total != 1 else ''} {since}, {missed}"]
     if num_failed:
         lines.append(f"missed: {', '.join(f'{number} {reason}' for reason, number in failed.most_common() if number)}")

@@ -195,7 +195,7 @@ class ChooserProcess:
         if self._is_busy:
             waited_s = time.monotonic() - self._asked_at_s
             if waited_s > PATIENCE_S and not self._connection.poll():
-                self._stop()
+                self._stop()  # the child hangs; once it has ended, `decide` starts another
             self._receive(max(0.0, self._budget_s - waited_s))  # discard the answer to the previous message
         self._connection.send((self.outcomes, observation, speeds))
         self.outcomes.clear()
@@ -241,7 +241,7 @@ def _serve(connection: Connection) -> None:
         answer: object = None
         try:
             if chooser is None:
-                chooser = Chooser(*message)
+                chooser = Chooser(*message)  # the first message has the arguments
             else:
                 outcomes, observation, speeds = message
                 chooser.outcomes += outcomes
@@ -253,7 +253,7 @@ def _serve(connection: Connection) -> None:
         except Exception as exc:  # noqa: BLE001  # the node reports it
             answer = NoDecision(f"{type(exc).__name__}: {exc}")
         connection.send(answer)
-        if chooser is None:
+        if chooser is None:  # it could not be made
             return
 
 

@@ -205,13 +205,14 @@ class DriftWatch:
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s
                     self._has_answered[part] = ended.status == "ok"
-        lost = PATH[max(1, 2 * len(report.nodes) - 1) :]  # the links and tiers beyond the last node that the device reaches
+        # PATH is device, uplink, edge, wan, cloud.  So n reached nodes and their links are its first 2n - 1 parts.
+        lost = PATH[max(1, 2 * len(report.nodes) - 1) :]
         for part, samples in self._samples.items():
             samples.forget_unless_since(at_s - (WINDOW_S if part in lost else FORGET_S))
         self.drift = tuple(self._judge(part, median) for part in PARTS if (median := self._samples[part].median()) is not None)
         before = self.beyond
         self.beyond = frozenset(drift.part for drift in self.drift if drift.is_beyond_limit)
-        if (before ^ self.beyond) & CONDITIONS:
+        if (before ^ self.beyond) & CONDITIONS:  # these parts decide whether `rule` has the tuned factors
             self._rule = None
         self._began_at_s = {part: self._began_at_s.get(part, at_s) for part in self.beyond}
         self._update_rule_speeds()
@@ -234,6 +235,7 @@ class DriftWatch:
             self._samples["load"].add(Times(max(gap_s, self._model.shortest_gap_s), gap_s), at_s)
 
     def _judge(self, part: Part, times: Times) -> Drift:
+        """A part is beyond the limit if the ratio of its times is large, and their difference matters beside the deadline."""
         share = RETURN_SHARE if part in self.beyond else 1.0
         is_large = abs(math.log(times.measured_s / times.expected_s)) > share * math.log(self._limit)
         matters = part == "load" or abs(times.measured_s - times.expected_s) > share * LEAST_SHARE * self._model.deadline_s
@@ -270,6 +272,7 @@ class DriftWatch:
         """The queue price's decision.  During drift, an occasional request probes an unused tier instead.  Raises NoDecision."""
         self._num_since_probe += 1
         if self.beyond and self._num_since_probe >= PROBE_EVERY:
+            # A tier that is measured and within the limit needs no probe.  Of the others, the one unused for longest comes first.
             fitting = {drift.part for drift in self.drift} - self.beyond
             for tier in sorted(TIERS, key=lambda tier: self._used_at_s.setdefault(tier, self._now_s)):
                 unused_s = self._now_s - self._used_at_s[tier]
@@ -286,6 +289,7 @@ class DriftWatch:
         fits = self._uses[tier] & self.rule.predictor.find_allowed(raw)[0]
         if not self._may_risk(tier):
             fits &= predicted.latency_s[:, 0] <= observation.deadline_s / 2
+            # A drifted tier that has missed its last request may be slower than predicted, so none of its decisions is safe.
             fits &= tier not in self.beyond or self._has_answered.get(tier, True)
         if fits.any():
             return self._model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())]
@@ -295,6 +299,7 @@ class DriftWatch:
         """Whether a drifted tier has had its pause, or was fast again at its last request."""
         if tier not in self.beyond:
             return False
+        # The pause is as long as the drift had lasted at the last probe, so it doubles with each probe.
         pause_s = min(max(self._used_at_s[tier] - self._began_at_s[tier], FIRST_RISK_S), LAST_RISK_S)
         return self._now_s - self._used_at_s[tier] >= pause_s or 1 / self._limit < self._samples[tier].last_ratio < self._limit
 

@@ -92,7 +92,7 @@ def apply_settings(text: str, settings: Sequence[str]) -> str:
     """
     tables = _parse_tables(text)
     for setting in settings:
-        if setting.partition("=")[1:] == ("=", ""):
+        if setting.partition("=")[1:] == ("=", ""):  # `KEY=`
             _remove_key(tables, setting.removesuffix("=").strip())
         else:
             tables = merge_tables(tables, parse_setting(setting))
@@ -188,6 +188,7 @@ def _omit_defaults(value: Any, base: Tables) -> Any:
         tables[config.tag_field] = config.tag
     for field in msgspec.structs.fields(value):
         given = getattr(value, field.name)
+        # A key is left out if it is an empty table, or has the value that it would get from `base` or else by default.
         if given not in ({}, base.get(field.name, field.default)):
             tables[field.name] = _omit_defaults(given, base.get(field.name, {}))
     return tables

@@ -199,6 +199,7 @@ def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Mac
         raise InvalidConfig(f"this machine belongs to another site, at {known.controller_host}: to leave it, remove {folder}")
     hosts = [host] if host else list(dict.fromkeys([*known.controller_hosts, *hosts]))
     try:
+        # The machine has joined before, so ask with its own key whether it is still a member.
         found, _ = _ask(Keyring(folder / "keys").own, known.controller_key, hosts, known.controller_port, MembershipQuery(request_id=0))
         if found not in known.controller_hosts:
             known = replace(known, controller_host=found)
@@ -247,6 +248,7 @@ def _ask(
             for host in hosts
         }
         poller = Poller([endpoint for dealer in dealers.values() for endpoint in dealer.endpoints])
+        # A refusal shortens the wait to GLANCE_S.
         while (rest_s := began_at_s + (GLANCE_S if _is_refused(dealers.values()) else limit_s) - time.monotonic()) > 0:
             poller.wait(rest_s)
             for host, dealer in dealers.items():

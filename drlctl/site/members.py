@@ -135,9 +135,10 @@ class Members(msgspec.Struct, kw_only=True):
         if not is_signed(to_sign(token_key), query.proof, query.key):
             raise NotAllowed("the machine has not proved that the key is its own")
         if (known := self.find_member(query.key)) is not None and known.token == invitation.id:
-            return known
+            return known  # it repeats an attempt that was interrupted
         if refusal := invitation.explain_refusal(now_s):
             raise NotAllowed(f"the token {invitation.id} {refusal}; {HOW_TO_INVITE}")
+        # Connections know a peer by its CURVE key, so it is that form of the key which must be new.
         if curve in {derive_curve_key(key) for key in (*self.keys, controller_key)}:
             raise NotAllowed("the controller knows this key already, and a machine needs a new one")
         machine = self.add(query.name, query.key, invitation.tier)
@@ -282,6 +283,7 @@ def edit_members(folder: Path) -> Iterator[Members]:
         yield members
         # A change of `ahead` alone gets no number.  Otherwise any device could make all others write a new membership to their disks.
         if replace(members, ahead=before.ahead) != before:
+            # The step is random and even, for the reasons that `Members.changes` gives.
             members.changes = [*members.changes[-MAX_CHANGES:], members.number + 2 * (1 + secrets.randbelow(1 << 24))]
         if members != before:
             # `describe_disk` is empty for a healthy disk.  The spare copy may go only if the main file is intact.

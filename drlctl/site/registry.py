@@ -150,6 +150,7 @@ class Registry:
             claimed = "device"
         else:
             claimed = getattr(message, "tier", "")
+        # Only a member has a tier with which its claim can be compared.
         tier = self._by_key[sender.key].tier if sender.key in self._by_key else claimed
         if claimed in ("", tier):
             return ""

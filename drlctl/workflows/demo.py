@@ -108,7 +108,7 @@ def make_quick(scenario: Scenario) -> Scenario:
     return replace(scenario, training=training, evaluation=evaluation, job=job)
 
 
-def run_demo(scenario: Scenario, root: Path, *, quick: bool = False, seed: int = 0, name: str | None = None) -> DemoResult:
+def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: str | None) -> DemoResult:
     """Run all steps.  `quick`: train little, and run short episodes.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
     scenario = make_quick(scenario) if quick else shorten_training(scenario)

@@ -175,23 +175,18 @@ def _check_cache() -> Check:
 
 
 def _check_models() -> Check:
-    found = []
+    builds = Counter[str]()  # a model is there again for each change of its code or options
     for path in sorted({*get_cache_dir().rglob(MANIFEST_NAME), *get_models_dir().rglob(MANIFEST_NAME)}):
         try:
             manifest = load_manifest(path.parent)
         except DrlctlError as exc:
             return Check(name="models", verdict="warn", detail=str(exc), fix=f"remove {path.parent}; it is built again when needed")
-        found.append(f"{manifest.model} ({', '.join(sorted(manifest.variants))})")
-    kinds = Counter(found)  # a model is there again for each change of its code or options
-    if found:
-        fix = ""
-    else:
+        builds[f"{manifest.model} ({', '.join(sorted(manifest.variants))})"] += 1
+    if not builds:
         fix = "none built yet: `drlctl demo` or `drlctl profile` builds what a scenario needs (extra train)"
-    return Check(name="models", verdict="ok" if found else "warn", detail=_format_builds(kinds) or "none", fix=fix)
-
-
-def _format_builds(kinds: Counter[str]) -> str:
-    return "; ".join(kind if count == 1 else f"{kind} in {count} builds" for kind, count in kinds.items())
+        return Check(name="models", verdict="warn", detail="none", fix=fix)
+    detail = "; ".join(kind if count == 1 else f"{kind} in {count} builds" for kind, count in builds.items())
+    return Check(name="models", verdict="ok", detail=detail)
 
 
 def _check_scenario(name: str) -> Check:

@@ -239,7 +239,7 @@ def _work_there(function: Function[Result], index: int, part: Part, files: Files
         for name, content in files.items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(content)
-        _read_changed_files(folder, seen)
+        _read_changed_files(folder, seen)  # fills `seen`, so that these files are not sent back
 
         def report(step: str, share: float) -> None:
             news.put(News(index, step, share, _read_changed_files(folder, seen)))

@@ -127,6 +127,7 @@ def list_always_included(cost_model: CostModel) -> list[int]:
     else:
         reference = cost_model.decisions[0].variant
     ends = cost_model.exit_ends
+    # Pairs of exit and cuts: each exit on the device, and then the last exit on the edge and in the cloud.
     wanted = {(exit, (end, end)) for exit, end in enumerate(ends)} | {(len(ends) - 1, (0, ends[-1])), (len(ends) - 1, (0, 0))}
     plain = [i for i, d in enumerate(cost_model.decisions) if d.variant == reference and d.codec == "identity" and not d.early_exit]
     return [i for i in plain if (cost_model.decisions[i].exit, cost_model.decisions[i].cuts) in wanted]
@@ -181,6 +182,7 @@ def sample_prices(cost_model: CostModel, num: int, rng: np.random.Generator) -> 
     factors = np.concatenate([first, _draw_log_uniform(rng, 0.25, 4.0, (len(TERMS) - _NUM_DRAWN_FIRST, num))])
     objective = cost_model.objective
     of_delay = price_delay(objective, objective.miss + objective.error, np.array([cost_model.deadline_s]))
+    # `first[0]` is the factor of the latency, which also scales the price of a delay.
     return SampledPrices(dict(zip(TERMS, factors, strict=True)), of_delay * first[0] * per_s)
 
 
@@ -208,6 +210,7 @@ def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: f
         # The rows are the prices that goals add to a miss, a byte and a joule.  Each is 0 in 70 % of the states.
         highest = np.array([[MISS_RANGE], [BYTE_PRICE * BYTE_RANGE], [MISS_RANGE / _FEW_JOULES]])
         raw.prices = highest / _draw_log_uniform(rng, 1.0, BYTE_RANGE, (3, samples)) * (rng.random((3, samples)) < 0.3)
+    # The times and shares are [V, 1], for V exit paths.  Those of one decision are adjacent, and `firsts` [D] has the first of each.
     device_s, edge_s = (np.array(getattr(cost_model, name), np.float32)[:, None] for name in ("device_s", "edge_s"))
     shares = np.array(cost_model.exit_path_share, np.float32)[:, None]
     firsts = np.unique(cost_model.exit_path_decision, return_index=True)[1]
@@ -223,7 +226,7 @@ def sample_costs(cost_model: CostModel, samples: int, seed: int, larger_files: f
         if cost_model.has_prices:
             cost += predictor.price_goals(timeline)
         if cost_model.num_exit_paths > cost_model.num_decisions:
-            cost = np.add.reduceat(cost * shares, firsts, axis=0)
+            cost = np.add.reduceat(cost * shares, firsts, axis=0)  # [V, n] -> [D, n]: the mean over each decision's exit paths
         yield np.where(predictor.find_allowed(block).T, cost, np.float32(_UNREACHABLE_COST))
 
 

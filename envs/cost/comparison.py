@@ -69,7 +69,7 @@ class RequestComparer:
         if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
             return {}
         model = predictor.cost_model
-        path = _find_exit_path(predictor.cost_model, ended)
+        path = _find_exit_path(model, ended)
         latency_s = float(predictor.run_exit_paths(RawState.from_observation(observation)).latency_s[path, 0])
         # The cost model assumes a picture file of mean size.  Correct its times for this request's input, and for each node's speed.
         if model.files is not None and observation.file_bytes:
@@ -93,6 +93,7 @@ class RequestComparer:
             speedups = [model.cores(tier).speedup for tier in TIERS]
             # Clip each measured time to the range from the multi-threaded time to the single-threaded one.
             nearest = [min(max(took_s, tier_s), tier_s * most) for tier_s, took_s, most in zip(expected, measured, speedups, strict=True)]
+            # The expected latency grows by what the clipping has added, but not beyond the measured latency.
             unexplained_s = max(0.0, whole.measured_s - whole.expected_s)
             whole = Times(whole.expected_s + min(sum(nearest) - sum(expected), unexplained_s), whole.measured_s)
             expected = nearest
@@ -115,7 +116,7 @@ class RequestComparer:
         quantities = _Quantities(outcome)
         if (predictor := self._get_predictor(ended.decision)) is not None:
             model = predictor.cost_model
-            path = _find_exit_path(predictor.cost_model, ended)
+            path = _find_exit_path(model, ended)
             if by_label and ended.correct is not None:
                 error = float(not ended.correct)
             else:

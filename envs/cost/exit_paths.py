@@ -100,7 +100,7 @@ def _build_exit_path(profile: Profile, decision: Decision, exit: int, split: str
     variant = profile.variants[decision.variant]
     end = profile.exit_ends[exit]
     p, q = (min(cut, end) for cut in decision.cuts)
-    bounds = (0, p, q, end)
+    bounds = (0, p, q, end)  # tier i runs the stages [bounds[i], bounds[i + 1])
     seconds = [variant.compute_s(tier, bounds[i], bounds[i + 1]) for i, tier in enumerate(TIERS)]
     for head in range(exit + 1) if decision.early_exit else [exit]:
         tier = _find_head_tier(bounds, profile.exit_ends[head])

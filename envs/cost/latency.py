@@ -53,6 +53,7 @@ INPUT = {name: index for index, name in enumerate(INPUTS)}
 COLUMNS = tuple(INPUTS)[: INPUT["wan_delay_s"] + 1]
 """The first rows, which the linear terms are computed from."""
 
+_UNIT_ROWS = dict(zip(COLUMNS, np.eye(len(COLUMNS)), strict=True))
 LINEAR = (
     "device_late", "uplink_late", "edge_late", "wan_late", "cloud_late", "latency_s",
     "uplink_s", "wan_s", "device_imposed", "uplink_imposed", "edge_imposed",
@@ -141,6 +142,7 @@ class Inputs:
         np.log(self._means, out=self._log_means)
         np.copyto(self._squared, self._arrivals)
         if factors is not None:
+            # Each of these pairs of rows is (edge, device).  `factors` has their time factors, and then their load factors.
             self._times[:] = factors[:2]
             self._busy[1:] *= self._times
             self._arrivals_edge_then_device *= factors[2:]
@@ -184,13 +186,12 @@ def build_linear_terms(cost_model: CostModel) -> FloatArray:
 
     On a tier with several cores, s is one core's share of the time.  A request that finds a backlog there has only one thread.
     """
+    # The keys of `per_file_byte` name the facts that latency depends on: the three compute times, and the bytes on both links.
     column = {name: np.array(getattr(cost_model, name))[:, None] for name in cost_model.per_file_byte}
     device_s, edge_s = _compute_occupied_s(cost_model, column)
-    row = dict(zip(COLUMNS, np.eye(len(COLUMNS)), strict=True))
+    row = _UNIT_ROWS
     terms = {
         **_build_time_terms(cost_model, column, row, fixed=1.0),
-        "uplink_s": column["uplink_bytes"] * row["uplink_pace"],
-        "wan_s": column["wan_bytes"] * row["wan_pace"],
         "device_imposed": device_s * row["arrivals_device"] + device_s**2 / 2 * row["squared_device"],
         "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"] + column["uplink_bytes"] ** 2 / 2 * row["arrivals_pace"],
         "edge_imposed": edge_s * row["arrivals_edge"] + edge_s**2 / 2 * row["squared_edge"],
@@ -208,11 +209,9 @@ def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> 
     change = {name: values[:, None] for name, values in facts.items()}
     device_s, edge_s = _compute_occupied_s(cost_model, mean)
     more_device_s, more_edge_s = _compute_occupied_s(cost_model, change)
-    row = dict(zip(COLUMNS, np.eye(len(COLUMNS)), strict=True))
+    row = _UNIT_ROWS
     terms = {
         **_build_time_terms(cost_model, change, row, fixed=0.0),
-        "uplink_s": change["uplink_bytes"] * row["uplink_pace"],
-        "wan_s": change["wan_bytes"] * row["wan_pace"],
         "device_imposed": more_device_s * (row["arrivals_device"] + device_s * row["squared_device"]),
         "uplink_imposed": change["uplink_bytes"] * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_pace"]),
         "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["squared_edge"]),
@@ -247,7 +246,7 @@ def _compute_time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatAr
 
 
 def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> dict[str, FloatArray]:
-    """The late terms and the latency, each [V, COLUMNS], in the order of a request's path.
+    """The late terms, the latency and the sending times, each [V, COLUMNS].
 
     `fixed`: factor of all times that do not depend on `column`.  It is 1 for the terms themselves, and 0 for their change per byte.
     """
@@ -257,10 +256,13 @@ def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: 
     one = row["one"]
     overheads = model.overheads
     computing = {tier: column[f"{tier}_s"] * _compute_time_factor(model, tier, row) for tier in TIERS}
+    uplink_s = column["uplink_bytes"] * row["uplink_pace"]
+    wan_s = column["wan_bytes"] * row["wan_pace"]
+    # `at_x` is the time at which the request reaches queue x if it waits nowhere.
     at_uplink = computing["device"]
-    at_edge = at_uplink + column["uplink_bytes"] * row["uplink_pace"] + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
+    at_edge = at_uplink + uplink_s + uses["uplink"] * (row["uplink_delay_s"] + overheads.uplink_s * one)
     at_wan = at_edge + computing["edge"]
-    at_cloud = at_wan + column["wan_bytes"] * row["wan_pace"] + uses["wan"] * (row["wan_delay_s"] + overheads.wan_s * one)
+    at_cloud = at_wan + wan_s + uses["wan"] * (row["wan_delay_s"] + overheads.wan_s * one)
     uplink_back, wan_back = compute_returns_s(uses, row)
 
     return {
@@ -270,6 +272,8 @@ def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: 
         "wan_late": is_used["wan"] * (fixed * row["wan_queue"] - at_wan),
         "cloud_late": is_used["wan"] * (fixed * row["cloud_left"] - at_cloud),
         "latency_s": fixed * overheads.base_s * one + at_cloud + computing["cloud"] + (uplink_back + wan_back),
+        "uplink_s": uplink_s,
+        "wan_s": wan_s,
     }
 
 

@@ -266,6 +266,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     def is_unsure(self) -> np.ndarray:
         """bool [V]: whether the exit path leaves the device with the unsure answer of a task's first model."""
         is_cascade = np.array([decision.early_exit for decision in self.decisions])[np.array(self.exit_path_decision)]
+        # Each model of a task is one stage.  So the device has run the first one, and the request goes on to a later one.
         return np.array(is_cascade & (self.exit_path_cuts[0] > 0) & (self.exit_path_ends > 1) & bool(self.models))
 
     def _list_decodings(self) -> Iterator[tuple[int, int]]:
@@ -279,7 +280,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         change = {name: np.zeros(self.num_exit_paths) for name in ("device_s", "edge_s", "cloud_s", "uplink_bytes", "wan_bytes")}
         if self.files is not None:
             for exit_path, tier in self._list_decodings():
-                change[("device_s", "edge_s", "cloud_s")[tier]][exit_path] = self.files.decode_s_per_byte[tier]
+                change[f"{TIERS[tier]}_s"][exit_path] = self.files.decode_s_per_byte[tier]
+                # The file crosses the links before the last tier that decodes it.  That tier comes last here, so its values stay.
                 change["uplink_bytes"][exit_path] = tier > 0
                 change["wan_bytes"][exit_path] = tier > 1
         return change
@@ -311,6 +313,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         """The cost model of some of the decisions, in the given order.  Raises InvalidDecision for a decision that it does not have."""
         keep = [self.find(decision) for decision in decisions]
         owners = np.array(self.exit_path_decision)
+        # For each exit path that stays: the new index of its decision, and its own old index.
         exit_paths = [(new, exit_path) for new, old in enumerate(keep) for exit_path in np.flatnonzero(owners == old).tolist()]
         per_exit_path = (*PER_EXIT_PATH[1:], *(name for name in ("joules", "late_error") if getattr(self, name)))
         columns = {name: tuple(getattr(self, name)[exit_path] for _, exit_path in exit_paths) for name in per_exit_path}
@@ -358,6 +361,7 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
         if all(profile.variants[variant].can_run((p, q), stop) for stop in (profile.exit_ends[: exit + 1] if early else (end,)))
         # Only a task has `models`, each of which is one stage.  Without a cascade, one tier runs the chosen model.
         if not profile.models or (p <= 1 and (early or {p, q} <= {0, end}))
+        # Only a decision that sends something has a choice of codecs.  Its last sent cut is q if it uses the cloud, else p.
         for codec in (_list_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
     )
 
@@ -390,9 +394,10 @@ def build_cost_model(
     chosen = list_allowed_decisions(profile, scenario) if decisions is None else tuple(decisions)
     for decision in chosen:
         _check_decision(profile, decision)
+    # Each row has the values of PER_EXIT_PATH in that order, and each column becomes a field of the cost model.
     exit_paths = [(index, *exit_path) for index, decision in enumerate(chosen) for exit_path in list_exit_paths(profile, decision, split)]
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
-    per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, map(tuple, columns), strict=True))
+    per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, columns, strict=True))
     # Changes within `goals.changed_answers` are free, so every exit path gets the error of the full model.
     if scenario.allowance.watched_share and not scenario.workload.allow_lossy:
         per_exit_path["expected_error"] = (1 - profile.variants[profile.full_variant].accuracy[split][-1],) * len(exit_paths)
@@ -502,6 +507,7 @@ def _check_profile(profile: Profile, split: str) -> None:
     for name, variant in profile.variants.items():
         if split not in variant.accuracy:
             raise InvalidProfile(f"variant {name!r} has no accuracy on split {split!r}, only on {sorted(variant.accuracy)}")
+        # Pairs of a length and the expected length.  A table may have no stage times for a tier.
         sizes = [(len(variant.cut_bytes), stages + 1), (len(variant.leakage), stages + 1), (len(variant.accuracy[split]), exits)]
         for tier in TIERS:
             measured = len(variant.stage_s.get(tier, ()))

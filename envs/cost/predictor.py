@@ -221,6 +221,7 @@ class Predictor:
         """[V, 1]: change of the error if a cascade is late."""
         if cost_model.is_unsure.any():
             self._late_change = np.subtract(cost_model.late_error, cost_model.expected_error, dtype=dtype)[:, None]
+            # [V, 1] the device's time for the first model's answer; infinite on exit paths that have no such answer to fall back on.
             self._unsure_after_s = np.where(cost_model.is_unsure, cost_model.device_s, np.inf).astype(dtype)[:, None]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Predictor:
@@ -272,6 +273,7 @@ class Predictor:
         if self._radio is not None:
             until_answer_s = np.maximum(timeline.charged - timeline.sending, 0.0)
             idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
+            # The radio is idle twice: before the request, and until its answer.  Item 1 of a wake cost is its energy.
             joules = compute_wake_cost(self._radio, idle_s)[1] + compute_wake_cost(self._radio, until_answer_s)[1]
             np.multiply(self.uses["uplink"], joules, out=timeline.extra_joules)
         elif had_machines:
@@ -343,6 +345,7 @@ class Predictor:
         quantities = ExpectedQuantities(*(mean + change[:, None] * timeline.more_bytes for mean, change in changes))
         if timeline.size_powers is None:
             return quantities
+        # Tensors are not decoded, so that energy is taken back: [V, 2] @ [2, N].
         return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ timeline.size_powers[:2])
 
     def find_allowed(self, raw: RawState) -> BoolArray:
@@ -390,9 +393,11 @@ class Predictor:
         there until it reaches the next queue that it uses.
         """
         uplink_back_s, wan_back_s = compute_returns_s(self.uses, timeline.inputs)
+        # `reached_s` is built backwards, from the time at which the answer is ready.  It ends as five arrays [V, N]: the arrivals at
+        # uplink, edge, wan and cloud, and that time.  An unused queue gets the time of the next entry.
         reached_s = [timeline.latency_s - timeline.wait_s - self.cost_model.overheads.base_s - uplink_back_s - wan_back_s]
         for queue, backlog in (("cloud", "cloud_left"), ("wan", "wan_queue"), ("edge", "edge_left"), ("uplink", "uplink_queue")):
-            is_used = self.uses.get(queue, self.uses["wan"])
+            is_used = self.uses.get(queue, self.uses["wan"])  # the cloud is used whenever the wan is
             reached_s.insert(0, np.where(is_used, timeline.inputs[backlog] - timeline[f"{queue}_late"], reached_s[0]))
         # The request is done with queue k when it would reach the next one, plus its total wait W(k).  A part is the time since the last.
         done_s = np.maximum.accumulate(timeline.late_s) + reached_s
@@ -453,7 +458,8 @@ def _find_plain(cost_model: CostModel, decision: Decision) -> int:
     p, q = decision.cuts
     end = cost_model.exit_ends[decision.exit]
     plain = msgspec.structs.replace(decision, cuts=(0, end if q == end else 0), codec="identity")
-    return cost_model.find(plain if p < end and (p or decision.codec != plain.codec) and plain in cost_model else decision)
+    works_before_sending = p < end and (p > 0 or decision.codec != "identity")
+    return cost_model.find(plain if works_before_sending and plain in cost_model else decision)
 
 
 def _compute_powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:

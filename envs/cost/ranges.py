@@ -23,7 +23,7 @@ RATE_FACTOR, DELAY_FACTOR, HEAVIER = 16.0, 16.0, 2.0
 delays are up to DELAY_FACTOR times shorter, and there are up to HEAVIER times as many requests."""
 LEAST_DELAY_S, LONGEST_DELAY_S = 1e-4, 5.0
 _RATE_SEEDS = range(4)
-"""Seeds of the traces whose median stands for a varying rate."""
+"""Seeds of the traces whose samples stand for a varying rate."""
 
 
 class LinkRange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -40,11 +40,12 @@ class LinkRange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def compute_link_range(scenario: Scenario, measured: LinkProfile, link: str) -> LinkRange:
     """The range of the `uplink` or the `wan` in a training for this scenario."""
     config: LinkConfig = getattr(scenario.topology, link)
-    lowest = highest = compute_median_rate(config, measured, link)
-    delay_s = measured.delay_s
     if config.emulated:
         lowest, highest = np.quantile(_sample_rates(config, link), (0.02, 0.98)).tolist()
         delay_s = config.delay_s
+    else:
+        lowest = highest = compute_median_rate(config, measured, link)
+        delay_s = measured.delay_s
     if not scenario.training.varied_share:
         return LinkRange(lowest_bytes_per_s=lowest, highest_bytes_per_s=highest, delay_s=delay_s)
     shortest_s, longest_s = compute_delay_range_s(delay_s, scenario.workload.deadline_s)
@@ -57,7 +58,10 @@ def compute_link_range(scenario: Scenario, measured: LinkProfile, link: str) -> 
 
 
 def compute_delay_range_s(delay_s: float, deadline_s: float) -> tuple[float, float]:
-    """The shortest and the longest delay of a link in varied episodes.  With the longest, a round trip alone misses the deadline."""
+    """The shortest and the longest delay of a link in varied episodes.
+
+    The longest is half the deadline, so that a round trip alone misses it, but at most LONGEST_DELAY_S.  A longer `delay_s` is kept.
+    """
     shortest_s = max(delay_s / DELAY_FACTOR, LEAST_DELAY_S)
     return shortest_s, max(min(deadline_s / 2, LONGEST_DELAY_S), delay_s, shortest_s)
 

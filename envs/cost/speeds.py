@@ -63,6 +63,7 @@ def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
     slowed = profile.scale_times({tier: now.decoding / before.decoding})
     variants = {}
     for name, info in profile.variants.items():
+        # [stages + exits]: the stages, then the heads.  The `+` below joins two tuples in that order.
         factors = list_slowdowns(now, name, profile.exit_ends) / list_slowdowns(before, name, profile.exit_ends)
         times_s = tuple((factors * (info.stage_s[tier] + info.head_s[tier])).tolist())
         stage_s = {**info.stage_s, tier: times_s[: profile.num_stages]}

@@ -158,10 +158,10 @@ class Features(NamedTuple):
 
 _ROW = {"latency": "latency_s", "wait": "wait_s"}
 """Candidate field -> row of the timeline, if their names differ."""
-_BASIS = (*ROWS[ROWS.index("latency_s") :], "prior_cost", "slack")
-"""Rows of the timeline from which candidate fields are computed.  The Encoder adds the last two, and clips."""
-_SPARE_ROWS = len(_BASIS) - len(ROWS) + ROWS.index("latency_s")
+_SPARE_ROWS = ("prior_cost", "slack")
 _FIRST = ROWS.index("latency_s")
+_BASIS = (*ROWS[_FIRST:], *_SPARE_ROWS)
+"""Rows of the timeline from which candidate fields are computed.  The Encoder adds the last two, and clips."""
 _TIMES = slice(_FIRST, ROWS.index("wait_s") + 1)
 _COSTS_AND_SLACK = slice(ROWS.index("cost"), ROWS.index("cost") + 3)
 """`cost` is the last of ROWS, and the two spare rows for prior cost and slack follow it."""
@@ -221,6 +221,7 @@ class _Limits:
         longest_s = np.float32(BOUND * model.deadline_s * (1 - _ROUNDING))
         shape = (model.num_decisions, num)
         num_times = _TIMES.stop - _TIMES.start
+        # [3, 1, 1]: cost, prior cost and slack.  Times and slack are clipped in seconds, before the candidate matrix scales them.
         most = np.array([BOUND, BOUND, longest_s / SLACK_ZOOM], np.float32)[:, None, None]
         self.times = Operand(longest_s, (num_times, *shape)).refresh()
         self.costs_and_slack = Operand(most, (3, *shape)).refresh()
@@ -234,7 +235,7 @@ class Encoder:
 
     def __init__(self, cost_model: CostModel) -> None:
         self.cost_model = cost_model
-        self._predictor = Predictor(cost_model, np.float32, _SPARE_ROWS)
+        self._predictor = Predictor(cost_model, np.float32, len(_SPARE_ROWS))
         self._limits = BySize(lambda num: _Limits(cost_model, num))
         self._block = max(1, _BLOCK // cost_model.num_decisions)
         self._state_matrix = _build_state_matrix(cost_model)
@@ -311,10 +312,12 @@ class Encoder:
         np.copyto(mask, sensible.T)
         np.copyto(timeline.cost, _MASKED_COST, where=~sensible)
         self._complete(timeline, limits)
+        # One product for each candidate: [K, N, BASIS] @ [K, BASIS, F] gives [K, N, F].
         np.matmul(timeline.rows[_FIRST:].transpose(1, 2, 0), self._candidate_matrix, out=candidates.transpose(1, 0, 2))
         if timeline.inputs.has_machines:  # device or edge may be faster or slower than the usual machine
             for tier, column in _COMPUTING_INDEX.items():
                 np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
+        # A load is a time in units of T, multiplied by the number of requests that arrive within T.
         num_arrivals = self.cost_model.deadline_s / timeline.inputs["mean_gap_s"]
         np.minimum(candidates[:, :, _LOADING_INDEX] * num_arrivals[:, None, None], BOUND, out=candidates[:, :, -2:])
 

@@ -68,7 +68,7 @@ class JobEncoder:
         num = raw.matrix.shape[1]
         job = raw.job if raw.job is not None else self._make_initial_job(num)
         mask = np.repeat(job[JOB_ROW["tau_due"]][:, None] > 0, len(self._traits.taus), axis=1)
-        mask[:, self._traits.default_row] |= ~mask.any(axis=1)
+        mask[:, self._traits.default_row] = True
         return self._encode_state(job), self._encode_taus(job, raw), mask
 
     def _make_initial_job(self, num: int) -> Array:
@@ -103,10 +103,10 @@ class JobEncoder:
         # The last index is the position in TAU_FIELDS.
         taus[:, :, 0] = self._prior_cost
         taus[:, :, 1] = self._log_taus / 2
-        taus[:, :, 6] = 1.0
         taus[:, :, 2] = (self._log_taus - np.log(job[JOB_ROW["tau"]])[:, None]) / 2
         taus[:, :, 3] = np.log1p(self._compute_s / self._deadline_s) / 2
         taus[:, :, 4] = np.log1p(send_s / self._deadline_s)[:, None] / 2
         taus[:, :, 5] = send_s[:, None] / (send_s[:, None] + self._compute_s)
+        taus[:, :, 6] = 1.0
         clipped: npt.NDArray[np.float32] = np.clip(taus, -BOUND, BOUND).astype(np.float32)
         return clipped

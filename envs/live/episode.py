@@ -67,8 +67,9 @@ class LiveEpisode:
         self._running: set[int] = set()
         """Requests that were sent and have not ended."""
         self._undecided: set[int] = set()
+        """Running requests for which the agent has not decided.  A stop moves them to `_withdrawn` and back into `_unsent`."""
         self._withdrawn: set[int] = set()
-        """Requests that were withdrawn and are not sent again yet."""
+        """Requests that were withdrawn and are not sent again yet.  They stay in `_running` until their first attempt ends."""
         self._late_decisions: dict[int, Decision] = {}
         self._questions: deque[_Question] = deque()
         self._asked: _Question | None = None
@@ -133,8 +134,7 @@ class LiveEpisode:
         return math.inf
 
     def _get_next_background_s(self) -> float:
-        has_next = self._next_background < len(self.background_s)
-        if has_next:
+        if self._next_background < len(self.background_s):
             return self.zero_s + float(self.background_s[self._next_background])
         return math.inf
 

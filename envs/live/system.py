@@ -155,6 +155,7 @@ class LiveSystem:
         start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, decides=decides, is_guest=self._is_guest)
         with self._changed:
             self._raise_if_failed()
+            # Go on from the last episode's own number, because each resume has raised it.
             self._number = ((self._episode.number if self._episode is not None else self._number) + 1) % (1 << EPISODE_BITS)
             self._episode = self._started_seed = None  # an abandoned episode sends no more requests
         requests = self._guest_requests or draw_requests(self.scenario.workload, seed, len(self._examples.labels), self._index)
@@ -273,7 +274,7 @@ class LiveSystem:
         if rest_s > SPIN_S:
             self._poller.wait(min(rest_s - SPIN_S, 1.0))
         elif rest_s > 0 and not self._poller.wait(0):
-            time.sleep(min(rest_s, SPIN_S))  # the poller's resolution is only a millisecond
+            time.sleep(rest_s)  # the poller's resolution is only a millisecond
         self._waker.clear()
         while self._orders:
             self._execute_order(self._orders.popleft())

@@ -113,7 +113,7 @@ def get_max_attempts(scenario: Scenario) -> int:
 
 
 def calibrate(profile: Profile, scenario: Scenario, live: System) -> tuple[Profile, Residuals]:
-    """Fit speeds and overheads to NUM_REQUESTS requests on `live`, a system of `make_calibration_scenario(scenario, profile)`.
+    """Fit speeds and overheads to one episode on `live`, a system of `make_calibration_scenario(scenario, profile)`.
 
     The measurement is repeated, up to `get_max_attempts` in all, if the overheads exceed the scenario's deadline, or if the steal time
     or the residuals are too large and it took less than `LONG_S`.  The smallest overheads count, because a busy host only increases them.
@@ -181,6 +181,7 @@ def fit_speeds_and_links(profile: Profile, scenario: Scenario, requests: Sequenc
         if machine.emulated:
             continue
         usual = _average_ratios(ratios[tier, ""], 1.0)
+        # The full variant comes first, so that it is kept if there are too many.
         slowdowns = {
             name: speed.get_slowdown(name) * _average_ratios(ratios[tier, name], usual)
             for name in (profile.full_variant, *profile.variants)

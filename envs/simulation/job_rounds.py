@@ -38,6 +38,7 @@ class JobRounds:
         num_envs = self.num_envs
         self._may_decide = tau is None or tau.rule == "decided"
         self._tau = np.full(num_envs, job.tau if tau is None else tau.tau)
+        """Local steps of the next round, or OVER."""
         self._adaptive: AdaptiveTau | None = None
         self._more_steps = 0
         self.up_bytes = job.up_bytes
@@ -56,7 +57,7 @@ class JobRounds:
         """Start of the present round: the last aggregation."""
         self._runs = job.convergence.start(num_envs)
         self.loss = self._runs.loss
-        """Loss of the global weights."""
+        """Loss of the global weights.  `_runs.advance` changes this array in place."""
         self.initial_loss = self.loss.copy()
         self._reported_loss = self.loss.copy()
 

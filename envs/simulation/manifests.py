@@ -74,10 +74,10 @@ def _build_picture_input(profile: Profile, tier: Tier) -> PictureInput | None:
 def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:
     num_exits = len(profile.exit_ends)
     taken = info.exit_taken.get(split, "")  # one digit for each example: the exit at which it leaves
+    exit_shares: tuple[float, ...] = ()
     if taken:
         counts = np.bincount([int(exit) for exit in taken], minlength=num_exits)
-    else:
-        counts = np.zeros(num_exits, np.int64)
+        exit_shares = tuple((counts / len(taken)).tolist())
     inputs = input_spec or _make_bytes_spec(info.cut_bytes[0])
     return VariantInfo(
         cuts=tuple((inputs if profile.is_input(cut) else _make_bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),
@@ -87,7 +87,7 @@ def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tie
         head_reference_s=info.head_s[tier],
         accuracy=info.accuracy,
         exit_thresholds=(1.0,) * (num_exits - 1) if taken else (),
-        exit_shares=tuple((counts / len(taken)).tolist()) if taken else (),
+        exit_shares=exit_shares,
         reconstruction_ssim=info.reconstruction_ssim,
         size_bytes=info.size_bytes,
     )

@@ -80,6 +80,7 @@ def draw_episode_scenario(scenario: Scenario, profile: Profile, seed: int, varie
                 scenario, workload=replace(load, rate_per_s=factor * load.rate_per_s, burst_rate_per_s=factor * load.burst_rate_per_s)
             )
         if rng.random() < CHANGED:
+            # Draws below 0 give an idle edge.
             scenario = replace(scenario, background=scale_background(scenario, profile, max(0.0, rng.uniform(-0.3, MOST_EDGE_LOAD))))
     return replace(scenario, topology=topology)
 
@@ -91,11 +92,12 @@ def _vary_link(link: LinkConfig, deadline_s: float, rng: np.random.Generator) ->
         rate=_vary_rate(link.rate, deadline_s, rng),
         delay_s=delay_s,
         jitter_s=delay_s * rng.uniform(0, 0.5),
-        loss=max(0.0, rng.uniform(-2 * MOST_LOSS, MOST_LOSS)),
+        loss=max(0.0, rng.uniform(-2 * MOST_LOSS, MOST_LOSS)),  # two links in three lose nothing
     )
 
 
 def _vary_rate(rate: RateConfig, deadline_s: float, rng: np.random.Generator) -> RateConfig:
+    """Scale a rate by a random factor.  In two cases of three, replace it by a random cellular rate with the scaled median."""
     factor = _draw_log_uniform(1 / RATE_FACTOR, RATE_FACTOR, rng)
     scaled: RateConfig
     if isinstance(rate, TraceRate):

@@ -166,5 +166,5 @@ def _escape_text(text: str) -> str:
 
 def _format_class(kind: str) -> str:
     if kind:
-        return f' class="{escape(kind, quote=True)}"'
+        return f' class="{escape(kind)}"'
     return ""

@@ -53,6 +53,7 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
     grid = msgspec.structs.replace(grid, header=tuple(map(make_printable, grid.header)), rows=rows)
     width = Console(file=stream).width
     widths = _measure_widths(grid, whole_titles=True)
+    # If the table is too wide, first wrap the titles, and then drop columns from the right.
     if not wide and _sum_widths(widths) > width:
         widths = _measure_widths(grid, whole_titles=False)
         while _sum_widths(widths) > width and len(widths) > 2:
@@ -62,6 +63,7 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
     for column, (title, needed) in enumerate(zip(grid.header, widths, strict=False)):
         cells = grid.get_column(column)
         if title == grid.prose and not wide:
+            # Free text also gets the width that is left over.
             cells = [_fill(cell, needed + max(0, width - _sum_widths(widths))) for cell in cells]
         table.add_column(Literally(_fill(title, needed)), justify="right" if grid.is_numeric(column) else "left", no_wrap=True)
         columns.append(cells)

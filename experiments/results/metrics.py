@@ -117,6 +117,7 @@ def compute_accuracy(results: Results) -> float | None:
     """Right answers per request; a request without an answer counts as wrong.  None if the answers have no labels."""
     num_requests = len(results.get_known("cost"))
     right = results.get_known("right")
+    # `right` is known for failed requests even without labels.  So some other request must have it too, unless all have failed.
     has_labels = len(right) == num_requests or len(right) > results.get_known("failed").sum()
     if has_labels:
         return float(right.sum() / num_requests)
@@ -127,11 +128,13 @@ def find_worst_device_cost(results: Results) -> float | None:
     """The highest mean cost of a device in an episode, as a mean over the episodes.  None with one device."""
     if len(np.unique(results.get_known("device"))) < 2:
         return None
+    # Both are [training seeds * episodes, requests].
     costs, devices = (results.columns[name].reshape(-1, results.columns[name].shape[2]) for name in ("cost", "device"))
     worst = []
     for cost, device, is_known in zip(costs, devices, ~np.isnan(costs), strict=True):
         _, indices, counts = np.unique(device[is_known], return_inverse=True, return_counts=True)
-        worst += [(np.bincount(indices, cost[is_known]) / counts).max()] if len(counts) else []
+        if len(counts):
+            worst.append((np.bincount(indices, cost[is_known]) / counts).max())
     return float(np.mean(worst))
 
 

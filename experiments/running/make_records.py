@@ -75,7 +75,7 @@ class Annotator:
         if decision is None and choice is not None:
             decision = choice.decision
         terms = compute_cost_terms(self._scenario.objective, outcome)
-        if episode.job is not None:  # spread over the requests, so that their costs sum to minus the objective
+        if episode.job is not None:  # spread over the requests, so that their costs sum to minus the episode's rewards
             terms[TRAINING_TERM] = price_job(self._scenario.objective, JobProgress(episode.job.loss_drop)) / len(requests.arrival_s)
         exit_ends = self._sources.exit_ends
         return build_record(
@@ -92,7 +92,6 @@ class Annotator:
             decision=decision,
             decision_label=decision.label() if decision is not None else "",
             placement=describe_placement(decision, exit_ends) if decision is not None and exit_ends is not None else "",
-            route=outcome.route,
             decided_by="fallback" if choice is not None and choice.fallback else outcome.decided_by,
             decision_s=self._get_decision_s(outcome, choice),
             thinking_s=choice.decision_s if choice is not None else None,

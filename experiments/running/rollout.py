@@ -121,22 +121,21 @@ def run_episode(
             own.reset(derive_device_seed(seed, device))
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
-    step: SystemStep | None = _reset(system, decider, seed, tau)
-    while step is not None:
+    step = _reset(system, decider, seed, tau)
+    while True:
         _collect(step, outcomes)
         if isinstance(decider, LearningPolicy):
             for outcome in step.outcomes:
                 decider.observe(outcome)
         if count is not None:
             count(len(outcomes))
-        if step.observation is not None and not isinstance(decider, OnDevice):
-            choice = _choose(decider, fallback, step.observation)
-            if rule is not None:
-                choice = _add_tau(choice, rule)
-            choices[choice.observation.request_id] = choice
-            step = system.execute(choice.decision)
-        else:
-            step = None
+        if step.observation is None or isinstance(decider, OnDevice):
+            break
+        choice = _choose(decider, fallback, step.observation)
+        if rule is not None:
+            choice = _add_tau(choice, rule)
+        choices[choice.observation.request_id] = choice
+        step = system.execute(choice.decision)
     if num_requests is not None and len(outcomes) != num_requests:
         raise SystemFailure(f"{policy.name}, seed {seed}: {len(outcomes)} requests ended, expected {num_requests}")
     report = system.job_report() if isinstance(system, TrainingSystem) else None

@@ -103,6 +103,7 @@ def has_labels(directory: Path, split: str) -> bool:
 
 
 def _are_known(labels: np.ndarray) -> bool:
+    # Only class numbers, [N], use -1 for an unknown answer.
     return labels.ndim > 1 or bool(np.any(labels >= 0))
 
 

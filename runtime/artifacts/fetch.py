@@ -125,6 +125,7 @@ def _receive(session: Session, file: StoredFile, parts: ArtifactStore | None) ->
 def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator[tuple[int, bytes]]:
     """The chunks from `offset` on, in order and with their offsets. After a silence, it asks again from the first missing one."""
     window = DownloadWindow()
+    # The bytes before `offset` have arrived. Those from there to `next_offset` are asked for, and must fit into the window.
     asked_at_s: dict[int, float] = {}
     next_offset = offset
     wait_s = AGAIN_S
@@ -141,6 +142,7 @@ def _receive_chunks(session: Session, file: StoredFile, offset: int) -> Iterator
                 window.num_bytes = SMALLEST_WINDOW_BYTES
                 next_offset = offset
                 wait_s *= 2
+            # Only a chunk with the first missing byte counts. It may begin earlier, because a repeated query can have another size.
             case Chunk(sha256=file.sha256) as chunk, [tensor] if chunk.offset <= offset < chunk.offset + tensor.nbytes:
                 if chunk.num_bytes != file.num_bytes:
                     raise WrongContent(f"expected a file of {file.num_bytes} bytes from {session.address}, got one of {chunk.num_bytes}")

@@ -315,14 +315,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         bodies: list[tuple[int, int, int | None]] = [(i, j, None) for j in range(1, self.num_stages) for i in range(j)]
         last: list[tuple[int, int, int | None]] = [(i, end, exit) for exit, end in ends.items() for i in range(end)]
         heads: list[tuple[int, int, int | None]] = [(end, end, exit) for exit, end in ends.items() if early_exit and end < self.num_stages]
-        between = set(self.exit_ends) if early_exit else set()
+        exit_cuts = set(self.exit_ends) if early_exit else set()  # a tier pauses there to try an exit
         stages = self.list_stages()
         match tier:
-            case "device":
-                every = [segment for segment in bodies + last if segment[0] in {0, *between} or segment in stages] + heads
+            case "device":  # it starts at the input, or goes on after an exit
+                every = [segment for segment in bodies + last if segment[0] in {0, *exit_cuts} or segment in stages] + heads
                 return [segment for segment in every if segment[1] <= self.find_largest_segment(tier)[1]]
-            case "cloud":
-                return [segment for segment in bodies if segment[1] in between or segment in stages] + last + heads
+            case "cloud":  # it passes nothing on, so it stops only at exits
+                return [segment for segment in bodies if segment[1] in exit_cuts or segment in stages] + last + heads
             case _:
                 return bodies + last + heads
 
@@ -364,10 +364,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         position = 0
         staying = 1.0  # the share of the requests that have not left at an earlier exit
         for exit, end in enumerate(self.exit_ends[: decision.exit + 1]):
+            # This tier's part of the stages between the previous exit, at `position`, and this one.
             reached_s = sum(info.stage_reference_s[max(position, start) : min(end, stop)])
             if start < end <= stop:
                 reached_s += info.head_reference_s[exit]
-            expected_s = expected_s + staying * reached_s
+            expected_s += staying * reached_s
             position = end
             staying -= info.exit_shares[exit]
         return expected_s

@@ -52,8 +52,8 @@ class Transmission(msgspec.Struct, frozen=True, kw_only=True):
 
 def compute_active_joules(power: RadioPower, transmission: Transmission) -> float:
     """The radio's energy while it transmits: slope * bytes + base * duration."""
-    up = transmission.direction == "up"
-    if up:
+    is_sent = transmission.direction == "up"
+    if is_sent:
         slope = power.slope_watts_per_byte_per_s
     else:
         slope = power.radio_states.receive_slope_watts_per_byte_per_s
@@ -67,6 +67,7 @@ def compute_wake_cost(states: RadioStates, idle_s: Any) -> tuple[Any, Any]:
     """
     is_asleep = idle_s > states.tail_s
     promotion_s = is_asleep * states.promotion_s
+    # A sleeping radio adds a whole tail. In a running tail, the restart adds only the `idle_s` that had passed of it.
     tail_s = is_asleep * states.tail_s + (1 - is_asleep) * idle_s
     return promotion_s, states.promotion_watts * promotion_s + states.tail_watts * tail_s
 

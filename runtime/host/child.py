@@ -154,7 +154,7 @@ class Process:
     def stop(self, grace_s: float = STOP_S) -> int:
         """Send SIGTERM, after `grace_s` SIGKILL, and return the exit code. Safe to call twice."""
         self.signal(signal.SIGTERM)
-        self.signal(signal.SIGCONT)
+        self.signal(signal.SIGCONT)  # a suspended process handles SIGTERM only when it runs again
         try:
             self._popen.wait(grace_s)
         except subprocess.TimeoutExpired:
@@ -184,7 +184,7 @@ class Process:
         line = self._popen.stdout.readline()
         if not line:
             self._popen.wait()
-            ended = f"{self.name} ended {_describe_exit(self._popen.returncode)} before it was ready"
+            ended = f"{self.name} ended {self.exit_reason} before it was ready"
             raise SystemFailure(f"{ended}: {self.errors() or NO_OUTPUT}")
         ready = json.loads(line)
         if not (isinstance(ready, dict) and ready.get("ready")):

@@ -54,7 +54,7 @@ def measure_least_s(again: Callable[[], float]) -> float:
     for _ in range(WARM_TIMES):
         took_s = again()
         least = min(least, took_s)
-        spent_s = spent_s + took_s
+        spent_s += took_s
         if spent_s >= WARM_S:
             break
     return least

@@ -82,6 +82,7 @@ def _list_groups(controller: str, system: Path) -> Iterator[Path]:
     """
     root = system / "sys/fs/cgroup"
     for line in _read(system / "proc/self/cgroup").splitlines():
+        # A line is like `4:cpu,cpuacct:/a/b` in version 1, and like `0::/a/b` in version 2. The name of the mount varies by system.
         _, controllers, path = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue

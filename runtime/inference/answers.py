@@ -66,10 +66,9 @@ def read_class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) 
 
 def find_best_class(manifest: Manifest, outputs: Sequence[np.ndarray]) -> tuple[int, float] | None:
     """The most likely class of a classifier, and its probability.  None for other answers, also multi-label ones, and for a batch."""
-    if manifest.answer == CLASS:
-        probabilities = read_class_probabilities(manifest, outputs)
-    else:
-        probabilities = None
+    if manifest.answer != CLASS:
+        return None
+    probabilities = read_class_probabilities(manifest, outputs)
     if probabilities is None:
         return None
     best = int(probabilities.argmax())

@@ -118,7 +118,7 @@ class BackendSession:
         self._local.check()
         feed, self._latest = self._latest, None
         latest = self._compute_reference(feed)
-        self._probe = self._probe or latest
+        self._probe = self._probe or latest  # the first input with useful outputs becomes the probe
         if self._probe is None:
             return
         was_unused = bool(self.fallback)
@@ -128,6 +128,7 @@ class BackendSession:
             for probe in filter(None, (self._probe, latest)):
                 if (outputs := self._ask(probe.feed, self._check_limit_s)) is not None:
                     self._compare(outputs, probe)
+            # Measuring loads the server. So one that is in use is measured only if no request with useful outputs has come.
             if was_unused or (latest is None and time.monotonic() - self._measured_at_s > MEASURING_PERIOD_S):
                 self.concurrency = self._measure_concurrency(self._probe.feed)
                 self._measured_at_s = time.monotonic()
@@ -193,7 +194,7 @@ class BackendSession:
         """The server's outputs; None for an input that it need not take, such as a larger batch. Raises BackendError."""
         assert self._probe is not None
         has_probe_shapes = all(feed[name].shape == tensor.shape for name, tensor in self._probe.feed.items())
-        if not self._is_binary and not _are_finite(list(feed.values())):
+        if not self._is_binary and not _are_finite(list(feed.values())):  # JSON has neither NaN nor infinity
             return None
         try:
             outputs = self._send(feed, self._probe, limit_s)
@@ -214,10 +215,11 @@ class BackendSession:
     def _send(self, feed: Feed, probe: _Probe, limit_s: float) -> list[np.ndarray]:
         """Use an idle connection, or a new one if there is none or the server has closed it."""
         try:
-            with suppress(IndexError):
+            with suppress(IndexError):  # no connection is idle
                 return self._infer(self._idle.pop(), feed, limit_s, keeps_connection=True)
         except BackendError as exc:
-            if not isinstance(exc.__cause__, OSError) or isinstance(exc.__cause__, TimeoutError):
+            was_closed = isinstance(exc.__cause__, OSError) and not isinstance(exc.__cause__, TimeoutError)
+            if not was_closed:
                 raise
         connection = BackendConnection(self._url, self._config)
         try:
@@ -228,6 +230,7 @@ class BackendSession:
         return self._infer(connection, feed, limit_s, keeps_connection=True)
 
     def _infer(self, connection: BackendConnection, feed: Feed, limit_s: float, *, keeps_connection: bool) -> list[np.ndarray]:
+        """Send one request. `keeps_connection`: afterwards, put the connection among the idle ones, where any thread may take it."""
         began_at_s = time.perf_counter()
         inputs = dict(zip(self._manifest.input_names, feed.values(), strict=True))
         outputs = connection.infer(inputs, limit_s, is_binary=self._is_binary)
@@ -237,7 +240,7 @@ class BackendSession:
         names = self._manifest.output_names
         if outputs.keys() >= set(names):
             return [outputs[name] for name in names]
-        return list(outputs.values())
+        return list(outputs.values())  # the server has other names, so their order must do
 
     def _measure_concurrency(self, feed: Feed) -> Concurrency:
         best = Concurrency()

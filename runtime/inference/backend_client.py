@@ -74,6 +74,7 @@ class BackendConnection:
         try:
             return outputs.result(limit_s)
         except TimeoutError as exc:
+            # The shutdown wakes the thread. It bypasses the method of a TLS socket, which drops state that the thread still uses.
             if self._http is not None and (opened := self._http.sock) is not None:
                 with suppress(OSError):
                     socket.socket.shutdown(opened, socket.SHUT_RDWR)

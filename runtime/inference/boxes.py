@@ -35,8 +35,8 @@ Size = tuple[int, int]
 class _Candidates(NamedTuple):
     """Boxes that have a probability for each class."""
 
-    corners: np.ndarray
-    probabilities: np.ndarray
+    corners: np.ndarray  # [N, 4]
+    probabilities: np.ndarray  # [N, K]
 
     def choose_classes(self, min_confidence: float) -> np.ndarray:
         """The confident candidates with their most likely class, [N, 6].  Finding the classes of all would take milliseconds."""
@@ -100,7 +100,7 @@ def match_objects(found: np.ndarray, expected: np.ndarray) -> float:
     for row in overlaps:
         if row.max() >= MIN_IOU:
             num_matched += 1
-            overlaps[:, row.argmax()] = 0
+            overlaps[:, row.argmax()] = 0  # no later row may match this expected object
     return 2 * num_matched / (len(found) + len(expected))
 
 
@@ -121,8 +121,7 @@ def _compute_overlaps(some: np.ndarray, others: np.ndarray) -> np.ndarray:
     shared = np.clip(sides, 0, None).prod(axis=2)
     areas, other_areas = ((each[:, 2:4] - each[:, :2]).prod(axis=1) for each in (some, others))
     union = areas[:, None] + other_areas[None] - shared
-    iou: np.ndarray = np.where(some[:, None, 4] == others[None, :, 4], shared / np.maximum(union, 1e-12), 0.0)
-    return iou
+    return np.where(some[:, None, 4] == others[None, :, 4], shared / np.maximum(union, 1e-12), 0.0)
 
 
 # ----------------------------------------------------------------
@@ -158,6 +157,7 @@ def _read_yolov7(size: Size, *grids: np.ndarray) -> _Candidates:
         _, _, height, width = grid.shape
         if (height, width) != (size[0] // stride, size[1] // stride):
             raise ValueError("expected the finest grid first")
+        # `rows` is [3 anchors, H, W, 5 + K], and `cells` has the column and row of each cell, [H, W, 2].
         rows = grid.reshape(3, -1, height, width).transpose(0, 2, 3, 1).astype(np.float32)
         cells = np.dstack(np.meshgrid(range(width), range(height)))
         rows[..., :2] = (2 * rows[..., :2] - 0.5 + cells) * stride
@@ -186,11 +186,12 @@ def _read_rt_detr(size: Size, logits: np.ndarray, boxes: np.ndarray) -> _Candida
 
 def _read_ssd(size: Size, scores: np.ndarray, boxes: np.ndarray) -> _Candidates:
     probabilities = _check_range(_as_table(scores)).copy()
-    probabilities[:, 0] = 0
+    probabilities[:, 0] = 0  # the background
     return _Candidates(_to_pixels(_as_table(boxes), size), probabilities)
 
 
 def _read_tensorflow(size: Size, boxes: np.ndarray, classes: np.ndarray, scores: np.ndarray) -> np.ndarray:
+    """Its corners are in the order y1, x1, y2, x2."""
     return _read_torchvision(size, _to_pixels(_as_table(boxes)[:, [1, 0, 3, 2]], size), classes, scores)
 
 

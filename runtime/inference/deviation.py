@@ -66,6 +66,7 @@ def _find_scales(magnitudes: np.ndarray) -> np.ndarray:
     scales = magnitudes.mean()
     unit = min(scales, 1.0)
     for axis, length in enumerate(magnitudes.shape):
+        # Each index of this axis is a channel with size / length values. The channels' means broadcast to the tensor's shape.
         others = tuple(other for other in range(magnitudes.ndim) if other != axis)
         smallest = unit if magnitudes.size < FEWEST_VALUES * length else SMALLEST_SCALE * unit
         scales = np.minimum(scales, magnitudes.mean(axis=others, keepdims=True).clip(smallest))

@@ -38,16 +38,14 @@ def compute_normalised_entropy(logits: np.ndarray) -> np.ndarray:
     exponentials = np.exp(shifted)
     sums = exponentials.sum(axis=-1)
     entropies = np.log(sums) - (exponentials * shifted).sum(axis=-1) / sums
-    clipped: np.ndarray = np.clip(entropies / np.log(shifted.shape[-1]), 0.0, 1.0)
-    return clipped
+    return np.clip(entropies / np.log(shifted.shape[-1]), 0.0, 1.0)
 
 
 def take_exits(entropies: np.ndarray, thresholds: Sequence[float]) -> np.ndarray:
     """Entropies [E, N] and E - 1 thresholds -> the exit of each example, int64 [N]."""
     early = np.asarray(entropies)[: len(thresholds)] < np.asarray(thresholds, dtype=np.float64).reshape(-1, 1)
     last = np.ones((1, early.shape[1]), dtype=bool)
-    taken: np.ndarray = np.concatenate([early, last]).argmax(axis=0)
-    return taken
+    return np.concatenate([early, last]).argmax(axis=0)  # the first exit that is true
 
 
 def calibrate_thresholds(
@@ -84,10 +82,12 @@ def _find_best_inner(
     The examples that reach this exit are sorted by entropy. A threshold after the first k of them moves these k from the last exit to
     this one, so cumulative sums give cost and number correct for all thresholds.
     """
+    # Exit -2, which is number len(outer), is the last early exit. `stopped` are the examples that leave before it.
     taken = take_exits(entropies[: len(outer) + 1], outer)
     stopped = np.flatnonzero(taken < len(outer))
     staying = np.flatnonzero(taken == len(outer))
     order = staying[np.argsort(entropies[-2, staying])]
+    # gains[k] is the change in right answers if the first k of `order` stop. The arrays below have one value for each threshold.
     gains = np.concatenate([[0], np.cumsum(correct[-2, order] - correct[-1, order])])
     counts, thresholds = _list_thresholds(entropies[-2, order])
     num_correct = correct[taken[stopped], stopped].sum() + correct[-1, staying].sum() + gains[counts]
@@ -95,7 +95,7 @@ def _find_best_inner(
     allowed = np.flatnonzero(num_correct >= fewest_correct)
     if not len(allowed):
         return None
-    index = allowed[np.lexsort((-num_correct[allowed], totals[allowed]))[0]]
+    index = allowed[np.lexsort((-num_correct[allowed], totals[allowed]))[0]]  # the cheapest, and of those the most accurate
     return float(totals[index]), -int(num_correct[index]), (*outer, float(thresholds[index]))
 
 

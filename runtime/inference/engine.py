@@ -110,7 +110,7 @@ class Engine:
     def list_providers(self) -> dict[str, tuple[str, ...]]:
         """Variant -> the execution providers that compute its loaded segments."""
         used: dict[str, set[str]] = {}
-        for (variant, *_), runner in self._sessions.copy().items():
+        for (variant, _), runner in self._sessions.copy().items():
             used.setdefault(variant, set()).add(runner.session.provider)
         return {variant: tuple(sorted(names)) for variant, names in used.items()}
 
@@ -176,12 +176,12 @@ class Engine:
         return self._get_runner(variant, start, stop, exit).run_batch(rows)
 
     def _get_runner(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner | _Chain:
-        runner = self._runners.get((variant, start, stop, exit))
+        key = (variant, start, stop, exit)
+        runner = self._runners.get(key)
         if runner is not None:
             return runner
         with self._loading:
-            key = (variant, start, stop, exit)
-            if key not in self._runners:
+            if key not in self._runners:  # another thread may have loaded it meanwhile
                 self._runners[key] = self._load(variant, start, stop, exit)
             return self._runners[key]
 
@@ -202,6 +202,7 @@ class Engine:
         stop = self.manifest.num_stages
         if variant not in self._providers:
             self._providers[variant] = self._rank_providers(variant)
+        # An accelerator always gets the whole network. So does a backend, which can replace only that session.
         if self._providers[variant][0] != CPU or (self._backend_config and variant == self.manifest.full_variant):
             return self._get_session(variant, 0, stop, exit)
         if not info.is_worth_a_session(0, stop, count_shareable(self._read_weights(variant, info).by_name)):
@@ -226,7 +227,7 @@ class Engine:
         if variant not in self._providers:
             try:
                 self._providers[variant] = self._rank_providers(variant)
-            except MissingFile:
+            except MissingFile:  # the largest segment is not here, so this one is timed
                 self._providers[variant] = rank_providers(graph)
         session = ProviderSession(graph, self._providers[variant])
         if session.missing:  # so that no later session tries a provider that this host lacks
@@ -321,6 +322,7 @@ class _Runner:
         try:
             outputs = self.session.run(dict(zip(self._inputs, given, strict=True)), frees_memory=is_large)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
+            # The model is known to work on typical shapes. So with other shapes, any error counts as the request's fault.
             if isinstance(exc, InvalidArgument) or not is_typical:
                 raise InvalidTensor(f"{self._format_name()}: the model does not take these tensors: {exc}") from exc
             raise

@@ -158,9 +158,10 @@ def _make_class_map(answer: Sequence[np.ndarray]) -> np.ndarray:
     if tensor.ndim < 4:
         tensor = tensor[:, None]
     last = tensor.ndim - 1
+    # The classes are on axis 1, unless the shape looks like a square map [1, H, H, C].  `logits` is [C, positions].
     axis = last if tensor.shape[1] == tensor.shape[2] != tensor.shape[last] else 1
     logits = _sample_columns(np.moveaxis(tensor[0], axis - 1, 0).reshape(tensor.shape[axis], -1))
-    if len(logits) == 1:
+    if len(logits) == 1:  # a mask without negative values is taken for probabilities
         return (logits[0] > (0.5 if logits.min() >= 0 else 0.0)).astype(np.uint8)
     return _narrow_dtype(logits.argmax(axis=0), len(logits))
 

@@ -109,7 +109,7 @@ class ProviderSession:
         self._failures: dict[str, str] = {}
         """Provider that has failed -> its error."""
         self._retried: list[str] = []
-        """The failed providers that may recover."""
+        """The failed providers that may recover, in the order of `_providers`."""
         for provider in providers:
             try:
                 self._use(provider, open_session(graph, provider))
@@ -142,6 +142,7 @@ class ProviderSession:
                 log.debug("%s: %s still fails: %s", self._graph.name, provider, exc)
                 continue
             with self._changing:
+                # The providers after this one are no longer needed, so their failures are forgotten too.
                 for recovered in self._providers[self._providers.index(provider) :]:
                     self._failures.pop(recovered, None)
                 del self._retried[index:]
@@ -163,12 +164,11 @@ class ProviderSession:
         session = self.session
         options = _make_free_options() if frees_memory else _RUN_OPTIONS.get()
         try:
-            outputs: list[np.ndarray] = session.run(self._outputs, feed, options)
+            return session.run(self._outputs, feed, options)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
-            if options and options.terminate:
+            if options and options.terminate:  # the run was cancelled, so the provider has not failed
                 raise
             return self._run_on_next(session, feed, exc)
-        return outputs
 
     def _use(self, provider: str, session: ort.InferenceSession) -> None:
         self.session = session
@@ -185,7 +185,9 @@ class ProviderSession:
     def _run_on_next(self, failed: ort.InferenceSession, feed: Feed, error: Exception) -> list[np.ndarray]:
         """Try the next providers, and keep the first that succeeds. If all fail, the input is the cause, and nothing changes."""
         with self._changing:
-            first = self._providers.index(self.provider) + (self.session is failed)  # another thread may have replaced the session
+            first = self._providers.index(self.provider)
+            if self.session is failed:  # if not, another thread has replaced it, and its new session is tried first
+                first += 1
             for provider in self._providers[first:]:
                 try:
                     if provider not in self._opened:

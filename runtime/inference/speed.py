@@ -61,12 +61,12 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
     for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
         single[variant] = alone[variant] = _measure_slowdown(engine, variant, tier)
         threaded = engine.get_threaded(variant)
+        fastest = engine
         if threaded is not None:
-            alone[variant] = min(single[variant], _measure_slowdown(threaded, variant, tier))
-        if threaded is not None and alone[variant] < single[variant]:
-            fastest = threaded
-        else:
-            fastest = engine
+            slowdown = _measure_slowdown(threaded, variant, tier)
+            if slowdown < single[variant]:
+                alone[variant] = slowdown
+                fastest = threaded
         if manifest.find_largest_segment(tier)[1] > 1:  # the tier runs more than one stage
             percents[variant], in_stages[variant] = _compare_stages(fastest, variant)
     full = manifest.full_variant
@@ -123,10 +123,11 @@ def _compare_stages(engine: Engine, variant: str) -> tuple[tuple[int, ...], floa
     stages = manifest.list_stages()
     rng = np.random.default_rng(0)
     runs = [partial(engine.run, variant, *stage, make_random_inputs(manifest.variants[variant], stage[0], rng)) for stage in stages]
-    rounds_s: list[list[float]] = []
+    rounds_s: list[list[float]] = []  # [rounds, stages]
     while len(rounds_s) < FEWEST_ROUNDS or (len(rounds_s) < MOST_RUNS and np.sum(rounds_s) < MEASURING_S):
         rounds_s.append([timeit(run, number=1) for run in runs])
     slowdowns = np.min(rounds_s, axis=0) / np.maximum([manifest.sum_reference_s(variant, *stage) for stage in stages], 1e-9)
+    # The mean is that of a request to the last exit, which runs no earlier head.
     weights_s = [*manifest.variants[variant].stage_reference_s[:-1], manifest.sum_reference_s(variant, *stages[-1])]
     mean = float(np.average(slowdowns, weights=np.maximum(weights_s, 1e-9)))
     return tuple(map(round, np.clip(100 * slowdowns / mean, 1, MAX_STAGE_PERCENT))), mean
@@ -152,9 +153,8 @@ class _Recent:
         if len(kept) < fewest:
             return None
         num_recent = sum(at_s >= kept[-1][0] - WINDOW_S for at_s, _ in kept)
-        timings = sorted(
-            (timing for _, timing in list(kept)[-max(num_recent, FEWEST_RUNS) :]), key=lambda one: one.took_s / one.reference_s
-        )
+        recent = list(kept)[-max(num_recent, FEWEST_RUNS) :]
+        timings = sorted((timing for _, timing in recent), key=lambda one: one.took_s / one.reference_s)
         took_s, reference_s = map(sum, zip(*(timings[:-1] or timings), strict=True))
         return float(took_s / reference_s)
 
@@ -162,6 +162,7 @@ class _Recent:
         """The time ratio of the last timings if they suddenly differ from `usual`; otherwise `usual`."""
         ratios = []
         total_s = 0.0
+        # Go back from the newest timing until there are enough to judge (see SUDDEN_RUNS).
         for _, timing in reversed(self._timings.copy()):
             ratios.append(timing.took_s / timing.reference_s)
             total_s += timing.took_s
@@ -213,7 +214,8 @@ class SpeedEstimate:
         factor = self._stages.compute_ratio(fewest)
         if factor is None and self._measured is None:
             return None
-        speed = _slow_down(self._measured or Speed(((full_variant, 1.0),)), self._stages.follow_jump(factor or 1.0))
+        base = self._measured or Speed(((full_variant, 1.0),))  # without a measurement, requests correct the reference speed
+        speed = _slow_down(base, self._stages.follow_jump(factor or 1.0))
         return replace(speed, decoding=limit_slowdown(self._decoding.compute_ratio(fewest) or speed.decoding))
 
 

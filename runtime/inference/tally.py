@@ -60,7 +60,7 @@ class Tally:
             counts = self.classes.setdefault(number, ClassCounts())
             if counts.num_audited * limit >= REMEMBERED_CHANGES:
                 counts.num_audited //= 2
-                counts.num_changed -= counts.num_changed // 2
+                counts.num_changed -= counts.num_changed // 2  # rounds up, so that halving never lowers the share
             counts.num_audited += 1
             counts.num_changed += is_changed
             counts.suspicion = max(0.0, counts.suspicion + _compare_shares(bad_share, limit, 1, is_changed))

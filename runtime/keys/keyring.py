@@ -112,6 +112,7 @@ class Keyring:
 
     def _get_holders(self) -> dict[bytes, Holder]:
         """X25519 key -> its holder."""
+        # The file is checked every CHECK_S. A new list in memory applies at once.
         if time.monotonic() >= self._check_at_s or _in_memory.get(self.folder, self._state) is not self._state:
             self._check_at_s = time.monotonic() + CHECK_S
             self.refresh()

@@ -76,19 +76,19 @@ def make_local_id(client: int, request_id: int) -> int:
 
     The bit between client number and request id is set in the ids of training transfers and probes.
     """
-    return (client << REQUEST_BITS + 1) + request_id
+    return (client << (REQUEST_BITS + 1)) + request_id
 
 
 def extract_client(transfer_id: int) -> int:
     """The number of the client whose request has this local id; NOBODY for every other transfer."""
-    if transfer_id >> REQUEST_BITS & 1:
+    if (transfer_id >> REQUEST_BITS) & 1:  # also true for the negative ids of probes
         return NOBODY
-    return transfer_id >> REQUEST_BITS + 1
+    return transfer_id >> (REQUEST_BITS + 1)
 
 
 def extract_request_id(local_id: int) -> int:
     """The id that the client gave the request."""
-    return local_id & NUM_REQUEST_IDS - 1
+    return local_id & (NUM_REQUEST_IDS - 1)
 
 
 def check_not_negative(owner: object, *names: str) -> None:

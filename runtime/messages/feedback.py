@@ -46,7 +46,7 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     latency_s: Amount
     deadline_s: Amount
     queue_s: tuple[Amount, Amount, Amount]
-    """Waiting for the processor and for models, per tier."""
+    """Waiting for the processor, per tier."""
     busy_s: tuple[Amount, Amount, Amount]
     """Computing, encoding and decoding, per tier."""
     transfer_s: tuple[Amount, Amount]

@@ -106,6 +106,7 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)
         check_tenant(self.tenant)
+        # Here and below, the fast comparison runs for every message. The slower call only names the wrong field.
         if not (0.0 <= self.deadline_s < INF and 0.0 <= self.waited_s < INF):
             check_not_negative(self, "deadline_s", "waited_s")
         if len(self.stream) > MAX_NAME_CHARS:

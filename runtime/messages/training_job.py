@@ -24,7 +24,7 @@ def check_combination(job: FitJob) -> None:
     if job.data.is_own:
         _check_own_data(job)
     _check_local_steps(job)
-    if job.architecture in {"local", "centralised", "split", "gossip"}:
+    if job.architecture not in AVERAGED:
         _check_without_updates(job)
     _check_hierarchical(job)
     _check_momentum(job)

@@ -63,11 +63,12 @@ class EmulatedLinks:
         self._below: dict[bytes, _Below] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
+        # A link down is made only when a node connects. Check the rates of all possible ones now, so that errors show at the start.
         of_cloud = ("wan", "uplink") if topology.has_direct_route else ("wan",)
         for kind in {"edge": ("uplink",), "cloud": of_cloud}.get(config.tier, ()):
             for sender in ("", *topology.devices, *topology.edges):
                 if (back := self._find_link_config(sender, kind)).emulated:
-                    check_rate(back.down_rate)  # now, because the first link is made when a node connects
+                    check_rate(back.down_rate)
 
     def _find_link_config(self, sender: str, kind: str) -> LinkConfig:
         topology = self._config.topology
@@ -89,6 +90,7 @@ class EmulatedLinks:
         if event.source != "down" or not isinstance(message, Ping | OfferQuery):
             return
         sender = message.sender if isinstance(message, Ping) else None
+        # A new node gets the usual link. A ping that names its sender may replace that by the sender's own link.
         if event.peer not in self._below or sender is not None:
             kind = self._find_link_kind(sender)
             if kind is not None:
@@ -97,6 +99,7 @@ class EmulatedLinks:
             below.heard_at_s = event.at_s
 
     def _find_link_kind(self, sender: str | None) -> str | None:
+        """The kind of the link down to a sender. With a direct route, a named sender that is no edge is a device, also for the cloud."""
         topology = self._config.topology
         is_direct = topology.has_direct_route and sender is not None and sender not in topology.list_names("edge")
         if is_direct:
@@ -104,6 +107,7 @@ class EmulatedLinks:
         return _BELOW.get(self._config.tier)
 
     def _connect(self, event: Received, kind: str, config: LinkConfig) -> None:
+        """Give the event's sender a link down with this configuration, unless it has one, or the link is real."""
         below = self._below.get(event.peer)
         if not config.emulated:
             self._below.pop(event.peer, None)

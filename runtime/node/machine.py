@@ -232,7 +232,7 @@ class NodeMachine:
     def _on_unreachable(self, peer: Peer, at_s: float) -> list[Effect]:
         out: list[Effect] = []
         peer.connection.forget_transfers()
-        if peer is self.peers.above:
+        if peer is self.peers.above:  # training uses only this peer, and the start of an episode keeps waiting for it
             out += self.training.on_upstream_lost(at_s)
         else:
             self.episodes.note_lost(peer.name)
@@ -246,6 +246,7 @@ class NodeMachine:
         self.counters[f"undelivered_{event.target}"] += 1
         if event.target != "up" or self.peers.up is None:
             return []
+        # The event names no peer. The message was for the node above, unless a further edge holds its request.
         holder = next((peer for peer in self.peers.further if event.request_id in peer.held), None)
         (self.peers.up if holder is None else holder.connection).forget(event.request_id)
         if event.request_id >= 0 and extract_client(event.request_id) == NOBODY:  # no client's request, so perhaps a training transfer
@@ -281,7 +282,7 @@ class NodeMachine:
             out += peer.connection.tick(tick.at_s)
             if not peer.connection.is_reachable:
                 out += self._on_unreachable(peer, tick.at_s)
-            elif not peer.held:
+            elif not peer.held:  # a peer that wants to stop may do so now
                 out += peer.connection.release()
             out += peer.connection.take_notes()
         if tick.memory_bytes:  # only one Tick in a second has it, so it also triggers the slow chores
@@ -334,6 +335,7 @@ class NodeMachine:
         """The answer to the ping with this number. The last three arguments describe how others than the ping's sender use this node."""
         up = self.peers.up
         links = up.list_link_views(at_s) if up is not None else ()
+        # The share on this node, then the one that the node above has reported about itself.
         shares = (others_share, *up.others_shares[:1]) if up is not None else (others_share,)
         return messages.Pong(
             sequence=sequence,
@@ -374,7 +376,7 @@ class NodeMachine:
 
         If no other client is present, the state that clients share is reset too. The second result tells whether it was.
         """
-        client.asked_at_s = -math.inf
+        client.asked_at_s = -math.inf  # it is not present until the first request of its new episode
         for task in [task for task in self.pipeline.tasks.values() if extract_client(task.request_id) == client.number]:
             self.pipeline.remove(task)
         self.scheduler.drop_client(client.number)

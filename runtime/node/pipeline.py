@@ -177,7 +177,7 @@ class Pipeline:
         if other is not None:
             self.counters["other_version"] += 1
             return [Lost(task, describe_other_version(f"the {other.tier}", task.model, other.versions[task.model], version))]
-        if self.identity.tier == "edge":
+        if self.identity.tier == "edge":  # its devices share the wan, so it measures their contention there
             above.connection.count_job(payload, at_s)
         if self.identity.tenancy.admission and (refusal := self._refuse_if_link_late(task, decision, payload, above.connection, at_s)):
             return [self.withhold(task, refusal)]
@@ -185,9 +185,8 @@ class Pipeline:
 
     def _refuse_if_link_late(self, task: Task, decision: Decision, payload: Payload, up: Connection, at_s: float) -> Refusal | None:
         """Refuse a request that would wait too long for the link to the node above."""
-        needed_s = up.estimate_sending_s(count_frame_bytes(payload.frames) + HEADER_BYTES, at_s) + self.scheduler.estimate_time_above_s(
-            task.hosted, decision, up
-        )
+        sending_s = up.estimate_sending_s(count_frame_bytes(payload.frames) + HEADER_BYTES, at_s)
+        needed_s = sending_s + self.scheduler.estimate_time_above_s(task.hosted, decision, up)
         return refuse_if_late(up.wait_s(at_s), needed_s, task.expires_at_s - at_s)
 
     def on_result(self, peer: Peer, result: Result, event: Received) -> list[Effect]:
@@ -225,7 +224,7 @@ class Pipeline:
         out: list[Effect] = []
         while self._deadlines and self._deadlines[0][0] <= at_s:
             task = self.tasks.get(heapq.heappop(self._deadlines)[1])
-            if task is not None and task.expires_at_s <= at_s:
+            if task is not None and task.expires_at_s <= at_s:  # a later request may have the same id
                 self.remove(task)
                 out.append(Failed(task, "deadline", f"deadline passed {task.describe_place(self.identity.tier)}"))
         return out

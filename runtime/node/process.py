@@ -220,7 +220,8 @@ class NodeLoop:
         unknown = [
             f"--backend names {name}, which is no model of the site" for name in self._config.backend.urls.keys() - {"", *self._in_use}
         ]
-        if reasons := [*(f"for {name}, {text}" for name, engine in self._in_use.items() if (text := engine.fallback)), *unknown]:
+        fallbacks = [f"for {name}, {text}" for name, engine in self._in_use.items() if (text := engine.fallback)]
+        if reasons := fallbacks + unknown:
             condition.faults["provider"] = f"has fallen back: {'; '.join(reasons)}; see its log"
         return condition
 
@@ -319,6 +320,7 @@ class NodeLoop:
         self._handle(events.Received(source="down", peer=self.local.peer, message=submit, payload=payload, num_bytes=0, at_s=at_s))
 
     def _tick(self) -> None:
+        """Pass a Tick to the state machine if it has asked for one, a server's speeds are due, or a second has passed."""
         at_s = time.perf_counter()
         is_new_second = at_s >= self._next_second_s
         wants_speeds = at_s >= self._next_speeds_s and self._config.tier != "device"
@@ -341,7 +343,7 @@ class NodeLoop:
         self._follow_membership(at_s)
         self._releases.tick(at_s)
         if self._browser is not None:
-            self._browser.has_edge = len(self.machine.node.collect_telemetry(at_s)) > 1
+            self._browser.has_edge = len(self.machine.node.collect_telemetry(at_s)) > 1  # the first report is the node's own
         self._handle(
             events.Tick(
                 at_s=at_s,
@@ -407,7 +409,7 @@ class NodeLoop:
                 self._sockets.router.cut_off(peer)
             case events.Note(text=text, details=details, level=level):
                 log_state(text, details, level)
-            case _:
+            case _:  # a TrainingTask
                 self._trainer.submit(instruction)
 
     def _send(self, send: events.Send) -> None:

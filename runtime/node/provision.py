@@ -61,7 +61,7 @@ class Provision:
         if manifest.pictures is not None:
             load_formats()
         # For each variant, the share of its time that a batch pays only once.
-        fractions = find_fixed_fractions(engine, self._machine.batching, self._config.tier)
+        fractions = find_fixed_fractions(engine, self._machine.batching, config.tier)
         return ModelCopied(key=key, manifest=manifest, fixed_fractions=fractions), engine
 
     def _load(self, source: Path | StoredModel, *, is_hurried: bool = False) -> Engine:

@@ -108,13 +108,15 @@ class Releases:
         if self.rollout.turn is not None and (tried := self.candidate) is not None and tried.ref != rollout.candidate:
             self._retire(tried, at_s)
         self.rollout = rollout
+        # A release that the rollout still names keeps its state, and one that the node holds is ready at once.
         known = {release.ref: _Wanted(release) for release in self.held} | self._wanted
         self._wanted = {ref: known.get(ref) or _Wanted() for ref in (rollout.present, rollout.candidate) if ref is not None}
-        for wanted in self._wanted.values() if not was_connected else ():  # a new connection ends the pauses between attempts
-            wanted.load_at_s = at_s
+        if not was_connected:  # a new connection ends the pauses between attempts
+            for wanted in self._wanted.values():
+                wanted.load_at_s = at_s
         if self.loading is None or self.loading in self._wanted or self._is_cancelled:
             return self.advance(at_s)
-        self._is_cancelled = True
+        self._is_cancelled = True  # the rollout no longer names the release that is being loaded
         return [CancelLoad(), *self.advance(at_s)]
 
     def on_loaded(self, event: ReleaseLoaded, models: Mapping[str, HostedModel]) -> list[Instruction]:
@@ -123,7 +125,7 @@ class Releases:
         self.loading = None
         self._is_cancelled = False
         wanted = self._wanted.get(event.ref)
-        if wanted is None or (was_cancelled and event.error):
+        if wanted is None or (was_cancelled and event.error):  # a cancelled load does not count as a failure
             return self.advance(event.at_s)
         error = event.error[:MAX_ERROR_CHARS]
         note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
@@ -146,6 +148,7 @@ class Releases:
         return out
 
     def _swap(self, at_s: float) -> list[Instruction]:
+        """Replace the release in use by the rollout's, if that is another one and is ready."""
         ref = self.rollout.present
         if ref is None or ref == self.present.ref or (release := self._wanted[ref].held) is None:
             return []

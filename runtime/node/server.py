@@ -47,12 +47,7 @@ class ServerMachine:
     `controller`: the address of the controller whose releases it follows; empty for none.
     """
 
-    def __init__(
-        self,
-        node: NodeMachine,
-        trusts: Callable[[str], bool] = lambda address: False,
-        controller: str = "",
-    ) -> None:
+    def __init__(self, node: NodeMachine, trusts: Callable[[str], bool], controller: str) -> None:
         self.node = node
         self._service = Service(node, trusts)
         self._controller = controller.encode()
@@ -82,8 +77,9 @@ class ServerMachine:
                     return self._on_work(event, message)
                 case StatusQuery():
                     return [Send(target="down", peer=event.peer, message=self.status(message.request_id, event.at_s))]
-                case Leaving():
+                case Leaving():  # the NodeMachine gets it too, in the last line
                     self._service.release(event.peer, event.at_s)
+                # A cloud only makes offers, which devices need for the direct route.
                 case _ if isinstance(message, ServiceQuery) and (self.node.identity.tier == "edge" or isinstance(message, OfferQuery)):
                     return [*self._service.on_query(event.peer, message, event.at_s)]
         elif isinstance(event, Inspected):

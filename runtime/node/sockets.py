@@ -123,7 +123,8 @@ class NodeSockets:
         elif endpoint in self._by_endpoint:  # else an earlier event has closed it
             source, address, dealer = self._by_endpoint[endpoint]
             change = dealer.read_change() if endpoint is dealer.monitor else None
-            for _ in range(DRAIN_MESSAGES if change in (None, "closed") else 0):  # answers may have arrived before the end
+            may_have_messages = change in (None, "closed")  # answers may have arrived before the end
+            for _ in range(DRAIN_MESSAGES if may_have_messages else 0):
                 if (frames := dealer.recv()) is None:
                     break
                 yield self._make_event(source, address, frames)

@@ -47,12 +47,14 @@ def profile_codecs(
     """
     has_files = examples[SPLITS[0]].count_file_bytes() is not None
     measured_cuts = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)
+    # Codec -> the cuts at which it is measured. Its other cuts keep their plain size, and take no time.
     cuts = {codec: [cut for cut in measured_cuts if _applies(codec, cut, files=has_files)] for codec in codecs}
     correct = {split: _grade_answers(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
     num_timed = min(TIMED_EXAMPLES, len(examples[SPLITS[0]].labels), max(1, TIMED_BYTES // sum(measured.cut_bytes)))
     last = max((cut for found in cuts.values() for cut in found), default=0)
+    # timed[example][cut] is the list of that cut's tensors.
     timed = [engine.run_to_cuts(variant, examples[SPLITS[0]].inputs(index), last) for index in range(num_timed)]
-    input_cuts = slice(max(1, len(engine.manifest.models)))
+    input_cuts = slice(max(1, len(engine.manifest.models)))  # the cuts that send the raw input
     profiles = {}
     for codec in codecs:
         sizes = np.array(measured.cut_bytes)

@@ -375,7 +375,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def list_tier_decisions(self, variant: str) -> tuple[Decision, ...]:
         """Device-only, edge-only and cloud-only with the last exit of a variant that each tier runs."""
         last = len(self.exit_ends) - 1
-        on_device = 0 if self.models else last
+        on_device = 0 if self.models else last  # of a task, the device takes the first model
+        # (cuts, exit) for the device, the edge and the cloud.
         places = (((self.exit_ends[on_device],) * 2, on_device), ((0, self.num_stages), last), ((0, 0), last))
         return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts, exit in places)
 
@@ -386,7 +387,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def find_leakage(self, outcome: Outcome) -> float:
         """The measured leakage of what a request has sent, also if the device computed it in the end."""
         decisions = (outcome.first_decision, outcome.decision)
-        if outcome.link_bytes[0]:
+        if outcome.link_bytes[0]:  # something has crossed the uplink
             sent = [each for each in decisions if each is not None and each.cuts[0] < self.end(each)]
         else:
             sent = []

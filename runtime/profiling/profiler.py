@@ -68,6 +68,7 @@ def measure_leakage(engine: Engine, model_dir: Path, variant: str) -> tuple[floa
         return [_flatten(tensors) for tensors in engine.run_to_cuts(variant, examples.inputs(index))]
 
     every = map_in_threads(sample_cuts, range(min(len(examples.labels), LEAKAGE_EXAMPLES)))
+    # every[example][cut] is a vector. Regroup the vectors into one array [example, value] for each cut.
     raw, *inner = (stack_summaries(values) for values in zip(*every, strict=True))
     return (1.0, *(distance_correlation(raw, values) for values in inner))
 

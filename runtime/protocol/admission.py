@@ -78,6 +78,7 @@ class Pace:
         """
         if expected_s > 0:
             self._latest = took_s / expected_s
+            # Jump to a pace of under half the average, but not below the best usual pace. Before `assume`, there is no jump.
             if 2 * (recovered := max(self._latest, self._fastest)) < self._value:
                 self._value = recovered
             change = min(self._latest / self._value - 1, 1.0)
@@ -111,4 +112,4 @@ class Pace:
         """An optimistic estimate of the pace, on which refusals may be based; 0 if the pace is unknown."""
         if at_s - self._measured_at_s <= CURRENT_S:
             return min(self._value, self._latest)
-        return float(self._is_fixed)
+        return float(self._is_fixed)  # with fixed times, the pace is known to be 1

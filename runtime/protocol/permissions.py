@@ -76,6 +76,7 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
 _ALSO_FROM_ABOVE = frozenset((FitInvite, FitStop, *_PARTS))
 """A device follows an invitation only if a trainer has signed it (runtime/training/common/invitations.py)."""
 _COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, *_EPISODES)) - _ALSO_FROM_ABOVE
+"""The messages that a node above may not send."""
 _OF_CONTROLLERS = frozenset((Refused, Rollout))
 
 

@@ -92,7 +92,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             )
 
     def _resolve_data(self, spec: DataSpec) -> DataSpec:
-        from drlctl.runtime.models.datasets.built_in import BUILT_IN  # imports Pillow, which a node without training jobs does not need
+        from drlctl.runtime.models.datasets.built_in import BUILT_IN  # a node without training jobs does not need this module
 
         if spec.source in BUILT_IN:
             return spec

@@ -155,6 +155,7 @@ def _make_network_spec(spec: ModelSpec) -> NetworkSpec:
 def _load_served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
     """The factory's network with the weights that the model serves."""
     assert spec.factory is not None
+    # Either the specification gives the weights, or the model's build has trained them on its labels.
     if spec.fitted_classes or not (spec.has_labels and spec.fit.epochs):
         network = make_own_network(spec)
         if isinstance(network, KeywordInputs):
@@ -163,8 +164,9 @@ def _load_served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
     file = ensure_model(spec.name) / TRAINED_NAME
     trained = load_or_train_network(spec, num_classes, examples_of(spec)[1]["train"], file, lambda _: None).state_dict()
     network = make_network(spec.factory, spec.arguments, spec.fit.seed)
+    # Training may have wrapped the network for pixels and exits, which puts one prefix before the names of all its weights.
     names = list(network.state_dict())
-    prefixes = (name.removesuffix(names[0]) for name in trained if name.endswith(names[0]))  # of the wrappers for pixels and exits
+    prefixes = (name.removesuffix(names[0]) for name in trained if name.endswith(names[0]))
     prefix = next((prefix for prefix in prefixes if all(prefix + name in trained for name in names)), None)
     if prefix is None:
         raise InvalidModel(f"the trained weights of {spec.name} lack layers of {spec.factory}; build it again without exits")
@@ -194,7 +196,7 @@ def _collect_input_facts(spec: ModelSpec, version: str) -> ModelFacts:
 
 def _observe(network: nn.Module, facts: ModelFacts, spec: ModelSpec, example: torch.Tensor) -> tuple[ModelFacts, torch.Tensor]:
     """Return `facts` with the network's exits and heads added, and the logits [1, C] of the example. Adds a job's hooks to the network."""
-    called: list[tuple[str, int]] = []
+    called: list[tuple[str, int]] = []  # (name, number of outputs) of the layers, in the order in which they run
     for name, layer in network.named_modules():
         if isinstance(layer, nn.Linear | nn.Conv2d):
             layer.register_forward_hook(lambda layer, *_, name=name: called.append((name, len(layer.weight))))
@@ -249,6 +251,7 @@ def _build_with_weights(job: FitJob, served: nn.Module, known: Sequence[str]) ->
             with torch.random.fork_rng(devices=[]):
                 torch.manual_seed(job.seed)
                 layer.reset_parameters()  # type: ignore[operator]  # it is linear or a convolution
+        # The head's weight and bias have one row for each class. A known class gets its row of the served head.
         for kind, tensor in layer.state_dict().items():
             for place, known_place in same:
                 tensor[place] = state[f"{head}.{kind}"][known_place]

@@ -163,6 +163,7 @@ class Participant:
             return []
         if isinstance(self._role, FederatedClient):
             self._role.job_view.decide(at_s)
+        # Handle it like a SetTau from below: the job's server applies it, and any other node passes it up.
         message: Message = SetTau(job=self.job, tau=tau)
         return self.on_message(Received(source="down", message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s))
 
@@ -254,14 +255,14 @@ class Participant:
         if self._start is not None and self._start.job != start.job:
             return [self._refuse_as_busy(peer, start.request_id)]
         self._wanted_at_s = at_s
-        if self._start is not None and self._prepared is not None:
+        if self._prepared is not None:  # the job already runs here
             return [self._report_ready(peer, start.request_id, self._prepared)]
         if start.role == "peer" and self._ports.name not in start.clients:
             known = ", ".join(start.clients)
             return [self._refuse(peer, start.request_id, f"the peers are {known}, and not this node, {self._ports.name!r}")]
         self._start_requests.append((peer, start.request_id))
         out = self._begin(start, is_invited=False) if self._start is None else []
-        if self._lacks_weights:
+        if self._lacks_weights:  # `_begin` may just have set it, and `out` is empty then
             return [self._ports.down_control(peer, WeightsQuery(request_id=start.request_id, job=self.job))]
         return out
 
@@ -289,7 +290,7 @@ class Participant:
 
     def _begin(self, start: FitStart, *, is_invited: bool) -> list[Instruction]:
         self._start = start
-        self._number = self._number + 1
+        self._number += 1
         self._parts = Parts(start.job.name)
         self._is_invited = is_invited
         self._lacks_weights = start.job.facts is not None and self._decides_rounds  # `facts` describe the job's model

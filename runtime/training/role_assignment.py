@@ -54,7 +54,8 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
         raise InvalidInput(f"a job of {job.data.num_clients} clients needs as many devices below one server, got {leaves} below {roots}")
     # Only clients with their own data add results to a record (see TALLY_BYTES).
     names_bytes = sum(len(name.encode()) + 1 for name in leaves)
-    if (2 * (names_bytes + TALLY_BYTES * len(leaves)) if job.data.is_own else names_bytes) > NAMES_BYTES:
+    record_bytes = 2 * (names_bytes + TALLY_BYTES * len(leaves)) if job.data.is_own else names_bytes
+    if record_bytes > NAMES_BYTES:
         raise InvalidInput(f"the names of {len(leaves)} clients exceed {NAMES_BYTES} bytes; use fewer clients or shorter names")
     hierarchical = job.architecture == "hierarchical"
     is_serverless = job.architecture in {"gossip", "local"}
@@ -64,6 +65,7 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
         below = tuple(other for other, above in upstreams.items() if above == name)
         if name in leaves:
             knows_all = job.architecture == "gossip" or (job.stragglers is not None and job.stragglers.rule == "backup")
+            # A peer of a `local` job knows only itself, so it has nobody to send gossip to.
             others = tuple(leaves) if knows_all else (name,) if is_serverless else ()
             roles_by_name[name] = AssignedRole(
                 address=addresses[name], role="peer" if is_serverless else "client", clients=others, client=leaves.index(name)

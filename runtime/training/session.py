@@ -133,6 +133,10 @@ class FitSession:
 
         Raises InvalidInput if a node refuses its role; PeerLost if one has ended or is not ready in time, or if `given_up` returns true.
         """
+        if self.job.data.is_own:
+            requests = {self._server: self._send_start(self._server), **self._start_present(self._between)}
+        else:
+            requests = {name: self._send_start(name) for name in self._sort_nodes()}
 
         def check() -> None:
             for name in requests:
@@ -140,10 +144,6 @@ class FitSession:
             if given_up():
                 raise PeerLost(f"job {self.job.name!r} was cancelled before all nodes were ready")
 
-        if self.job.data.is_own:
-            requests = {self._server: self._send_start(self._server), **self._start_present(self._between)}
-        else:
-            requests = {name: self._send_start(name) for name in self._sort_nodes()}
         limit_s = PREPARE_S + PREPARE_NODE_S * len(requests) if timeout_s is None else timeout_s
         until_s = time.perf_counter() + limit_s
         ready = {}
@@ -308,7 +308,7 @@ class FitSession:
             return  # the server already has examples to train on
         clients = set(self._clients)
         if self._places[self._server].role == "observer" and report.phase == "training":
-            clients.intersection_update(report.joined)
+            clients.intersection_update(report.joined)  # without the peers whose training has failed
         if all(map(self._is_cut_off, clients)):
             gone = ", ".join(filter(self._is_gone, self._sort_nodes()))
             raise PeerLost(f"job {self.job.name!r} cannot continue without clients; ended nodes: {gone}")

@@ -139,11 +139,13 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             self._folder = None
             return None
         method, _ = ANSWERS[type(task)]
-        if not isinstance(task, LocalSteps | GossipSteps | SplitTask | CentralSteps):
+        takes_steps = isinstance(task, LocalSteps | GossipSteps | SplitTask | CentralSteps)
+        if not takes_steps:
             return cast(TrainingResult, getattr(self._trainer, method)(task))
         self._num_steps = 0
         self._reported_at_s = time.perf_counter()
-        self._begin_steps()
+        lower_priority(LOWEST_PRIORITY)
+        self._begin_step()
         began_s = time.perf_counter()
         done = getattr(self._trainer, method)(task)
         if isinstance(done, GossipDone | SplitDone):
@@ -182,7 +184,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             lower_priority(LOWEST_PRIORITY)  # not earlier: requests wait for the interpreter's lock while torch is loaded
         hardware, name = trainers.choose_hardware(task, self._access.train_on)
         importlib.import_module("torch").set_num_threads(hardware.threads)
-        self._step_began = (time.perf_counter(), self._busy_s())
+        self._begin_step()
         return trainers.make_trainer(msgspec.structs.replace(task, hardware=hardware), self._after_step), name
 
     def _time_first_steps(self, step_s: Callable[[], float | None]) -> None:
@@ -196,8 +198,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
                 return
             self._steps.add(STEP, took_s)
 
-    def _begin_steps(self) -> None:
-        lower_priority(LOWEST_PRIORITY)
+    def _begin_step(self) -> None:
         self._step_began = (time.perf_counter(), self._busy_s())
 
     def _after_step(self, round_number: int, kind: str) -> None:
@@ -206,12 +207,12 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         `kind` is STEP for a local step, or names other work with a duration of its own, such as a gradient without a step.
         """
         began_s, busy_before_s = self._step_began
-        took_s = self._steps.add(kind, time.perf_counter() - began_s)
+        shortest_s = self._steps.add(kind, time.perf_counter() - began_s)
         while not (self.stopping.is_set() or self._leaving.is_set()) and round_number != self._cancelled_round:
-            trained_s = time.perf_counter() - began_s - (self._busy_s() - busy_before_s)
-            rest_s = self._slowdown * took_s - trained_s if self._slowdown > 1 else 0.0
+            trained_s = time.perf_counter() - began_s - (self._busy_s() - busy_before_s)  # time for requests does not count
+            rest_s = self._slowdown * shortest_s - trained_s if self._slowdown > 1 else 0.0
             if rest_s <= 0:
-                self._step_began = (time.perf_counter(), self._busy_s())
+                self._begin_step()
                 if kind == STEP:
                     self._report_steps(round_number)
                 return

@@ -77,6 +77,7 @@ class EmulatedLink:
         if len(self._episodes) > MAX_EPISODES:
             del self._episodes[next(known for known in self._episodes if known != NOBODY)]
         free_at_s = max(episode.free_at_s for episode in self._episodes.values())
+        # The connection begins anew, and keeps only the queue of the other episodes.
         self.line = Line(self.line.delay_s, self.line.jitter_s, self.line.loss, free_at_s)
 
     def send_payload(self, transfer_id: int, num_bytes: int, at_s: float) -> float:
@@ -93,7 +94,7 @@ class EmulatedLink:
         """Queue a message without a payload, and return when it arrives."""
         episode = self._episodes[NOBODY]
         trace, rates = self._ensure_trace(episode)
-        if self._direction == "down":
+        if self._direction == "down":  # else a large answer would hold up heartbeats, and its sender would seem lost
             return tcp_model.send_past_queue(self.line, trace, at_s)
         arrives_at_s = tcp_model.send_control(self.line, trace, rates, at_s)
         episode.free_at_s = self.line.free_at_s

@@ -154,6 +154,7 @@ def _check_encoding(envelope: _EncodedEnvelope) -> None:
     num_due = 0 if envelope.codec == IDENTITY else len(envelope.tensors)
     if num_headers != num_due:
         raise MalformedMessage(f"expected {num_due} headers for {len(envelope.tensors)} tensors in {envelope.codec}, got {num_headers}")
+    # An extent of 0 counts as 1, so that an empty tensor cannot have huge other extents.
     total = sum(get_dtype(spec).itemsize * math.prod(max(extent, 1) for extent in spec.shape) for spec in envelope.tensors)
     if total > MAX_TENSOR_BYTES:
         raise MalformedMessage(f"a message must have at most {MAX_TENSOR_BYTES} bytes of decoded tensors, got {total}")

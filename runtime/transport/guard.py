@@ -170,6 +170,7 @@ class ConnectionGuard:
         self._enforce(of_strangers, self._stranger_bytes, "bytes of strangers")
         self._enforce(dict.fromkeys(of_strangers, 1), MAX_STRANGERS, "connections of strangers")
         self._enforce(held, BUDGET_BYTES + KEY_BYTES * len(trusted_keys), "bytes in unfinished, unread and unsent messages")
+        # Case 3 of the module's list. The growth counts from the first check that finds many unfinished bytes.
         if sum(unfinished.values()) <= LARGE_BYTES:
             self._memory_bytes = None
         elif self._memory_bytes is None:
@@ -180,7 +181,7 @@ class ConnectionGuard:
 
     def _review(self, connection: _Connection, account: PeerAccount, counts: Traffic) -> bool:
         """Bring a connection up to date, and tell whether it may stay."""
-        if account.read_bytes != connection.read_bytes:
+        if account.read_bytes != connection.read_bytes:  # the router has read a whole message since the last check
             connection.read_bytes = account.read_bytes
             connection.heard_at_s = self._checked_at_s
             connection.num_bytes = counts.received_bytes
@@ -194,7 +195,7 @@ class ConnectionGuard:
             return False
         holder = self._keyring.find_holder(account.key)
         connection.is_trusted = holder is not None and holder.is_trusted
-        return holder is not None or not account.key
+        return holder is not None or not account.key  # the key is empty until the first message; one without a holder is revoked
 
     def _enforce(self, amounts: dict[int, int], limit: int, what: str) -> None:
         """Close connections until their amounts sum to at most `limit`.

@@ -66,12 +66,12 @@ class LocalLink:
             return reply
         now_s = time.perf_counter()
         submit = replace(submit, request_id=next(self._ids))
-        if submit.request_id == 0:
+        if submit.request_id == 0:  # the first request starts the thread
             threading.Thread(target=self._watch, name="local link", daemon=True).start()
         self._open[submit.request_id] = (reply, max(now_s, began_at_s + submit.deadline_s) + LATE_S)
         self.inbox.append((submit, payload, began_at_s))
         self._wake()
-        if self._closed.is_set():
+        if self._closed.is_set():  # tested last, because `close` may have run in another thread and missed this request
             self.close()
         return reply
 

@@ -93,7 +93,7 @@ class Multiplexer:
         reply.set_running_or_notify_cancel()
         self._inbox.put(_OpenRequest(replace(submit, request_id=next(self._ids)), tensors, began_at_s, reply))
         self._waker.wake()
-        if self._has_ended:
+        if self._has_ended:  # tested last, because the thread may just have emptied the inbox for the last time
             _abandon(self._take_new())
         return reply
 
@@ -192,7 +192,7 @@ class Multiplexer:
         self._unsent = deque(request for request in self._unsent if now_s <= request.expires_at_s)
         for request in [request for request in self._sent.values() if now_s > max(request.expires_at_s, request.sent_at_s) + LATE_S]:
             del self._sent[request.submit.request_id]
-            self._dealer.look(SILENCE_S, now_s)
+            self._dealer.look(SILENCE_S, now_s)  # replaces a connection that has been silent for so long
             request.reply.set_exception(PeerLost(f"{address} did not answer within {request.submit.deadline_s + LATE_S:g} s"))
 
     def _follow_address(self, now_s: float) -> None:

@@ -430,7 +430,8 @@ class Dealer:
         if change in ("opened", "closed"):
             self._progress = ConnectionProgress()
             self._unacknowledged_s = 0.0
-            self.num_refusals = 0 if change == "opened" or self.is_open else self.num_refusals + 1
+            is_refusal = change == "closed" and not self.is_open
+            self.num_refusals = self.num_refusals + 1 if is_refusal else 0
             self.is_open = change == "opened"
         return change
 
@@ -447,7 +448,7 @@ class Dealer:
             return False
         now = traffic(self.monitor.fd)
         if now.sent_bytes and not now.unsent_bytes:  # else libzmq may hold more
-            self._count(now.total_bytes - self._counted_bytes)
+            self._count(now.total_bytes - self._counted_bytes)  # the kernel's count replaces the estimates
         is_moving = self._progress.look(now, at_s)
         limit_s = self._progress.find_unacknowledged_s(at_s)
         if not math.isclose(limit_s, self._unacknowledged_s, rel_tol=0.1):
@@ -584,7 +585,7 @@ class Poller:
 
     def wait(self, timeout_s: float | None) -> list[Endpoint]:
         """Readable endpoints; empty after `timeout_s`, rounded up to a millisecond. None waits without a limit."""
-        timeout_ms = None if timeout_s is None else max(0, -int(-timeout_s * 1000 // 1))
+        timeout_ms = None if timeout_s is None else max(0, math.ceil(timeout_s * 1000))
         return [self._by_handle[handle] for handle, _ in self._poller.poll(timeout_ms)]
 
 

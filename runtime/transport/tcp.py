@@ -85,6 +85,7 @@ class ConnectionProgress:
         self._question_end = 0
         """The count of acknowledged bytes at which the first unanswered messages have reached the other host; 0 if there is none."""
         self._waiting_since_s = math.inf
+        """Time since which a question has had neither an answer nor progress; infinite without a question."""
         self._heard_at_s = -math.inf
 
     def record_sent(self, num_bytes: int) -> None:
@@ -111,6 +112,7 @@ class ConnectionProgress:
             now.unsent_bytes > 0 or before.acknowledged_bytes < self._question_end
         )
         is_recovering = now.after_gap_received > before.after_gap_received or (now.after_gap_sent > 0 and now.received > before.received)
+        # Note where a new question ends in the stream. While the kernel has unsent bytes, libzmq may hold more, so the end moves on.
         if self._has_question and (not self._question_end or now.unsent_bytes):
             self._question_end = max(now.written_bytes, before.written_bytes + self._new_bytes)
         self._traffic = now

@@ -79,6 +79,7 @@ def compute_sent_at_s(trace: RateTrace, rates: Sequence[float], num_bytes: float
         at_s = 0.0
     if len(rates) == 1:
         return trace.zero_s + at_s + num_bytes / rates[0]
+    # Skip whole repetitions of the trace, and then send the rest through one cell of the grid after another.
     repeats = math.floor(num_bytes / trace.total_bytes)
     num_bytes -= repeats * trace.total_bytes
     at_s += repeats * len(rates) * GRID_S
@@ -120,11 +121,11 @@ def send_payload(
         sent_s = compute_sent_at_s(trace, rates, part_bytes, round_s)
         round_s = max(sent_s, round_s + round_trip_s)
         left_bytes -= part_bytes
-        line.window_bytes = max(line.window_bytes, 2 * part_bytes)
+        line.window_bytes = max(line.window_bytes, 2 * part_bytes)  # slow start: a full window doubles
     line.free_at_s = sent_s
     # Keys modulo 4 keep the random numbers apart: 0 for requests, 1 for control messages, 2 for payloads without a request.
     key = 4 * number if number >= 0 else _make_time_key(trace, at_s) + 1
-    if line.loss:
+    if line.loss:  # the inverted salt gives the loss another random number than the jitter
         late_s = round_trip_s * _count_lost_round_trips(line.loss, min(num_bytes, most_bytes), hash_to_fraction(~trace.salt, key))
     else:
         late_s = 0.0

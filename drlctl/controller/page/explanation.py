@@ -97,7 +97,9 @@ def _list_candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decisi
     preferences = None
     if origin.reason == "policy" and not basis.policy.chooser:
         scores = BundlePolicy(basis.policy.bundle.replace_cost_model(model)).compute_scores(origin.observation)
-        preferences = np.exp(scores - scores.max()) / np.exp(scores - scores.max()).sum()
+        weights = np.exp(scores - scores.max())
+        preferences = weights / weights.sum()
+    # `lexsort` sorts by its last key first, so the queue price only breaks ties.
     ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
     # Place, such as "edge" -> its best candidate.  Better ones come later and overwrite the others.
     best_of = {describe_choice(model.decisions[index], model).place: index for index in reversed(ranked)}

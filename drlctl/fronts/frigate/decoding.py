@@ -41,7 +41,7 @@ def decode_outputs(outputs: Sequence[np.ndarray], model_type: str, size: Size) -
     elif model_type == "yologeneric" and len(outputs) > 1:
         layout = "yolov7"
     elif model_type == "yologeneric" and outputs[0].shape[-2] >= outputs[0].shape[-1] > 4:
-        layout = "yolov8-rows"
+        layout = "yolov8-rows"  # [boxes, 4 + classes], because the boxes are the longer axis
     reading = Reading(outputs=tuple(range(len(outputs))), boxes=layout)
     return select_objects(find_objects(outputs, reading, size, with_duplicates=True), layout, size)
 

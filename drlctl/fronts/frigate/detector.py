@@ -71,7 +71,7 @@ class Detector:
             if self._received is None:
                 fix = "add Frigate's file with `drlctl models add` and give it to the device, or name one of its models with --model"
                 log_state("Frigate's model is refused", {"reason": str(exc), "fix": f"{fix}; then restart Frigate"}, "error")
-                return encode_status(model_available=True, model_loaded=False)
+                return encode_status(model_available=True, model_loaded=False)  # "available" keeps Frigate from sending its file
             return self.answer_without_device(file_name)
         return READY
 
@@ -140,6 +140,6 @@ class Detector:
         except UnknownModel as exc:
             self._missing = (name, time.perf_counter() + ASK_AGAIN_S, str(exc))
             raise
-        if not manifest.reading.boxes or manifest.pictures is None:
+        if not manifest.is_detector:
             raise InvalidInput(f"{manifest.model} is no detector; add it with --answer boxes")
         return manifest

@@ -77,15 +77,14 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
     tau_rules = make_tau_rules(names, scenario, profile)
     with contextlib.ExitStack() as stack:
         cost_model_file = stack.enter_context(stage_cost_model(catalogue))
-        if bundle is not None:
-            simulated[LEARNED] = BundlePolicy(bundle)
         # The simulator and the live nodes get the same policies, except that a live device runs the bundle itself.
-        in_process = attach_tau_rules(names, simulated, tau_rules, learned_tau)
         live: dict[str, Policy | OnDevice] = dict(simulated)
         make_system = partial(launch_live, scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model_file))
         if bundle is not None:
+            simulated[LEARNED] = BundlePolicy(bundle)
             live[LEARNED] = OnDevice(name=LEARNED)
             make_system = partial(launch_live_site, scenario, bundle, profile, SPLIT)
+        in_process = attach_tau_rules(names, simulated, tau_rules, learned_tau)
         needing_observations = {
             name: policy for name, policy in in_process.items() if isinstance(policy, WithTau) and policy.rule is not None
         }

@@ -140,13 +140,15 @@ def evaluate_site(
     site = plan.site
     live = _make_live_world(site, num_requests)
     scenario, profile = live
-    reference = choose_reference(plan.names, plan.reference, ())
+    reference = choose_reference(plan.names, plan.reference, ())  # raises for CLAIRVOYANT, which cannot run live
+    # `learned` is the policy to be judged.  If the site runs a chooser, that is by default the reference.
     learned = LEARNED if LEARNED in plan.live_names else reference
     folder = create_run(
         root, scenario, seeds=scenario.evaluation.seeds, learned=learned, reference=reference, name=name, nodes=site.notices
     )
     keep_world(live, folder.path)
     _, simulated = simulate_site(plan, num_episodes, folder.path, folder.world.name, ray, scale_progress(progress, 0.0, 0.5))
+    # A summary has the cheapest policy first.
     best = next((name for name in select_heuristics(simulated.policies, LEARNED) if name != learned), learned)
     bundle = load_bundle(plan.bundle)
     names = tuple(sorted({*plan.live_names, reference, best}))

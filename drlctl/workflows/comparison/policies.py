@@ -126,6 +126,6 @@ def attach_tau_rules(
     policies = dict[str, EvaluatedPolicy]()
     for name in names:
         policy, _, rule = name.partition(", ")
-        tau = known.get(rule or policy)
+        tau = known.get(rule or policy)  # without a rule in its name, only LEARNED can have one
         policies[name] = WithTau(name=name, policy=deciders[policy], tau=tau.spec, rule=tau.rule) if tau is not None else deciders[policy]
     return policies

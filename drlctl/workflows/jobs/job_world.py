@@ -60,6 +60,7 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
     if may_measure and last.job.data.is_own:
         config = leave_out_slow_taus(config, measure_step_s(last.rounds))
     max_tau = max(*config.taus, config.held_out_tau)
+    # The simulated job counts local steps, not epochs.
     fit = replace(last.job, local=replace(last.job.local, epochs=0), tau=TauSpec(tau=config.taus[0], max_tau=max_tau))
     try:
         check_beside(config, fit)
@@ -114,9 +115,7 @@ def leave_out_slow_taus(config: JobConfig, step_s: float) -> JobConfig:
     taus = tuple(tau for tau in TAUS if tau in TAUS[:2] or MIN_ROUNDS * tau * step_s <= LONGEST_RUN_S)
     if config.taus != TAUS or taus == TAUS:
         return config
-    note(
-        f"a local step takes {step_s:.2g} s, so the policy chooses among taus up to {taus[-1]}; any other job.taus stays whole"
-    )
+    note(f"a local step takes {step_s:.2g} s, so the policy chooses among taus up to {taus[-1]}; any other job.taus stays whole")
     return replace(config, taus=taus)
 
 
@@ -133,6 +132,7 @@ def _record_taus(site: Path, last: SiteJob, config: JobConfig, progress: Progres
     machines = select_machines(site, last.rounds[-1].clients, needs_cloud=False)
     step_s = measure_step_s(last.rounds)
     transfer_s = median(record.transfer_s for record in last.rounds)
+    # Up to `num_recordings` of the taus, evenly spread over their list.
     tau_indices = np.unique(np.linspace(0, len(config.taus) - 1, config.num_recordings).round().astype(int))
     rules = [make_fixed_tau(fit, config.taus[index]) for index in tau_indices]
     if can_adapt_tau(fit):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -56,16 +57,19 @@ def run_on_machines(
     def connect(edge_of: Mapping[str, str]) -> FitSession:
         return FitSession(job, assign_site_roles(job, machines, edge_of), start=start, keys=machines.keys)
 
-    def keep_round(record: RoundRecord, report: FitReport) -> None:
+    rounds: list[RoundRecord] = []
+
+    def keep_round(clients: Sequence[EnrolledClient], record: RoundRecord, report: FitReport) -> None:
+        """Add a round to `rounds`, in the form that the simulation of this job needs (job_world.py)."""
+        # The simulator counts local steps.  So epochs are converted to the steps of the largest client.
         epoch_steps = max(1, *(one.ready.num_examples // job.local.batch_size for one in clients if one.ready is not None))
-        # If the job counts epochs, the kept tau is the number of steps of the largest client.
-        rounds.append(replace(record, tau=job.local.epochs * epoch_steps or record.tau, held_back={}, comparison=None))
+        tau = job.local.epochs * epoch_steps if job.local.epochs else record.tau
+        rounds.append(replace(record, tau=tau, held_back={}, comparison=None))  # without the results on the clients' held-back data
         if report.initial_loss is not None:
             on_round(SiteJob(job=job, initial_loss=report.initial_loss, rounds=tuple(rounds), epoch_steps=epoch_steps))
 
-    rounds: list[RoundRecord] = []
     is_done = False
-    with connect({}) as everybody:
+    with connect({}) as everybody:  # the edges of the clients are not yet known
         try:
             progress("clients load torch and their data", 0.0)
             clients = everybody.enrol()
@@ -75,7 +79,7 @@ def run_on_machines(
             if on_clients is not None:
                 note(*list_doubts(job, clients), explain_joining(job, machines))
             with connect({client.name: client.edge for client in clients}) as session:
-                records = follow(session, progress, result, keep_round)
+                records = follow(session, progress, result, partial(keep_round, clients))
             is_done = True
         finally:
             everybody.stop(erase=is_done)
@@ -141,4 +145,5 @@ def explain_joining(job: FitJob, machines: Machines) -> str:
 
 def _has_class(job: FitJob, ready: FitReady) -> np.ndarray:
     """For each class of the job, whether the client trains on it, bool [C]."""
+    # `ready.classes` has one bit for each class.
     return np.unpackbits(np.frombuffer(ready.classes or b"\0", np.uint8), count=len(job.data.classes)).astype(bool)

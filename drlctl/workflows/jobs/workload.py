@@ -66,8 +66,7 @@ class LabelledWorkload:
 
     def describe(self) -> str:
         """A line of text about the answers of the first and of the last version."""
-        versions = list(self.num_answers)
-        shares = [f"{self.num_wrong[version]} of {self.num_answers[version]}" for version in versions]
+        shares = [f"{self.num_wrong[version]} of {self.num_answers[version]}" for version in self.num_answers]
         line = f"{self.num_answers.total() + self.num_unanswered} requests, {self.num_unanswered} without an answer in time"
         if len(shares) > 1:
             return f"{line}; wrong answers: {shares[0]} from the first version, {shares[-1]} from the last"

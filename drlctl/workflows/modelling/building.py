@@ -183,7 +183,7 @@ def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_m
 def _evaluate_exits(directory: Path, manifest: Manifest, variant: str) -> Confidence:
     info = manifest.variants[variant]
     results = load_exit_results(directory, "test", variant)
-    taken = take_exits(results.entropies, info.exit_thresholds)
+    taken = take_exits(results.entropies, info.exit_thresholds)  # [examples] the exit of each; `results.correct` is [exits, examples]
     costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
     full_s = sum(info.stage_reference_s) + info.head_reference_s[-1]
     return Confidence(

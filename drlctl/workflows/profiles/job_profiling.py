@@ -84,6 +84,7 @@ def profile_job_live(
         for phi in PHIS
     ]
     with start_fast_nodes() as fast:
+        # A round counts with the time that it would take on the scenario's nodes.
         fitted = _record(scenario, fast, [*changing, *adaptive], lambda record: (record.tau * step_s + transfer_s) / covered_s, progress)
     return profile_job(fit, fitted, held_out, make_wan_model(scenario, wan))
 
@@ -150,5 +151,5 @@ def _follow(job: LiveJob, taus: Sequence[int], record_s: float, share_of: Callab
         if share >= 1 and has_enough:
             return
         if taus:
-            job.decide(taus[int(share * len(taus)) % len(taus)])
+            job.decide(taus[int(share * len(taus)) % len(taus)])  # a run that needs more rounds begins again with the first tau
         job.wait(len(records) + 1, record_s * (1 if has_enough else MAX_STRETCH) - lasted_s)

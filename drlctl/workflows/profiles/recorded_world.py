@@ -64,6 +64,7 @@ class Timeline:
         at_s = own_s + np.minimum.accumulate(offset_s[::-1])[::-1] - waited_s
         self.name = requests[0].device
         self.requests = [requests[index] for index in at_s.argsort()]
+        # Requests that the device has not reported divide the time between two recorded ones.
         num_gaps = [1 + request.num_omitted for request in self.requests[1:]]
         self.gaps_s = (np.diff(np.sort(at_s)) / num_gaps).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
         """[R - 1] the time from each request to the next."""
@@ -105,7 +106,7 @@ class Timeline:
 
     def find_slowdown(self, tier: str) -> float:
         """The median slowdown of the device, or of its home edge."""
-        return median(speed.speed.slowdown for request in self.requests for name, speed in request.speeds.items() if name == tier)
+        return median(request.speeds[tier].speed.slowdown for request in self.requests if tier in request.speeds)
 
 
 def replay_arrivals(described: WorkloadConfig, devices: Sequence[Timeline], folder: Path) -> WorkloadConfig:
@@ -246,7 +247,7 @@ def replay_topology(described: Topology, devices: Sequence[Timeline], usual: Tim
     keeps_home = described.routing == "home"
     used = {device.name: _list_edges(device, clouds)[: 1 if keeps_home else None] for device in devices}
     edges = sorted({edge for names in used.values() for edge in names})
-    any_edge = () if keeps_home else edges
+    any_edge = () if keeps_home else edges  # for `trace_uplink`, no names mean any server
     topology = replace(
         strip_emulation(described.keep_usual_nodes()),
         uplink=_replay_link(described.get_uplink(usual.name, "").config, trace_uplink(devices, any_edge), folder),
@@ -316,6 +317,7 @@ def keep_world(world: Pair, folder: Path) -> Pair:
     folder.mkdir(parents=True, exist_ok=True)
     save_profile(world.profile, kept.profile)
     text = msgspec.json.encode(replace(world.scenario, profile=kept.profile.name))
+    # Copy each trace, and replace its path by its bare name wherever the scenario has it.
     for path in {*list_named_files(world.scenario.topology), *list_named_files(world.scenario.workload)}:
         shutil.copy(path, folder)
         text = text.replace(msgspec.json.encode(path), msgspec.json.encode(Path(path).name))

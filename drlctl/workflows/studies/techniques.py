@@ -100,7 +100,7 @@ def split_into_blocks(scenario: Scenario) -> Scenario:
     """The scenario evaluated on as many requests, in shorter episodes."""
     seeds = scenario.evaluation.seeds
     num_requests = scenario.evaluation.num_requests
-    length = max(SHORTEST_BLOCK, -(-len(seeds) * num_requests // NUM_BLOCKS))
+    length = max(SHORTEST_BLOCK, -(-len(seeds) * num_requests // NUM_BLOCKS))  # the division rounds up
     evaluation = msgspec.structs.replace(scenario.evaluation, seeds=tuple(range(seeds[0], seeds[0] + NUM_BLOCKS)), num_requests=length)
     return msgspec.structs.replace(scenario, evaluation=evaluation)
 

@@ -240,6 +240,7 @@ def _probe(site: Path, name: str, described: Pair, model_dir: Path) -> Timeline:
     rate_per_s = 1 / (0.1 + 2 * slowest_s)
     light = replace(scenario.workload, num_requests=NUM_PROBES, rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, deadline_s=60.0)
     allowed = list_allowed_decisions(reference, scenario)
+    # The list has the whole model on device, edge and cloud.  `speeds` has only the tiers that the device reaches.
     decisions = [decision for decision in reference.list_tier_decisions(reference.full_variant)[: len(speeds)] if decision in allowed]
     requests = []
     with contextlib.closing(SiteDevice(site, name, Pair(replace(scenario, workload=light), reference), model_dir, decisions)) as device:
@@ -263,6 +264,7 @@ def _estimate_other_load(recorded: Sequence[Timeline], simulated: Sequence[Timel
     load = 0.0
     for one in recorded:
         weight = (one not in simulated) + num_unrecorded / MAX_RECORDED_DEVICES  # its own load, and its share of the unrecorded devices
+        # `busy_s[1]` is a request's computing time on the edge.
         load += weight * sum(request.ended.busy_s[1] for request in one.requests) / float(one.gaps_s.sum())
     return load
 

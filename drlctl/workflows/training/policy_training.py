@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
-from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME, TrainingFolder
+from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME
 from drlctl.agents.training.train import train
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Grid
@@ -89,9 +89,8 @@ def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, p
     results = []
     for part, trained in spread(train_part, parts, ray=ray, progress=progress):
         assert part.folder is not None
-        folder = TrainingFolder(part.folder)
         # A Ray worker trains in a copy of the folder, so its result names the wrong path.
-        results.append(msgspec.structs.replace(trained, bundle=str(folder.bundle_path)))
+        results.append(msgspec.structs.replace(trained, bundle=str(part.folder / BUNDLE_NAME)))
     return sorted(results, key=lambda trained: trained.seed)
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.rule import Rule
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.own_policies import find_factory, find_rule
+from drlctl.agents.own_policies import find_rule
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, is_clearly_less
 from drlctl.console.output import note
@@ -42,8 +42,8 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
     )
     in_use: Rule | BundlePolicy = BundlePolicy(released)
     if chooser := site.policy.chooser:
-        if find_rule(chooser):
-            rule = find_factory(chooser)(build_cost_model(profile, scenario), released.manifest.cost_model)
+        if factory := find_rule(chooser):
+            rule = factory(build_cost_model(profile, scenario), released.manifest.cost_model)
         else:
             rule = None
         if not isinstance(rule, Rule):

@@ -140,9 +140,11 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
             usual, hops.get_sent_bytes(request, DEVICE), request.edge_s, hops.get_sent_bytes(request, EDGE), demand.work_s[CLOUD]
         )
     if demand.top > DEVICE:
+        # If the edge is gone, the device should find that out while it can still compute the request itself.
         heartbeat.confirm_within(uplink.heartbeat, uplink.estimate, compute_spare_s(world, request) / SAFETY, world.env.now_s)
     is_late = demand.top > DEVICE and not demand.is_unsure and _is_late_above(world, request)
     request.is_decided = True
+    # The device's job must leave time for the way up and back, unless its unsure answer can serve as a backup.
     due_at_s = request.expires_at_s[DEVICE] - (0.0 if demand.is_unsure else hops.estimate_remainder_s(world, DEVICE, request))
     if is_late:
         _on_refusal(world, request)
@@ -185,6 +187,7 @@ def expect_backlogs(world: World, index: int, request: SimulatedRequest) -> tupl
     while place != NO_REQUEST:
         other = world.requests[place]
         if place != request.place and follows_decision(other) and other.hops[UPLINK] == index:
+            # A request counts as on its way if it is acknowledged after the report, or not yet.
             if other.acknowledged_at_s[UPLINK] > hop.queue_at_s:
                 edge_s += other.demand.work_s[EDGE] / world.nodes[other.nodes[EDGE]].cores
             if other.acknowledged_at_s[UPLINK] > hop.pong_at_s - hop.above.cloud_age_s:
@@ -297,6 +300,7 @@ def _compute_backup(world: World, request: SimulatedRequest) -> None:
     env = world.env
     constants = env.constants
     factor = _get_time_factor(world, request)
+    # `backups_s` are times of the usual device, so the other two times are converted to its speed.
     index = hedging.choose_backup(
         world.backups_s, _get_backlog_s(world, request) / factor, (request.expires_at_s[DEVICE] - env.now_s) / factor
     )
@@ -331,7 +335,7 @@ def on_answer(world: World, request: SimulatedRequest, kind: int) -> None:
         request.backup_path = -1
         request.joules += env.constants.radio.receive_slope_watts_per_byte_per_s * env.constants.result_bytes + transmit(env, device, 0.0)
         end(world, request, True)
-    elif request.backup_path >= 0:
+    elif request.backup_path >= 0:  # the backup will answer
         return
     elif kind == LOSS:
         _compute_backup(world, request)
@@ -407,5 +411,6 @@ def set_rest(world: World, node: int) -> None:
         rest_s = max(rest_s, heartbeat.choose_rest_s(device.busy_until_s, idle_after_s, env.now_s))
     for hop in hops.list_node_hops(world, node):
         uplink = world.hops[hop]
+        # `set_rest` is true if the device was idle until now. Its last reports then count as new.
         if heartbeat.set_rest(uplink.heartbeat, uplink.estimate, rest_s, env.now_s) and uplink.heartbeat.is_reachable:
             uplink.pong_at_s = uplink.queue_at_s = env.now_s

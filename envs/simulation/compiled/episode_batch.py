@@ -88,6 +88,7 @@ class EpisodeBatch:
         """
         self.index = 0
         """Number of decided requests in each environment."""
+        # These three are [requests, N], in the order of arrival.
         self._arrival_s = np.ascontiguousarray(pool.arrival_s[workloads].T)
         self._order = np.ascontiguousarray(pool.order[workloads].T)
         self._examples = np.ascontiguousarray(np.take_along_axis(pool.examples[workloads], pool.order[workloads], axis=1).T)
@@ -190,6 +191,7 @@ class EpisodeBatch:
         """Run the loop, and grow its lists when needed.  Returns the worlds and the records of the requests that have ended."""
         num_ended = 0
         while True:
+            # Make room for the case that all requests end.  This keeps the records so far.
             if len(self._ended) < worlds.requests.size:
                 self._ended = np.resize(self._ended.view(np.uint8), worlds.requests.size * self._ended.itemsize).view(self._ended.dtype)
             reasons, num_ended = compile_loop().advance_all(worlds, turn, self._ended, num_ended)

@@ -151,6 +151,7 @@ def _build_nodes(setup: Setup, lower: np.ndarray) -> list[NodeWorkers]:
     nodes: list[NodeWorkers] = []
     for level, tier in enumerate(TIERS):
         for name in topology.list_names(tier):
+            # `len(nodes)` is this node's number.  Hops are sorted by their lower node, so its hops are [first, last).
             first, last = np.searchsorted(lower, [len(nodes), len(nodes) + 1]).tolist()
             factor = topology.get_group(tier, name).time_factor
             cores = setup.profile.find_cores(topology, tier, name)

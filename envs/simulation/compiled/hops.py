@@ -54,7 +54,7 @@ def get_transfers(world: World, index: int) -> Sequence[NumberedTransfer]:
 
 def queue_payload(world: World, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
     """Queue a payload, and return when it arrives."""
-    period_s = world.hops[0].heartbeat.period_s
+    period_s = world.hops[0].heartbeat.period_s  # the same for all hops
     number = world.requests[request].number if request != NO_REQUEST else -1
     return tcp_model.send_payload(direction.line, direction.trace, get_rates(world, direction), float(num_bytes), number, period_s, at_s)
 
@@ -243,6 +243,7 @@ def send_down(world: World, index: int, kind: int, request: int) -> ScheduledEve
 
 def note_message(hop: Hop, at_s: float) -> None:
     """Note that a message has arrived from the hop's upper node, which shows that it is alive."""
+    # A lost node is back. Pings from before now must not count for the link's delay.
     if not hop.heartbeat.is_reachable and hop.pong_at_s > 0:
         hop.pings_from_s = at_s
     hop.heartbeat.is_unconfirmed = False

@@ -50,6 +50,7 @@ class JobObserver:
         """The view at `now_s`, [10, N].  `steps_left`: local steps of the latest round that are not complete."""
         landed = self._present[_LANDED] <= now_s
         known = np.where(landed, self._present, self._before)
+        # The earlier round has no steps left.  The 1e-6 keeps a rounding error from hiding a complete step.
         done = np.maximum(np.floor(known[_TAU] - np.where(landed, steps_left, 0.0) + 1e-6), 0.0)
         is_tau_due = (known[_NUM_ROUNDS] > self._decided) | (now_s - self._decided_at_s >= TAU_VALID_S)
         return np.stack(

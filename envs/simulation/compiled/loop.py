@@ -244,7 +244,7 @@ def _run(world: World, arrival_s: float) -> int:
         what, at_s = _find_next(world)
         if at_s > until_s:
             env.now_s = until_s
-            if env.num_places == len(world.requests):
+            if env.num_places == len(world.requests):  # the arriving request may need a new place
                 return MORE_REQUESTS
             return 0
         env.now_s = max(env.now_s, at_s)
@@ -296,7 +296,7 @@ def _plan(world: World, node: int) -> None:
     if node < len(world.devices):
         own = world.devices[node]
         first = _pick_earlier(first, _HEDGE, own.next_hedge_at_s)
-        if own.num_open:
+        if own.num_open:  # all requests have the same time limit, so the oldest expires first
             first = _pick_earlier(first, _DEADLINE, world.requests[own.first_open].expires_at_s[DEVICE])
     if node == TRAINER:
         first = _pick_earlier(first, _STEPS, world.env.steps.done_at_s)

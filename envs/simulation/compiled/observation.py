@@ -60,6 +60,7 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open  # without this request
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
+    # The order matters: servers reset the counts of unreachable nodes, and trends and contention read earlier rows.
     _observe_requests(world, state.first_open, hop, raw)
     _observe_links(world, hop, raw)
     reaches_edge = routing.is_usable(world, hop, request)
@@ -124,6 +125,7 @@ def _observe_links(world: World, index: int, raw: MutableSequence[float]) -> Non
     raw[UPLINK_RATE] = uplink.estimate.rate_bytes_per_s
     raw[UPLINK_DELAY] = uplink.estimate.delay_s
     raw[UPLINK_AGE] = link_estimate.compute_age_s(uplink.estimate, now_s)
+    # A training job's update counts in full in UPLINK_BYTES until it is acknowledged, so its lateness is not added.
     raw[UPLINK_OVERDUE] = (
         0.0 if _count_update_bytes(world) else link_estimate.compute_overdue_s(uplink.estimate, hops.get_transfers(world, index), now_s)
     )

@@ -58,6 +58,7 @@ class Setup:
         runnable = self.backups if self.backups_s.max() < np.inf else ()  # infinite if the profile has no times for the device
         direct = _bypass_edge(cost_model.decisions, profile) if topology.has_direct_route else ()
         all_paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable, *direct), split)
+        # The direct route has as many exit paths as the actions, at the end.  Without that route, this index is past the end.
         first_direct = all_paths.num_exit_paths - (cost_model.num_exit_paths if direct else 0)
         self.demands = _build_demands(all_paths, first_direct)
         """Two arrays [V] of Demand records: for a picture file of mean size, and the change for each byte by which it is larger."""
@@ -146,21 +147,21 @@ class Answers:
     def __init__(self, cost_model: CostModel, profile: Profile, split: str, expected: bool) -> None:
         self.num_examples = _count_examples(profile, split)
         owners = np.array(cost_model.exit_path_decision)
-        exits = np.array(cost_model.exit_path_exit)
         self._first = np.searchsorted(owners, np.arange(cost_model.num_decisions))
         """[D] the first exit path of each decision."""
-        self._has_early_exits = cost_model.num_exit_paths > cost_model.num_decisions
-        self._path_offsets = _find_path_offsets(cost_model, profile, split, self.num_examples) if self._has_early_exits else None
+        has_early_exits = cost_model.num_exit_paths > cost_model.num_decisions
+        self._path_offsets = _find_path_offsets(cost_model, profile, split, self.num_examples) if has_early_exits else None
         self._expected = np.array(cost_model.expected_error) if expected else None
         self._late_error = np.array(cost_model.late_error) if expected else None
         self._first_of_path = self._first[owners]
         """[V] the first exit path of the same decision.  In a cascade, that is the answer of the first model."""
-        decisions = cost_model.decisions
         # Exit paths with the same answers share a row of `_wrong`, which is flat.  `_start` [V] has the offset of each path's row.
         kinds: dict[tuple[object, ...], int] = {}
         rows: list[np.ndarray] = []
         self._start = np.empty(cost_model.num_exit_paths, dtype=np.int64)
-        for exit_path, (decision, exit) in enumerate(zip((decisions[index] for index in owners), exits.tolist(), strict=True)):
+        for exit_path, exit in enumerate(cost_model.exit_path_exit):
+            decision = cost_model.decisions[owners[exit_path]]
+            # A codec counts as lossless if the profile has no answers of its own for it.
             lossless = split not in getattr(profile.variants[decision.variant].codecs.get(decision.codec), "correct", {})
             if lossless:
                 key: tuple[object, ...] = (decision.variant, exit)

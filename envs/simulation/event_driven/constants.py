@@ -12,7 +12,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayloads
 from drlctl.envs.simulation.event_driven.worker import KnownAnswers, Worker
-from drlctl.envs.simulation.manifests import TierManifest, build_tier_manifests
+from drlctl.envs.simulation.manifests import build_tier_manifests
 from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.workload import make_background_decision
 from drlctl.runtime.artifacts.examples import Examples, load_sample
@@ -38,9 +38,8 @@ class SimulationConstants:
         self.num_examples = len(next(iter(profile.variants.values())).correct[split][0])
         self.examples = load_pictures(scenario, self.num_examples, split, examples) if needs_pictures(scenario) else None
         spec = make_tensor_spec(self.examples.images[0]) if self.examples is not None else None
-        manifests = build_tier_manifests(profile, split, spec)
-        self.manifests: dict[Tier, TierManifest] = manifests
-        self.payloads = SimulatedPayloads(profile, manifests["device"], split)
+        self.manifests = build_tier_manifests(profile, split, spec)
+        self.payloads = SimulatedPayloads(profile, self.manifests["device"], split)
         self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
         self.cores = {tier: profile.find_cores(scenario.topology, tier) for tier in TIERS}
         self._workers: dict[tuple[Tier, float], Worker] = {}
@@ -113,10 +112,10 @@ def load_pictures(scenario: Scenario, num_examples: int, split: str, examples: E
 
     Raises InvalidProfile unless there are `num_examples`, the number of examples in the profile.
     """
-    if examples is not None:
-        found = examples
-    else:
-        found = load_sample(ensure_model(scenario.model), split)
-    if len(found.images) != num_examples:
-        raise InvalidProfile(f"the profile has {num_examples} pictures of split {split!r}, the model {len(found.images)}; measure it again")
-    return found
+    if examples is None:
+        examples = load_sample(ensure_model(scenario.model), split)
+    if len(examples.images) != num_examples:
+        raise InvalidProfile(
+            f"the profile has {num_examples} pictures of split {split!r}, the model {len(examples.images)}; measure it again"
+        )
+    return examples

@@ -59,7 +59,9 @@ class EventEpisode:
         self.requests = draw_all_requests(constants.scenario.workload, seed, constants.num_examples, len(devices))
         self._arrived: deque[ArrivedRequest] = deque()
         self._observed: set[int] = set()
+        """Requests for which a device has asked for a decision."""
         self._abandoned: set[int] = set()
+        """Requests that `abandon` has ended.  The device's later outcomes for them are ignored."""
         self._ended: list[Outcome] = []
         self.num_ended = 0
         self._zero_s = self._start_nodes(seed)
@@ -158,6 +160,7 @@ class EventEpisode:
 
     def _receive(self, client: DeviceClient, send: Send) -> None:
         message = send.message
+        # Each device counts its requests from 0, so convert to the episode's ids.
         if client.first_id and isinstance(message, Observation | Outcome):
             message = msgspec.structs.replace(message, request_id=client.first_id + message.request_id)
         if isinstance(message, Outcome) and send.payload.frames:  # only for models without classes; see KnownAnswers

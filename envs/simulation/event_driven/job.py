@@ -62,7 +62,7 @@ class SimulatedJob:
         self._left_s = 0.0
         """Duration of the local steps that were left at `_resumes_s`."""
         self._turn = 0
-        """Number of interruptions.  A scheduled end of the local steps from before the last one is ignored."""
+        """How often the end of the local steps was scheduled.  Only the latest of these events counts."""
         self._sent_as: int | None = None
         """Transfer id of the last update."""
         clock.at(start_s, self._begin, 0.0)
@@ -96,7 +96,7 @@ class SimulatedJob:
 
     def _resume(self, at_s: float) -> None:
         self._resumes_s = at_s
-        self._turn = self._turn + 1
+        self._turn += 1
         self._clock.at(at_s + self._left_s, self._send, self._turn)
 
     def _send(self, turn: int) -> None:

@@ -83,7 +83,7 @@ class Worker:
     """The workers of one tier.  `speedup`: how many times as long a run takes if it is not alone, and so has only one thread."""
 
     def __init__(
-        self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, answers: KnownAnswers, speedup: float = 1.0
+        self, profile: Profile, tier: Tier, split: str, payloads: SimulatedPayloads, answers: KnownAnswers, speedup: float
     ) -> None:
         self._speedup = speedup
         self._profile = profile

@@ -86,7 +86,7 @@ def compare_versions(job: FitJob, outcomes: VersionOutcomes | None) -> VersionCo
 
 def _estimate_change(group: str, outcomes: Outcomes, quantile: float) -> AccuracyChange:
     """Source: Bonett and Price, "Adjusted Wald confidence interval for a difference of binomial proportions based on paired data", 2012."""
-    _, gained, lost, kept = outcomes
+    _, gained, lost, kept = outcomes  # right in neither version, only the new one, only the old one, both
     count = sum(outcomes)
     middle = (gained - lost) / (count + 2)
     changed = (gained + lost + 2) / (count + 2)

@@ -103,7 +103,7 @@ def summarise_fit(job: FitJob, records: Sequence[RoundRecord]) -> FitSummary:
         accuracy=records[-1].accuracy,
         best_accuracy=max(accuracies, default=None),
         loss=records[-1].loss,
-        reached=_find_reached(job, records),
+        reached=_find_reached(job, records, accuracies),
         compute_s=math.fsum(record.compute_s for record in records),
         transfer_s=math.fsum(record.transfer_s for record in records),
         waiting_s=math.fsum(record.waiting_s for record in records),
@@ -144,8 +144,7 @@ def _average_air_cost(costs: Sequence[AirCost]) -> AirCost | None:
     )
 
 
-def _find_reached(job: FitJob, records: Sequence[RoundRecord]) -> Reached | None:
-    accuracies = [record.accuracy for record in records if record.accuracy is not None]
+def _find_reached(job: FitJob, records: Sequence[RoundRecord], accuracies: Sequence[float]) -> Reached | None:
     if not accuracies:
         return None
     if job.target_accuracy is not None:

@@ -57,8 +57,9 @@ def choose_variants(base: FitJob, names: Sequence[str]) -> list[FitJob]:
 
 
 def make_all_variants(base: FitJob) -> tuple[FitJob, ...]:
-    """The base job as `federated`, then its variants.  All have the same number of local steps, so a job with tau 1 has more rounds."""
+    """The base job as `federated`, then its variants.  All have about as many local steps, so a job with tau 1 has more rounds."""
     fixed = replace(base, tau=make_fixed_tau(base, base.tau.tau), architecture="federated", edge_rounds=1, stragglers=None, air=None)
+    # Besides its own technique, a variant switches off the settings of the base job that do not go with it.
     variants: dict[str, dict[str, Any]] = {
         "federated": {},
         "federated, tau 1": {"tau": make_fixed_tau(base, 1), "rounds": base.rounds * base.tau.tau},

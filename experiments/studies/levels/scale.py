@@ -83,6 +83,7 @@ def make_training_jobs(base: FitJob) -> dict[Place, FitJob]:
         root="cloud",
         architecture="federated",
     )
+    # A round of the cloud holds `EDGE_ROUNDS` rounds of the edges.  So fewer rounds give the same number of local steps.
     paired: dict[str, object] = {"rounds": base.rounds // EDGE_ROUNDS, "edge_rounds": EDGE_ROUNDS, "evaluate_every": 1}
     changes: dict[Place, dict[str, object]] = {
         "cloud-edge": paired if base.rounds % EDGE_ROUNDS == 0 else {},
@@ -111,16 +112,15 @@ def fix_slowdowns(topology: Topology, full_model_s: float) -> Topology:
 
 def list_allowed_cuts(place: Place, num_stages: int) -> list[tuple[int, int]]:
     """The cuts (p, q) of a place.  With cloud-edge inference, device or edge runs the first stages, and the cloud the others."""
-    end = num_stages
     match place:
         case "cloud":
             return [(0, 0)]
         case "cloud-edge":
-            return [(p, q) for q in range(1, end) for p in range(q + 1)]
+            return [(p, q) for q in range(1, num_stages) for p in range(q + 1)]
         case "in-edge":
-            return [(p, end) for p in range(end)]
+            return [(p, num_stages) for p in range(num_stages)]
         case "device":
-            return [(end, end)]
+            return [(num_stages, num_stages)]
 
 
 def choose_placement(place: Place, manifest: Manifest, variant: str, topology: Topology) -> Decision:
@@ -128,12 +128,12 @@ def choose_placement(place: Place, manifest: Manifest, variant: str, topology: T
 
     Raises InvalidModel for a model of one stage, which cannot be cut between edge and cloud.
     """
-    if not list_allowed_cuts(place, manifest.num_stages):
-        raise InvalidModel(f"{manifest.model!r} has one stage and cannot be cut between edge and cloud; choose a deeper network")
     decisions = [
         Decision(model=manifest.model, variant=variant, cuts=cuts, exit=len(manifest.exit_ends) - 1)
         for cuts in list_allowed_cuts(place, manifest.num_stages)
     ]
+    if not decisions:
+        raise InvalidModel(f"{manifest.model!r} has one stage and cannot be cut between edge and cloud; choose a deeper network")
     return min(decisions, key=lambda decision: predict_latency_s(manifest, decision, topology))
 
 

@@ -82,7 +82,7 @@ def describe_steal_time(summary: Summary) -> list[str]:
     names = [name for name, share in most.items() if is_disturbed(share)]
     if not names:
         return notices
-    worst = max(most[name] for name in names)
+    worst = max(most.values())
     return [
         *notices,
         f"steal time reached {worst:.0%} during an episode of {', '.join(names)} and is part of the live figures;"

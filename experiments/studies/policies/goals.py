@@ -79,6 +79,7 @@ def _vary_goals(scenario: Scenario) -> dict[tuple[str, float], Scenario]:
     cases = {}
     for name, factor in (("in_time", 0.0), *itertools.product(LIMITS, (*FACTORS, 0.0))):
         limit = getattr(scenario.goals, name)
+        # A share of 1 lets all answers change, so it is no limit.
         if limit and (name != "changed_answers" or max(limit, factor * limit) < 1):
             cases[name, factor] = replace(scenario, goals=replace(scenario.goals, **{name: factor * limit or None}))
     return cases
@@ -118,6 +119,7 @@ def _draw(rows: Sequence[GoalRow]) -> Figure | None:
     figure = Figure(figsize=(COLUMN_INCHES, 3.2))
     latency, misses = figure.subplots(2, sharex=True)
     for name in filter(rows[0].states.__contains__, LIMITS):
+        # The line of a limit has its multiples, and the row "as given" at the factor 1.
         line = sorted((row for row in rows if row.factor and row.changed in ("", name)), key=lambda row: row.factor)
         factors = [row.factor for row in line]
         latency.plot(factors, [1e3 * row.latency_s for row in line], marker="o", label=name)

@@ -33,10 +33,11 @@ def compare_by_load(arm: Results, reference: Results) -> tuple[LoadRow, ...]:
     Both policies have the same arrivals and thus the same loads, so the differences in each row are paired.
     """
     arm, reference = pair_arms(arm, reference)
-    arrival_s = reference.columns["arrival_s"][0]
+    arrival_s = reference.columns["arrival_s"][0]  # [episodes, requests], which is the same for every training seed
     is_known = ~np.isnan(arrival_s)
     loads = np.zeros(arrival_s.shape, dtype=np.int64)
     loads[is_known] = np.concatenate([_count_recent_arrivals(episode) for episode in reference.split_by_episode("arrival_s")])
+    # The index in `LEVELS` of each request, [episodes, requests].
     levels = np.searchsorted(np.quantile(loads[is_known], [1 / 3, 2 / 3]), loads, side="left")
     rows = []
     for index, level in enumerate(LEVELS):

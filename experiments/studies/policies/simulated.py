@@ -82,8 +82,7 @@ class Clairvoyant:
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """The planned decisions for the next request of each episode."""
-        actions: NDArray[np.int64] = next(self._requests)[: len(raw)]
-        return actions
+        return next(self._requests)[: len(raw)]
 
 
 def choose_simulator(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
@@ -148,24 +147,29 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
 
     The results go straight into columns of the shape [1, episodes, requests], without records.
     """
+    # A training job may run beside the requests.  `tau` says how its local steps per round are set, and `rule` decides them.
     decider, tau, rule = (evaluated.policy, evaluated.tau, evaluated.rule) if isinstance(evaluated, WithTau) else (evaluated, None, None)
     policy = cast(BatchPolicy, decider)
     sim = VectorSim(scenario, profile, len(seeds), split=SPLIT, decisions=policy.decisions, pool_size=len(seeds))
     job = sim.cost_model.job
     if rule is None and isinstance(policy, TauRule) and tau is not None and tau.rule == "decided":
-        rule = policy
+        rule = policy  # it decides the taus too
     columns: dict[str, FloatArray] = defaultdict(lambda: np.full((1, len(seeds), sim.num_requests), np.nan))
     job_cost = np.zeros((1, len(seeds), 1))
     policy.reset(seeds[0])
     if rule is not None:
         rule.reset(seeds[0])
     raw = sim.reset(seeds, tau)
+    # Request ids count through the requests of device 0, then those of device 1, and so on.
     columns["device"][:] = np.arange(sim.num_requests) // scenario.workload.num_requests
     for number in range(sim.num_requests):
         if number % STEPS_PER_REPORT == 0:
             progress(f"compiled simulator: {evaluated.name}", number / sim.num_requests)
         columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.at_s
-        step = sim.step(policy.choose(raw), job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None)
+        actions = policy.choose(raw)
+        tau_rows = job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None
+        step = sim.step(actions, tau_rows)
+        # Any number of requests end in a step.  `env` and `request` have the episode and the id of each.
         for name, values in _extract_columns(step.ended).items():
             columns[name][0, step.ended.env, step.ended.request] = values
         job_cost[0, :, 0] -= step.job_reward / sim.num_requests

@@ -154,6 +154,7 @@ def _add_details(policy: PolicySummary, arm: Results, records: Sequence[Record])
 
 def _summarise_jobs(records: Sequence[Record]) -> JobSummary | None:
     """Summarise the jobs in the records of one policy; None without a training job."""
+    # An episode has one job, so each seed counts once.
     reports = {record.seed: record.job for record in records if record.job is not None}.values()
     if not reports:
         return None
@@ -213,7 +214,7 @@ def _compute_decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, 
         for record in records
         if record.decision is not None
     )
-    total = sum(counts.values())
+    total = counts.total()
     return tuple(
         DecisionShare(placement=place, choice=sent, variant=variant, exit=exit, fraction=count / total)
         for (place, sent, variant, exit), count in counts.most_common()

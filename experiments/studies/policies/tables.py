@@ -90,6 +90,7 @@ def _make_name_cell(summary: Summary, name: str) -> Cell:
 def _make_cells(metric: Metric, summary: Summary) -> list[Cell]:
     """The cells of a metric's column.  Those that show the best value are marked, unless all show the same."""
     policies = summary.policies.values()
+    # Value -> its text.  Texts are compared, so that all values that round to the best one are marked.
     known = {value: metric.format_cell(policy) for policy in policies if (value := getattr(policy, metric.key)) is not None}
     has_best = metric.better != "neither" and len(set(known.values())) > 1
     best = known[min(known) if metric.better == "less" else max(known)] if has_best else None
@@ -105,7 +106,7 @@ def _format_reasons(policy: PolicySummary) -> str:
 
 def _format_cost_interval(policy: PolicySummary) -> str:
     low, high = policy.cost_ci95
-    if 0 < low * USELESS < high:
+    if 0 < low * USELESS < high:  # the interval is too wide to say anything
         return TOO_FEW
     return f"{COST.write(low)} to {COST.write(high)}"
 

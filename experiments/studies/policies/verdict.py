@@ -54,6 +54,7 @@ def _state_verdict(summary: Summary) -> str:
 
 
 def _choose_rows(summary: Summary) -> dict[str, str]:
+    """Policy -> the title of its row.  `summary.policies` has the cheapest first.  The agent's row comes last."""
     titles = {name: title for name, title in RIVALS.items() if name in summary.policies}
     extended = [name for name in summary.policies if name.endswith(EXTENDED)]
     titles |= dict.fromkeys(extended[:1], "best extension")

@@ -105,7 +105,7 @@ def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple
     variants = [
         make_technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name)) for name in names
     ]
-    if cost_model.models:
+    if cost_model.models:  # a task: several models from small to large, of which a device runs only the first, as stage 0
         small, *_, large = cost_model.models
         cascade = replace(away, cuts=(1, away.cuts[1]), early_exit=True)
         return (
@@ -119,7 +119,7 @@ def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple
         return tuple(variants)
     split = _find_best_split(cost_model)
     shown = [make_technique("partition", f"device runs [0,{split.cuts[0]}), edge the rest, against edge only", away, split)]
-    if home.exit:
+    if home.exit:  # the last exit is not the only one
         first = _find(cost_model, (cost_model.exit_ends[0],) * 2, 0)
         shown.append(make_technique("early exit", "all requests leave at the first exit", home, first))
     if any(decision.early_exit for decision in decisions):
@@ -232,6 +232,7 @@ def _find_best_split(cost_model: CostModel) -> Decision:
     """The device-edge split with the lowest latency on idle nodes and the profiled uplink."""
 
     def estimate_latency_s(decision: Decision) -> float:
+        # The cost model has a row for each exit at which a decision may end.  These decisions have only one.
         exit_path = cost_model.exit_path_decision.index(cost_model.find(decision))
         sending_s = cost_model.uplink_bytes[exit_path] / cost_model.uplink.rate_bytes_per_s
         return cost_model.device_s[exit_path] + sending_s + cost_model.edge_s[exit_path]

@@ -35,6 +35,7 @@ def encode_frames(source: str, count: int) -> FramesBySize:
     with closing(_read_pictures(source)) as pictures:
         for picture in islice(pictures, count):
             sizes.append(picture.size)
+            # Two divisors can give a tiny picture the same size.  The dict keeps one of them.
             for size, smaller in {each.size: each for each in map(picture.reduce, DIVISORS)}.items():
                 file = io.BytesIO()
                 smaller.save(file, "jpeg", quality=JPEG_QUALITY)

@@ -34,7 +34,7 @@ def analyse_frames(
     """
     manifests = [load_manifest(folder) for folder in model_dirs]
     for manifest in manifests:
-        if not manifest.reading.boxes or manifest.pictures is None:
+        if not manifest.is_detector:
             raise InvalidInput(f"expected a detector of objects in pictures, got {manifest.model}; add one with `drlctl models add`")
         if manifest.classes != manifests[0].classes:
             raise InvalidInput(f"{manifest.model} has other classes than {manifests[0].model}; add both with the same --classes")
@@ -58,6 +58,7 @@ def _analyse(session: Session, manifest: Manifest, tier: Tier, file: np.ndarray,
         raise SystemFailure(f"a frame got no answer from the {tier}: {outcome.status}: {outcome.message}")
     frame = manifest.frame
     objects = find_objects(outputs, manifest.reading, (frame.height, frame.width))
+    # A row is x1, y1, x2, y2, class, confidence.  The corners change from pixels of the network's input to shares of the picture.
     objects[:, :4] = frame.to_picture(objects[:, :4], *size) / (*size, *size)
     has_area = (objects[:, 2:4] > objects[:, :2]).all(axis=1)  # an object in the padding would not even match itself
     return Analysis(objects[has_area], FrameCost(outcome.energy_joules, outcome.link_bytes[0], sum(outcome.breakdown.compute_s)))

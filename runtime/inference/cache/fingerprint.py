@@ -55,11 +55,10 @@ class Sketcher:
         """
         if [tensor.shape for tensor in tensors] != self._shapes:
             raise InvalidTensor(f"expected tensors of shapes {self._shapes}, got {[tensor.shape for tensor in tensors]}")
+        if not tensors:
+            return None
         with np.errstate(over="ignore", invalid="ignore"):  # inputs that overflow are not finite, and have no sketch
-            if tensors:
-                values = np.concatenate([_pool_and_centre(tensor) for tensor in tensors])
-            else:
-                values = np.empty(0, dtype=np.float32)
+            values = np.concatenate([_pool_and_centre(tensor) for tensor in tensors])
         if not values.any() or not np.isfinite(values).all():
             return None
         return np.packbits(values @ self._directions > 0).tobytes()
@@ -77,8 +76,9 @@ def _pool_and_centre(tensor: np.ndarray) -> np.ndarray:
         return np.empty(0, dtype=np.float32)
     pooled = tensor if tensor.ndim < 2 else average_blocks(tensor, MAX_SIDE, MAX_SIDE)
     values = pooled.reshape(-1).astype(np.float32)
-    centred: np.ndarray = values - values.mean() if values.min() != values.max() else np.zeros_like(values)
-    return centred
+    if values.min() == values.max():
+        return np.zeros_like(values)
+    return values - values.mean()
 
 
 def hash_payload(payload: Payload) -> bytes:

@@ -26,33 +26,34 @@ class HammingIndex(Generic[K]):
             raise InvalidInput(f"expected sketches with a positive multiple of 8 bytes, got {num_bytes}")
         self.num_bytes = num_bytes
         self._words = np.empty((num_bytes // 8, _LEAST_CAPACITY), dtype=np.uint64)  # by word, so that each is one vector operation
+        """[words of a sketch, capacity]. Column i is the sketch of `_keys[i]`."""
         self._keys: list[K] = []
-        self._rows: dict[K, int] = {}
+        self._columns: dict[K, int] = {}
 
     def __len__(self) -> int:
         return len(self._keys)
 
     def add(self, key: K, sketch: bytes) -> None:
         """Add a sketch. Raises InvalidInput for a key that exists, or a sketch of another length."""
-        if key in self._rows:
+        if key in self._columns:
             raise InvalidInput("the key is in the index already; remove it first")
         words = self._parse(sketch)
         if len(self._keys) == self._words.shape[1]:
             self._resize(2 * len(self._keys))
         self._words[:, len(self._keys)] = words
-        self._rows[key] = len(self._keys)
+        self._columns[key] = len(self._keys)
         self._keys.append(key)
 
     def remove(self, key: K) -> None:
-        """Remove a key, if present. The last row moves into its place."""
-        row = self._rows.pop(key, None)
-        if row is None:
+        """Remove a key, if present. The last column moves into its place."""
+        column = self._columns.pop(key, None)
+        if column is None:
             return
         last_key = self._keys.pop()
-        if row < len(self._keys):
-            self._keys[row] = last_key
-            self._rows[last_key] = row
-            self._words[:, row] = self._words[:, len(self._keys)]
+        if column < len(self._keys):
+            self._keys[column] = last_key
+            self._columns[last_key] = column
+            self._words[:, column] = self._words[:, len(self._keys)]
         if self._words.shape[1] > _LEAST_CAPACITY and 4 * len(self._keys) <= self._words.shape[1]:
             self._resize(self._words.shape[1] // 2)
 
@@ -63,10 +64,10 @@ class HammingIndex(Generic[K]):
         distances = np.zeros(len(self._keys), dtype=np.uint16)
         for words, word in zip(self._words[:, : len(self._keys)], self._parse(sketch), strict=True):
             distances += np.bitwise_count(words ^ word)
-        row = int(distances.argmin())
-        distance = int(distances[row])
+        column = int(distances.argmin())
+        distance = int(distances[column])
         if distance <= max_distance:
-            return (self._keys[row], distance)
+            return (self._keys[column], distance)
         return None
 
     def _parse(self, sketch: bytes) -> np.ndarray:

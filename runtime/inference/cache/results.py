@@ -181,10 +181,9 @@ class ResultCache:
     def _find_similar(self, question: Question, sketch: bytes | None) -> Hit | None:
         bound = self._config.max_distance
         index = self._indices.get(question)
-        if index is not None and sketch is not None and bound is not None:
-            found = index.find_nearest(sketch, bound)
-        else:
-            found = None
+        if index is None or sketch is None or bound is None:
+            return None
+        found = index.find_nearest(sketch, bound)
         if found is None:
             return None
         return self._use_entry((question, found[0]), "similar")

@@ -63,7 +63,7 @@ def fetch(target: str) -> Fetched:
     weights = sorted(filter(_ALL_WEIGHTS.fullmatch, files))
     if weights and CONFIG in files and not parts["path"]:
         folder = get(*_CONFIGURATIONS)[0].parent
-        _read_safe_config(folder, target)
+        _read_safe_config(folder, target)  # refuses a model before its weights are downloaded
         get(*weights)
         return Fetched(name, folder, None)
     path = _choose_graph(target, parts["path"], sorted(file for file in files if file.endswith(".onnx")))
@@ -72,6 +72,7 @@ def fetch(target: str) -> Fetched:
     place = posixpath.dirname(path)
     [onnx_file] = get(path)
     get(*(posixpath.normpath(posixpath.join(place, file)) for file in external_files(onnx_file)))
+    # The configuration is beside the ONNX file, or one folder above it.
     get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in _CONFIGURATIONS))
     return Fetched(name, find_config_folder(onnx_file), onnx_file)
 

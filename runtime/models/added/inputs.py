@@ -73,6 +73,7 @@ def infer_typical_inputs(types: Sequence[TensorType], options: ModelOptions, len
             assumed: tuple[int, ...] = (1, 3, PICTURE_SIDE, PICTURE_SIDE)
         else:
             assumed = (1, *[length] * len(own.shape or ()))
+        # Without a given shape, each variable axis takes its assumed length.  `assumed` may have a spare entry.
         shape = given.get(
             own.name, tuple(other if fixed is None else fixed for fixed, other in zip(own.shape or (), assumed, strict=False))
         )
@@ -161,6 +162,7 @@ def make_picture_spec(settings: Settings, own: TensorType, channels: int) -> Pic
     if own.dtype == "uint8" and settings.colours == "bgr" and not is_channels_last(own):
         raise InvalidConfig(f"--bgr needs another input than {own}, which nodes cannot tell from a decoded picture; give arrays as data")
     for name in ("mean", "std"):
+        # One value stands for all channels, so three equal ones also fit a grey picture.
         values[name] = values[name][:1] if len(set(values[name])) == 1 else values[name]
     try:
         pictures = msgspec.convert(values, PictureSpec)

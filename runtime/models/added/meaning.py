@@ -73,6 +73,7 @@ def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
 
     `given`: the user's options.  `known`: these options merged with the published settings.  The first rule that applies decides.
     """
+    plain_tensors = Source(UNKNOWN, Settings(answer=TENSORS))
     if given.boxes and not given.answer:
         return Source(OPTION, Settings(answer=BOXES))
     if seen.has_labels:
@@ -84,26 +85,27 @@ def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
     if seen.size and _find_layout_by_name(seen):
         return Source(ASSUMED, Settings(answer=BOXES))
     if "SVMClassifier" in seen.last_operators.values():  # its label need not be the class with the highest score
-        return Source(UNKNOWN, Settings(answer=TENSORS))
+        return plain_tensors
     name = _find_scores_name(known, seen)
+    # One of several outputs is taken for the scores only if a setting or a ZipMap points to a classifier.
     if name is None or not (known.output or len(seen.outputs) == 1 or known.classes or seen.last_operators.get(name) == "ZipMap"):
-        return Source(UNKNOWN, Settings(answer=TENSORS))
+        return plain_tensors
     last = seen.last_operators.get(name, "")
-    if seen.outputs[name].size == 1:
+    if seen.outputs[name].size == 1:  # a binary classifier, a single label, or any other number
         if len(known.classes or ()) == 2 or (last == "Sigmoid" and not known.classes):
             return Source(ASSUMED, Settings(answer=CLASS))
         if last != "Sigmoid":
-            return Source(UNKNOWN, Settings(answer=TENSORS))
+            return plain_tensors
     if last in _NORMALISING or last.endswith("Classifier"):
         return Source(GRAPH, Settings(answer=CLASS))
-    if last == "Sigmoid":
+    if last == "Sigmoid":  # independent scores, of which several can be high
         if known.classes:
             return Source(ASSUMED, Settings(answer=LABELS))
-        return Source(UNKNOWN, Settings(answer=TENSORS))
+        return plain_tensors
     is_embedding = any(part in name.lower() for part in _EMBEDDINGS)
     if known.classes or known.scores or name == LOGITS or (seen.size and not is_embedding):
         return Source(ASSUMED, Settings(answer=CLASS))
-    return Source(UNKNOWN, Settings(answer=TENSORS))
+    return plain_tensors
 
 
 # ----------------------------------------------------------------
@@ -113,6 +115,7 @@ def _infer_kind(given: Settings, known: Settings, seen: TrialRun) -> Source:
 def _find_scores_name(known: Settings, seen: TrialRun) -> str | None:
     """The output that is named, or else the only one that can have a score for each class, or else the only single score."""
     names = [known.output] if known.output else list(seen.outputs)
+    # The lookup uses `_find_index`, because that reports an unknown name.
     rows = [name for name in names if _is_row(list(seen.outputs.values())[_find_index(name, seen)])]
     fitting = [name for name in rows if seen.outputs[name].size > 1] or rows
     return fitting[0] if len(fitting) == 1 else None
@@ -141,6 +144,7 @@ def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Sourc
             f"the network has {scores.size} outputs, got names of {len(known.classes)} classes; give one for each with --classes,"
             " or two for the single output of a binary classifier"
         )
+    # Signs of probabilities rank below the options, but above the published settings.  Logits are the default, and rank last.
     if seen.last_operators.get(name) in ("Softmax", "Sigmoid"):
         sources = [sources[0], Source(GRAPH, Settings(scores=PROBABILITIES)), *sources[1:]]
     elif scores.size > 1 and scores.min() >= 0 and abs(scores.sum(dtype=np.float64) - 1) < _SUM_TOLERANCE:
@@ -171,8 +175,8 @@ def _interpret_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source
     reading = _make_reading(merge(sources)[0], [_find_index(each, seen) for each in names])
     find_objects(list(seen.outputs.values()), reading, seen.size)  # only as a check: it raises if the layout does not fit
     if known.classes and layout.classes:
-        axis, others = layout.classes
-        count = seen.outputs[names[0]].shape[axis] - others
+        axis, num_not_classes = layout.classes
+        count = seen.outputs[names[0]].shape[axis] - num_not_classes
         if count != len(known.classes):
             raise InvalidModel(f"the detector has {count} classes in {layout.shapes}; got names of {len(known.classes)}")
     return sources, reading
@@ -207,6 +211,7 @@ def _find_layout_by_shape(seen: TrialRun, size: Size) -> str | None:
         return None
     rows, columns = first.shape[-2:]
     cells = len(list_yolo_cells(size))
+    # YOLOv8 has a column for each cell of its grids, and YOLOv5 three rows.  Finished objects are rows of 6 or 7 values.
     fitting = {"yolov8": columns == cells, "yolov5": rows == 3 * cells, "rows": columns == 6 and rows not in (cells, 3 * cells)}
     fitting["yolo-nas"] = first.ndim == 2 and columns == 7
     names = [name for name, fits in fitting.items() if fits]

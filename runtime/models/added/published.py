@@ -54,6 +54,7 @@ def read_published_settings(folder: Path | None, metadata: Mapping[str, str]) ->
             sources += _read_timm(_convert(config, _Timm, folder / CONFIG))
         elif config.keys() & {"architectures", "id2label"}:
             sources.append(Source(CONFIG, _infer_meaning(_convert(config, _Transformers, folder / CONFIG))))
+    # The sort is stable, so it only moves the assumed settings to the end.
     return sorted((source for source in sources if source.settings != Settings()), key=lambda source: source.origin == ASSUMED)
 
 
@@ -175,6 +176,7 @@ def _read_preprocessor(path: Path, model_type: str) -> list[Source]:
     else:
         key = "feature_extractor_type"
     named = _convert(content.get(key, ""), str, f"{key} in {path}")
+    # A key of _DEFAULTS: "ViTImageProcessorFast" gives "vit", and the model type "rt_detr" gives "rtdetr".
     kind = re.sub(r"(ImageProcessor|FeatureExtractor).*|_", "", named or model_type).lower()
     defaults = _DEFAULTS.get(kind, {})
     processor = _convert(defaults | content, _Processor, path)
@@ -197,11 +199,13 @@ def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
     """The settings for resizing and cropping, and whether they give exactly the processor's picture."""
     if not processor.do_resize or processor.size is None:
         return Settings(), False
+    # A single number is the shorter side if the processor's default is one too.  Those defaults are the dictionaries.
     size = _as_size(processor.size, square=not isinstance(_DEFAULTS.get(kind, {}).get("size"), dict))
     if processor.do_center_crop:
         crop = _get_sides(_as_size(processor.crop_size, square=True))
     else:
         crop = None
+    # Settings cannot express padding, a limit on the longer side, or a crop without height and width.
     plain = processor.pad_size is None and size.longest_edge is None and (crop is not None or not processor.do_center_crop)
     if sides := _get_sides(size):
         if crop in {None, sides}:
@@ -440,9 +444,9 @@ def _read_ultralytics(metadata: Mapping[str, str]) -> list[Source]:
         return [Source(METADATA, replace(settings, fit="stretch"))]
     settings = replace(settings, fit="letterbox", padding=114)
     if metadata["task"] == "detect":
-        final = read_entry("end2end", bool, "False") or read_entry("args", dict[str, Any], "{}").get("nms")
+        has_no_duplicates = read_entry("end2end", bool, "False") or read_entry("args", dict[str, Any], "{}").get("nms")
         settings = replace(settings, answer="boxes", classes=classes, min_confidence=0.25)
-        if final:
+        if has_no_duplicates:
             settings = replace(settings, boxes="rows", max_overlap=1.0)
         else:
             settings = replace(settings, boxes="yolov8", max_overlap=0.7)

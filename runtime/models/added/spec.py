@@ -113,7 +113,7 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
         raise InvalidConfig("--data, --unlabelled and --example exclude each other; give one of them")
     network = _find_network(target, options)
     if network.model is None:
-        _import_torch()
+        _import_torch()  # fails early without torch
     if target in ZOO and not options.shape:
         options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
     if options.settings.resize and not options.settings.fit:
@@ -152,10 +152,13 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
         "--answer boxes": (("boxes", "min_confidence", "max_overlap"), spec.answer == BOXES),
     }
     for need, (names, is_met) in needs.items():
-        for name in (name for name in names if not is_met and getattr(options.settings, name) is not None):
-            raise InvalidConfig(f"{_OPTIONS.get(name, '--' + name.replace('_', '-'))} has no effect, because it needs {need}; leave it out")
+        for name in names:
+            if not is_met and getattr(options.settings, name) is not None:
+                option = _OPTIONS.get(name, "--" + name.replace("_", "-"))
+                raise InvalidConfig(f"{option} has no effect, because it needs {need}; leave it out")
     typical = {name: each.shape for name, each in spec.inputs.items()}
     given = {name: each.shape for name, each in options.further_inputs.items()}
+    # The shape of a picture is not compared, because --input may have the channels last.
     given |= {next(iter(typical)): options.shape} if options.shape and spec.pictures is None else {}
     if any(typical.get(name) != shape for name, shape in given.items()):
         raise InvalidConfig(f"--input has {given}, but the network and its data have {typical}; leave it out")
@@ -187,6 +190,7 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         metadata = {entry.key: entry.value for entry in model.metadata_props}
         published = read_published_settings(folder, metadata)
         labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
+        # A user's model cannot have a name of the zoo, so such a file keeps its suffix: resnet.onnx.
         return _Network(path.name if name in ZOO else name, [labels, *published], model=model, metadata=select_metadata(metadata))
     if target in ZOO:
         name = make_default_name(target, options.data or options.unlabelled or "added")
@@ -252,6 +256,7 @@ def _import_torch() -> ModuleType:
 def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
     """The specification with its inputs, which are arrays, pictures, sounds or other tensors."""
     known, _ = merge([Source(OPTION, options.settings), *network.published])
+    # The user's data or options demand pictures.  Published settings only suggest them, and count if there are no data.
     wants_pictures = data.has_pictures or _sets_any(options.settings, (*PICTURE_SETTINGS, "boxes"))
     if wants_pictures and (data.arrays or data.sounds):
         raise InvalidConfig(f"options for pictures have no effect on {data.source}; give pictures as data, or leave these options out")
@@ -269,6 +274,7 @@ def _adapt_to_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: Model
     example = [np.asarray(column[0]) for column in split_by_example(arrays, spec.own_inputs, file)]
     if options.example:
         spec = replace(spec, example=import_file(file.read_bytes(), file.suffix))
+    # A single input with the name "input" is passed to a module by position, and all others by name.
     if len(example) > 1 or spec.own_inputs[0].name != "input":
         spec = replace(spec, input_name=spec.own_inputs[0].name)
     return _add_typical(spec, [make_tensor_spec(tensor) for tensor in example], [])._replace(example=example)
@@ -281,7 +287,7 @@ def _adapt_to_pictures(spec: ModelSpec, known: Settings, options: ModelOptions) 
         origin = OPTION
     else:
         origin = GRAPH if is_fixed and spec.graph is not None else ASSUMED
-    if origin == ASSUMED and known.size:
+    if origin == ASSUMED and known.size:  # the source that gave this size stays its origin
         sources = []
     else:
         sources = [Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3])))]

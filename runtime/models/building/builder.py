@@ -197,6 +197,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
     """The model's manifest without its variants and stages.  Raises InvalidModel and InvalidDataset if the classes do not fit."""
     outputs = original.answer(splits["train"].inputs(0))
     scores = spec.reading.expand_scores(outputs[spec.reading.outputs[0]])
+    # Unless the specification has the kind, a network is a classifier if all its outputs are [1, C].
     answer = spec.answer or (CLASS if scores.size > 1 and all(each.shape == (1, scores.size) for each in outputs) else TENSORS)
     if spec.own_inputs and answer in (CLASS, LABELS):
         classes = classes or spec.classes or tuple(map(str, range(scores.size)))
@@ -278,7 +279,7 @@ def _add_lossy(
         parts = parse_variant(name)
         try:
             staged = extended
-            if parts.form != DENSE:
+            if parts.form != DENSE:  # another network, so it needs its own cuts and fitted exits, at the same places
                 staged = add_ordered_exits(spec, stage_like(original.forms[parts.form].model, graph), train, extended.exit_ends[:-1])
             converted = VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in take_calibration_inputs(train)])
             if spec.is_untouched and parts.graph == "int8" and _has_same_operations(converted, staged):
@@ -300,8 +301,6 @@ def _record_kept_variants(
 ) -> Manifest:
     """The manifest with the specification's variants that were written, or else with the exact one.  Other files are removed."""
     kept = [name for name in spec.variants if name in variants.written] or [EXACT]
-    if EXACT not in kept:
-        variants.remove(EXACT)
     forms = original.forms
     names = tuple(own.name for own in spec.own_outputs)
     notes = tuple(variants.notes)
@@ -312,6 +311,7 @@ def _record_kept_variants(
             names = graph.exit_outputs[-1]
         notes += spec.notes
     if EXACT not in kept:
+        variants.remove(EXACT)
         notes += (f"without {EXACT}, the answers of {min(kept)} count as the exact ones, although they may differ from your network's",)
     if spec.own_inputs and not spec.is_untouched:
         notes += ("it takes pictures, but not its module's own tensors, because drlctl has trained the module or a form of it",)
@@ -366,6 +366,7 @@ def _add_answers(
 
     def answer(examples: Examples, index: int) -> tuple[np.ndarray, np.ndarray | None]:
         """The summary of the untouched model's answer at its last exit, and the scores of a classifier."""
+        # With exits, only the last output counts.  Without, all outputs together are the answer.
         outputs = original.answer(examples.inputs(index))[-1 if len(manifest.exit_ends) > 1 else 0 :]
         return kind.summarise(outputs), outputs[manifest.reading.outputs[0]].reshape(-1) if manifest.answer == CLASS else None
 

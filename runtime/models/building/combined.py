@@ -118,6 +118,7 @@ def _write_variant(folders: Sequence[Path], models: Sequence[Manifest], variant:
     """
     inputs = models[-1].inputs
     logits = (TensorSpec(shape=(1, len(models[-1].classes)), dtype="float32"),)
+    # The number of stages, and so the last cut.  Exit e is at cut e + 1, and its segments begin at the cuts 0..e + 1.
     last = len(models)
     unchanged = write_graph(make_passthrough(inputs), directory, f"{variant}/input.onnx", any_batch=False)
     segments = {name_segment(start, stop): unchanged for stop in range(last) for start in range(stop)}
@@ -129,6 +130,7 @@ def _write_variant(folders: Sequence[Path], models: Sequence[Manifest], variant:
         _adapt(graph, model, inputs[0])
         file = write_graph(graph, directory, f"{variant}/model{exit}.onnx", any_batch=whole.any_batch)
         segments |= {name_segment(start, exit + 1, exit): file for start in range(exit + 2)}
+    # `file` is now the last model.  The second line replaces the loop's entry for the head of the last exit.
     segments |= {name_segment(start, last): file for start in range(last)}
     segments[name_segment(last, last, last - 1)] = write_graph(make_passthrough(logits), directory, f"{variant}/head.onnx", any_batch=False)
     differences = [info.largest_difference for info in infos if info.largest_difference is not None]
@@ -219,5 +221,6 @@ def _take_pictures(graph: onnx.GraphProto, manifest: Manifest, given: TensorSpec
     if manifest.own_inputs and is_channels_last(manifest.own_inputs[0]):
         steps.add("Transpose", perm=[0, 2, 3, 1])
     steps.add("Cast", output=own.name, to=dtype)
+    # The old input is now an inner tensor, and the picture takes its place in `graph.input`.
     graph.value_info.append(own)
     own.CopyFrom(picture)

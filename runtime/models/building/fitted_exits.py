@@ -79,11 +79,11 @@ class ExitFitter:
         logits = {cut: values @ head.weight + head.bias for (cut, head), values in zip(self._heads.items(), features, strict=True)}
         gains = {}  # cuts with exits -> (saved share of the operations, share of the examples that leave early)
         for cuts in (*itertools.combinations(logits, 1), *itertools.combinations(logits, 2)):
-            answers = np.stack([*(logits[cut] for cut in cuts), scores])
+            answers = np.stack([*(logits[cut] for cut in cuts), scores])  # [exits, N, classes], with the network's own exit last
             entropies = compute_normalised_entropy(answers)
             costs = [*(self.places[cut] for cut in cuts), 1.0]
             thresholds = calibrate_thresholds(entropies, answers.argmax(axis=2) == scores.argmax(axis=1), costs, MAX_EARLY_EXIT_LOSS)
-            taken = take_exits(entropies, thresholds)
+            taken = take_exits(entropies, thresholds)  # [N], the exit of each example
             gains[cuts] = 1 - np.take(costs, taken).mean(), (taken < len(cuts)).mean()
         best = max(gains, key=lambda cuts: gains[cuts][0] - EXIT_COST * len(cuts))
         saving, leaving = gains[best]
@@ -157,6 +157,7 @@ def _append(model: onnx.ModelProto, operator: str, *inputs: str | np.ndarray, **
 
 def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
     """A classifier of features [N, F] that imitates the best class of the scores [N, classes]."""
+    # Only the K classes that occur are fitted.  The parameters are [F + 1, K], with the bias in the last row.
     seen, labels = np.unique(scores.argmax(axis=1), return_inverse=True)
     targets = np.eye(len(seen), dtype=np.float32)[labels]
     mean = features.mean(axis=0)

@@ -101,6 +101,7 @@ def _relabel_examples(spec: ModelSpec, classes: tuple[str, ...], splits: dict[st
         return spec, same
     convert = make_converter(spec)
     network = wrap_torch_module(make_untrained_network(spec, len(spec.fitted_classes), convert(splits["train"].inputs(0))))
+    # A network that has exits, or is prepared for a training, returns its final logits last.
     output = spec.reading.outputs[0] if spec.is_untouched and not spec.has_exits else -1
     with use_one_thread():
         labelled = label_by_network(lambda inputs: list(network(convert(inputs)).values())[output], splits)

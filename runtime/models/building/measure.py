@@ -97,11 +97,11 @@ def _measure_reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dic
     counts, which other processes disturbed least.
     """
     manifest = engine.manifest
-    segments: list[tuple[str, int, int, int | None]] = []
+    segments: list[tuple[str, int, int, int | None]] = []  # (variant, start, stop, exit): each stage alone, and each head alone
     for variant in manifest.variants:
         segments += [(variant, stage, stage + 1, None) for stage in range(manifest.num_stages)]
         segments += [(variant, end, end, exit) for exit, end in enumerate(manifest.exit_ends)]
-    inputs = {variant: engine.run_to_cuts(variant, given) for variant in manifest.variants}
+    inputs = {variant: engine.run_to_cuts(variant, given) for variant in manifest.variants}  # [variant][cut] -> tensors
     rounds = list[list[float]]()
     start_s = time.perf_counter()
     while len(rounds) < MIN_ROUNDS or (len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S):

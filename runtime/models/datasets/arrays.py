@@ -79,9 +79,11 @@ def order_inputs(inputs: Mapping[str, T], names: Sequence[str], source: object) 
 def split_by_example(found: Arrays, types: Sequence[TensorType], source: object) -> list[np.ndarray]:
     """For each input, its tensors of all N examples as messages carry them: [N, ...].  `source`: for the message of InvalidDataset."""
     arrays = order_inputs(found.inputs, [own.name for own in types], source)
+    # The network's only input is a row of numbers of any length, and the file has one such row without labels.
     if [(own.shape, own.dtype == TEXT) for own in types] == [((None,), False)] and arrays[0].ndim == 1 and found.labels is None:
         arrays = [arrays[0][None]]  # one series of numbers, and not many of length 1
     columns = [to_message(_shape_examples(array, own, source)) for array, own in zip(arrays, types, strict=True)]
+    # A column with a single tensor holds for all examples, and is repeated below.
     counts = {len(column) for column in columns if len(column) != 1} | ({len(found.labels)} if found.labels is not None else set())
     if len(counts) > 1 or 0 in counts:
         every = found.inputs | ({LABELS: found.labels} if found.labels is not None else {})
@@ -136,4 +138,4 @@ def _check_size(num_bytes: int) -> None:
 
 
 def _describe(arrays: Mapping[str, np.ndarray]) -> str:
-    return ", ".join(f"{name} {array.dtype}{list(array.shape)}" for name, array in arrays.items()) or "none"
+    return ", ".join(f"{name} {array.dtype}{list(array.shape)}" for name, array in arrays.items())

@@ -127,6 +127,7 @@ def _choose(parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Gen
         return {part: _shuffle(parts[part], rng)[:size] for part, size in sizes.items()}
     if len(parts) == 1:
         return _divide(next(iter(parts.values())), sizes, rng)
+    # Two parts are left: "train", and one that is divided into validation and test.
     (held,) = (pictures for part, pictures in parts.items() if part != "train")
     train = {"train": _shuffle(parts["train"], rng)[: sizes["train"]]}
     return train | _divide(held, {part: size for part, size in sizes.items() if part != "train"}, rng)
@@ -139,6 +140,7 @@ def _divide(examples: list[T], sizes: dict[str, int], rng: np.random.Generator) 
         return dict.fromkeys(sizes, every)
     ends = np.maximum(np.cumsum(list(sizes.values())) * len(every) // sum(sizes.values()), 1)
     starts = [0, *ends[:-1]]
+    # A part that rounding would leave empty shares the example before it.
     return {part: every[min(start, end - 1) : end] for part, start, end in zip(sizes, starts, ends, strict=True)}
 
 

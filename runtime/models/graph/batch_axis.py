@@ -53,7 +53,7 @@ def enable_batches(
             opened = open_batch_axis(segment)
         else:
             opened = segment
-        check_batch_axis(segment, opened, typical, weights=weights)
+        check_batch_axis(segment, opened, typical, weights)
     except InvalidConfig as exc:
         return segment, str(exc)
     return opened, ""
@@ -72,7 +72,7 @@ def _reduces_first_axis(node: onnx.NodeProto, constants: Mapping[str, onnx.Tenso
     axes = [axis for attribute in node.attribute if attribute.name == "axes" for axis in attribute.ints]
     if len(node.input) > 1 and node.input[1] in constants:
         axes = numpy_helper.to_array(constants[node.input[1]]).reshape(-1).tolist()
-    return not axes or 0 in axes or -ranks.get(node.input[0], 1) >= min(axes)
+    return not axes or 0 in axes or -ranks.get(node.input[0], 1) >= min(axes)  # the axis -rank is the axis 0
 
 
 def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
@@ -82,7 +82,9 @@ def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
     """
     model = deepcopy(segment)
     del model.graph.value_info[:]  # these shapes have a batch of one; they are inferred anew below
-    expected = [_open(value) for value in (*model.graph.input, *model.graph.output)][len(model.graph.input) :]
+    for value in model.graph.input:
+        _open(value)
+    expected = [_open(value) for value in model.graph.output]
     _keep_first_axis(model)
     for value in model.graph.output:
         value.type.tensor_type.ClearField("shape")  # so that the inference does not use the expected shapes
@@ -98,9 +100,7 @@ def open_batch_axis(segment: onnx.ModelProto) -> onnx.ModelProto:
     return model
 
 
-def check_batch_axis(
-    single: onnx.ModelProto, batched: onnx.ModelProto, typical: Sequence[TensorSpec], weights: Weights = NO_WEIGHTS
-) -> None:
+def check_batch_axis(single: onnx.ModelProto, batched: onnx.ModelProto, typical: Sequence[TensorSpec], weights: Weights) -> None:
     """Compare the results of random rows alone and in a batch.  Raises InvalidConfig if they differ, or if the segment does not run.
 
     Floats may differ by 1e-4 of the largest value, and quantised values by one step, because kernels for batches add in another order.
@@ -117,15 +117,15 @@ def check_batch_axis(
         )
     except Exception as exc:  # ONNX Runtime's exceptions have no common base
         raise InvalidConfig(f"a batch of {NUM_ROWS} does not run: {exc}") from exc
+    # `alone` is [row][output], so `expected` has this output of each single row.
     for value, found, *expected in zip(batched.graph.output, together, *alone, strict=True):
         if any(row.shape != (1, *found.shape[1:]) for row in expected):
             raise InvalidConfig(f"output {value.name!r} has no batch axis")
         wanted = np.concatenate(expected).astype(np.float64)
-        step = 1.0 if found.dtype in (np.int8, np.uint8) else 0.0
         if found.dtype.kind == "f":
             tolerance = 1e-4 * float(np.abs(wanted[np.isfinite(wanted)]).max(initial=0.0))
         else:
-            tolerance = step
+            tolerance = 1.0 if found.dtype in (np.int8, np.uint8) else 0.0
         if found.shape != wanted.shape or not np.allclose(found, wanted, rtol=0.0, atol=tolerance):
             raise InvalidConfig(
                 f"output {value.name!r} differs between single rows and a batch of {NUM_ROWS}, so the model mixes its batch"

@@ -124,6 +124,7 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[CutPoint, ...]:
             size = count_payload_bytes(specs)
             found.append(CutPoint(position=position, tensors=tensors, specs=specs, num_bytes=size, flops=flops, exits=leaving))
         flops += count_node_flops(backbone.nodes[position], shapes)
+    # The last exit gets the last cut, which must be neither the input nor the cut of an early exit.
     if found[-1].exits or not found[-1].position:
         raise InvalidModel(f"no place before the last layer has at most {MAX_CUT_TENSORS} tensors that can be sent")
     return (*found[:-1], msgspec.structs.replace(found[-1], exits=(len(exits),)))
@@ -247,6 +248,6 @@ def spread(fractions: Sequence[float], count: int) -> list[int]:
     chosen = [-1]
     for number in range(count):
         target = (number + 1) / (count + 1)
-        allowed = range(chosen[-1] + 1, len(fractions) - (count - 1 - number))
+        allowed = range(chosen[-1] + 1, len(fractions) - (count - 1 - number))  # leaves a place for each later exit
         chosen.append(min(allowed, key=lambda index: abs(fractions[index] - target)))
     return chosen[1:]

@@ -44,8 +44,8 @@ def find_recomputed_masks(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto
     `nodes`: all that depend on an input, in their order.  `outputs`: those of the graph, which are never masks.
     """
     masking = set(_find_masking_constants(graph))
-    computed = {value.name for value in graph.input} | {name for node in nodes for name in node.output if name}
     near_input = {value.name for value in graph.input}  # the inputs, and what follows from them without a layer or random numbers
+    computed = near_input | {name for node in nodes for name in node.output if name}
     masks = set[str]()
     for node in nodes:
         if node.op_type in _WEIGHTED | RANDOM:

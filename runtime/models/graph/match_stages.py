@@ -74,7 +74,7 @@ def _match(reference: StagedGraph, other: onnx.GraphProto, ours: Nodes, theirs: 
 
 def _match_tensors(names: dict[str, str], ours: Nodes, theirs: Nodes, start: int, stop: int) -> dict[str, str] | None:
     """Extend the tensor mapping `names` to all tensors, with nodes [start, stop) of `theirs` as the extra chain; None on a mismatch."""
-    known = set(names.values())
+    known = set(names.values())  # the variant's inputs and computed tensors so far, without constants
     for index, node in enumerate(ours):
         if index == start and stop > start:
             chain = theirs[start:stop]
@@ -85,6 +85,7 @@ def _match_tensors(names: dict[str, str], ours: Nodes, theirs: Nodes, start: int
             names = {name: chain[-1].output[0] if other == fed else other for name, other in names.items()}
             known.update(name for link in chain for name in link.output)
         other = theirs[index if index < start else index + stop - start]
+        # Both nodes must read corresponding tensors in the same order.  Weights are left out on both sides.
         wired = [names[name] for name in node.input if name in names] == [name for name in other.input if name in known]
         if node.op_type != other.op_type or not wired or len(node.output) != len(other.output):
             return None

@@ -289,6 +289,7 @@ def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
         if node.op_type != "DequantizeLinear" or node.input[0] not in quantisers or uses[node.input[0]] > 1 or uses[node.output[0]] > 1:
             continue
         pair = (quantisers[node.input[0]], node)
+        # The input 2 of both operators is the zero point.  Each must be one constant of int8, whose type is that of the integers.
         zeros = [weights[name] for each in pair for name in each.input[2:] if name in weights]
         declares_type = any(attribute.name == "output_dtype" for attribute in pair[0].attribute)
         if declares_type or [(zero.data_type, math.prod(zero.dims)) for zero in zeros] != [(TensorProto.INT8, 1)] * 2:

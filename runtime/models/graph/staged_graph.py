@@ -108,8 +108,8 @@ class StagedGraph:
         """Indices of the nodes and names of the weights between `inputs` and `outputs`."""
         nodes: set[int] = set()
         weights: set[str] = set()
-        seen = {*inputs, ""}
-        stack = [name for name in outputs if name not in seen]
+        seen = {*inputs, ""}  # "" is an optional input that is left out
+        stack = list(outputs)
         while stack:
             name = stack.pop()
             if name in seen:
@@ -157,6 +157,7 @@ class StagedGraph:
             return helper.make_tensor_value_info(name, kind.elem_type, None)
         shape = [one.dim_value if one.HasField("dim_value") else None for one in inferred.shape.dim]
         extents = [one.dim_value for one in kind.shape.dim]
+        # An inferred shape that contradicts the typical request is not trusted.
         if len(shape) != len(extents) or any(one not in (None, other) for one, other in zip(shape, extents, strict=True)):
             shape = [None] * len(extents)
         return helper.make_tensor_value_info(name, kind.elem_type, shape)

@@ -119,9 +119,10 @@ def _list_places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
     alone = []
     for index, node in enumerate(nodes):
         done += run.flops[node]
+        # This node's tensor joins the live ones, if it has one.  Those without a later reader leave.
         live = {other for other in live | ({node} & run.tensors.keys()) if last_use[other] > index}
-        later = sum(run.flops[other] > 0 for other in nodes[index + 1 :])
-        if live == {node} and done > 0 and later > 1 and run.tensors[node].dim() >= 2 and run.tensors[node].is_floating_point():
+        num_later_layers = sum(run.flops[other] > 0 for other in nodes[index + 1 :])
+        if live == {node} and done > 0 and num_later_layers > 1 and run.tensors[node].dim() >= 2 and run.tensors[node].is_floating_point():
             alone.append(ExitPlace(name=node.name, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
     # Of the places with the same FLOPs before them, take the last one with feature maps, or else the last one.
     groups = groupby(alone, key=lambda place: place.compute_fraction)

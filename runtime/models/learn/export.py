@@ -99,6 +99,7 @@ def export_graph(
     shapes = None
     if is_varying:
         inputs = tuple(torch.cat([tensor, tensor]) for tensor in inputs)  # the exporter fixes every axis of length 1
+        # `_ListedAnswer.forward` has the one parameter `*inputs`, so the shapes are nested alike for any network.
         shapes = (tuple(dict.fromkeys(range(tensor.ndim)[:2], torch.export.Dim.AUTO) for tensor in inputs),)
         exported = _ListedAnswer(network).eval()
     try:

@@ -84,7 +84,7 @@ def train_network(
         change = partial(_crop_randomly, size=(height, width))
     else:
         change = partial(_shift, limit=spec.max_shift_pixels)
-    frozen, network = split_frozen(whole, images[:1, :, :height, :width])
+    frozen, network = split_frozen(whole, images[:1, :, :height, :width])  # `network` shares its parameters with `whole`
     groups = group_parameters(network, spec.learning_rate, spec.new_layers_factor)
     optimiser = torch.optim.AdamW(groups)
     num_steps = spec.epochs * num_batches
@@ -95,6 +95,7 @@ def train_network(
         return changed, frozen(changed)
 
     set_training_mode(network)
+    # Both are lazy.  `order` gives the indices [batches, batch size] of each epoch, and `jobs` each batch's indices and pictures.
     order = (torch.randperm(len(labels))[: num_batches * spec.batch_size].reshape(num_batches, -1) for _ in range(spec.epochs))
     jobs = ((index, _mirror(change(images[index])) if spec.flip else change(images[index])) for indices in order for index in indices)
     for step, (index, (batch, features)) in enumerate(_prefetch(prepare, jobs), start=1):

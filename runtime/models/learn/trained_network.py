@@ -119,7 +119,7 @@ def make_trainable_network(spec: ModelSpec, num_classes: int, example: torch.Ten
         network = _load_weights(spec, network)
     if spec.new_head:
         freeze_start(network.eval(), example.to(torch.float32), spec.fit.frozen_share if width == 1.0 else 0.0)
-        if width != 1.0 or not spec.fitted_classes:
+        if width != 1.0 or not spec.fitted_classes:  # else the weights of a training job have brought the new head
             replace_head(network, example.to(torch.float32), num_classes)
     network = _attach_exits(spec, network, example)
     check_outputs(network.eval(), example)

@@ -31,7 +31,7 @@ def replace_head(network: nn.Module, image: torch.Tensor, num_classes: int) -> N
         logits = network(image)
     size = logits.shape[1] if isinstance(logits, torch.Tensor) and logits.dim() == 2 else None
     layers = [(name, layer) for name, layer in network.named_modules() if _count_outputs(layer) == size]
-    if size is None or not layers:
+    if not layers:
         raise InvalidModel(f"{type(network).__name__} must return the logits [N, K] of a linear layer to be trained for other classes")
     name, old = layers[-1]
     network.set_submodule(name, mark_new(make_resized_layer(old, num_classes)))
@@ -144,8 +144,10 @@ def split_frozen(network: nn.Module, image: torch.Tensor) -> tuple[Callable[[tor
 
 def _remove_call(parts: fx.GraphModule, call: fx.Node) -> fx.GraphModule:
     """Remove a call from the module's graph, and turn the call's results into further inputs of the module."""
+    # Several results are read as `getitem(call, index)`, and sorted by that index.  A single result is the call itself.
     results = sorted((node for node in call.users if node.target is operator.getitem), key=lambda node: int(str(node.args[1]))) or [call]
     (image,) = parts.graph.find_nodes(op="placeholder")
+    # Each new node goes directly after the image, so the inputs are made from the last to the first.
     with parts.graph.inserting_after(image):
         inputs = [parts.graph.placeholder(f"features_{number}") for number in reversed(range(len(results)))]
     for node, value in zip(results, reversed(inputs), strict=True):
@@ -159,7 +161,7 @@ def _remove_call(parts: fx.GraphModule, call: fx.Node) -> fx.GraphModule:
 def _find_frozen_nodes(traced: fx.GraphModule) -> set[fx.Node]:
     """The operators that compute tensors from the image without any trained parameter."""
     trained = [name for name, parameter in traced.named_parameters() if parameter.requires_grad]
-    known = set[fx.Node]()
+    known = set[fx.Node]()  # the frozen operators, the image, and the constants
     frozen = set[fx.Node]()
     for node in traced.graph.nodes:
         has_trained = node.op in {"call_module", "get_attr"} and any(f"{name}.".startswith(f"{node.target}.") for name in trained)

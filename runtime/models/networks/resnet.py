@@ -52,6 +52,7 @@ class ResNet(nn.Module):
         self.exits = nn.ModuleList()
         for number, wanted in enumerate(GROUP_CHANNELS):
             out = scale_channels(wanted, width)
+            # (in channels, out channels, stride) of each block.  From the second group on, the first block halves the resolution.
             shapes = [(inside if index == 0 else out, out, 2 if index == 0 and number else 1) for index in range(blocks)]
             self.groups.append(nn.Sequential(*(ResidualBlock(*shape) for shape in shapes)))
             self.exits.append(Classifier(out, num_classes))

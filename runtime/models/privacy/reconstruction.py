@@ -75,16 +75,18 @@ class LocalInverse:
 
     def __init__(self, maps: list[np.ndarray], pictures: np.ndarray) -> None:
         self._height, self._width = pictures.shape[2:]
+        # The picture is a grid of cells of block x block pixels, about one for each place of the largest feature map.
         self._block = max(1, round(self._height / max(each.shape[2] for each in maps)))
         self._grid = (math.ceil(self._height / self._block), math.ceil(self._width / self._block))
         padding = (0, self._grid[1] * self._block - self._width, 0, self._grid[0] * self._block - self._height)
         num_channels = sum(each.shape[1] for each in maps)
         self._side = 3 if 9 * num_channels <= MAX_NEIGHBOURS else 1
         num_features = self._side**2 * num_channels + 1
-        self._products = torch.zeros(num_features, num_features, dtype=torch.float64)
-        self._targets = torch.zeros(num_features, pictures.shape[1] * self._block**2, dtype=torch.float64)
+        self._products = torch.zeros(num_features, num_features, dtype=torch.float64)  # A
+        self._targets = torch.zeros(num_features, pictures.shape[1] * self._block**2, dtype=torch.float64)  # B
         for start in range(0, len(pictures), _AT_ONCE):
             part = slice(start, start + _AT_ONCE)
+            # One row for each cell of each picture: `features` is X [rows, F], and `blocks` is Y [rows, C * block^2].
             features = self._gather_neighbourhoods([each[part] for each in maps]).flatten(0, 1)
             padded = functional.pad(torch.from_numpy(pictures[part]), padding, mode="replicate")
             blocks = functional.pixel_unshuffle(padded, self._block).flatten(2).transpose(1, 2).flatten(0, 1)
@@ -99,7 +101,7 @@ class LocalInverse:
         parts = []
         for start in range(0, len(maps[0]), _AT_ONCE):
             blocks = self._gather_neighbourhoods([each[start : start + _AT_ONCE] for each in maps]) @ weights
-            cells = blocks.transpose(1, 2).unflatten(2, self._grid)
+            cells = blocks.transpose(1, 2).unflatten(2, self._grid)  # [M, cells, C * block^2] -> [M, C * block^2, *grid]
             parts.append(functional.pixel_shuffle(cells, self._block)[:, :, : self._height, : self._width])
         guesses: np.ndarray = torch.cat(parts).clamp(0, 1).numpy()
         return guesses
@@ -195,7 +197,8 @@ class Attacker:
             local = LocalInverse(seen, targets[~held])
             attacks += [("local", partial(local.guess, ridge=ridge)) for ridge in LOCAL_RIDGES]
         attacks.append(("decoder", _fit_decoder(seen, targets[~held], spec)))
-        self.method, self._guess = attacks[int(np.argmin([np.mean((guess(others) - targets[held]) ** 2) for _, guess in attacks]))]
+        errors = [np.mean((guess(others) - targets[held]) ** 2) for _, guess in attacks]
+        self.method, self._guess = attacks[int(np.argmin(errors))]
 
     def guess(self, tensors: list[np.ndarray]) -> np.ndarray:
         """Reconstruct pictures, float32 [N, C, H, W] in 0..1, from their tensors."""
@@ -241,7 +244,6 @@ def _train(decoder: Decoder, tensors: list[torch.Tensor], pictures: torch.Tensor
     num_batches = len(pictures) // spec.batch_size
     optimiser = torch.optim.AdamW(decoder.parameters(), lr=spec.learning_rate)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, max_lr=spec.learning_rate, total_steps=spec.epochs * num_batches)
-    decoder.train()
     for _ in range(spec.epochs):
         order = torch.randperm(len(pictures))[: num_batches * spec.batch_size]
         for index in torch.split(order, spec.batch_size):

@@ -109,7 +109,6 @@ def _compute_centred_distances(x: np.ndarray) -> np.ndarray:
     gram = flat @ flat.T
     norms = np.diag(gram)
     distances = np.sqrt(np.maximum(norms[:, None] + norms[None, :] - 2 * gram, 0.0))
-    np.fill_diagonal(distances, 0.0)
     means = distances.mean(axis=0)
     centred: np.ndarray = distances - means[None, :] - means[:, None] + distances.mean()
     return centred

@@ -42,8 +42,6 @@ def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
         cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
         staged = graph.replace_model(_infer_types(converted), cuts)
         open_trial_session(staged.model)
-    except InvalidModel:
-        raise
     except Exception as exc:  # the exceptions of the converter, onnx and ONNX Runtime have no common base
         raise InvalidModel(f"the network cannot be converted to half precision: {exc}; remove `fp16` from its variants") from exc
     return staged

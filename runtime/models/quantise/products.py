@@ -72,8 +72,9 @@ def quantise_products(model: onnx.ModelProto, examples: Sequence[Inputs]) -> int
     channels = _measure(model, sorted(by_source), examples)
     weights = {tensor.name: numpy_helper.to_array(tensor) for tensor in graph.initializer if tensor.data_type == TensorProto.FLOAT}
     uses = Counter(product.weight for product in products)
-    added: dict[int, list[onnx.NodeProto]] = defaultdict(list)
+    added: dict[int, list[onnx.NodeProto]] = defaultdict(list)  # index of an old node -> the new nodes in its place
     for source, users in by_source.items():
+        # Each matrix is [K, outputs].  Products with the same input share its K factors and its quantisation.
         matrices = [weights[user.weight].T if user.is_transposed else weights[user.weight] for user in users]
         is_shared = any(uses[user.weight] > 1 for user in users)  # with factors, each use would need its own copy of the weights
         factors = _choose_factors(channels[source], matrices, EXPONENTS[:1] if is_shared else EXPONENTS)
@@ -108,8 +109,9 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
         shape = weights[node.input[1]]
         width = shape[0 if is_transposed else 1]
         nodes: tuple[int, ...] = (index,)
-        bias = "".join(node.input[2:])
+        bias = "".join(node.input[2:])  # the optional third input of a Gemm
         result = node.output[0]
+        # An Add of a constant counts as the bias, if nothing else reads the product.
         if not bias and len(readers[result]) == 1 and result not in outputs:
             after = graph.node[readers[result][0]]
             others = [name for name in after.input if name != result]
@@ -171,6 +173,7 @@ def _choose_factors(channels: Channels, matrices: Sequence[np.ndarray], exponent
     errors = []
     for factors in candidates:
         scale, zero = _compute_range(channels, factors)
+        # Inputs and weights are rounded to integers and scaled back, as in the quantised graph.
         rows = (np.clip(np.round(channels.rows / factors / scale) + zero, 0, LEVELS) - zero) * scale
         error = 0.0
         for matrix, wanted in zip(matrices, exact, strict=True):
@@ -183,6 +186,7 @@ def _choose_factors(channels: Channels, matrices: Sequence[np.ndarray], exponent
 
 def _compute_factors(channels: Channels, matrices: Sequence[np.ndarray], exponent: float) -> np.ndarray:
     """SmoothQuant's factors, with a geometric mean of 1."""
+    # The largest magnitude of each channel, [K]: first in the input, then in the weights.
     ranges = [np.maximum(np.abs(channels.lowest), np.abs(channels.highest)), np.max([np.abs(matrix).max(1) for matrix in matrices], axis=0)]
     if not exponent or not all(each.any() for each in ranges):
         return np.ones(len(channels.mean))

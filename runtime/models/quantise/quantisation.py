@@ -41,13 +41,13 @@ def quantise(model: onnx.ModelProto, examples: Sequence[Inputs]) -> onnx.ModelPr
     quantised = deepcopy(model)
     num_tables = _quantise_tables(quantised.graph)
     num_products = quantise_products(quantised, examples)
-    convolutions = [index for index, node in enumerate(quantised.graph.node) if node.op_type == "Conv"]
-    if not num_tables + num_products and len(convolutions) < 2:
+    num_convolutions = sum(node.op_type == "Conv" for node in quantised.graph.node)
+    if not num_tables + num_products and num_convolutions < 2:
         raise InvalidModel(
             "an int8 variant needs at least 2 convolutions or matrix products with constant weights, because the first convolution and the"
             " last layer stay in float; remove `int8` from the variants"
         )
-    if len(convolutions) < 2:
+    if num_convolutions < 2:
         return quantised
     return _quantise_convolutions(onnx.shape_inference.infer_shapes(quantised, strict_mode=True), model, examples)
 
@@ -126,6 +126,8 @@ def _keep_exact(graph: onnx.GraphProto, chosen: Sequence[onnx.NodeProto]) -> Non
     """Let operators that stay in float read exact tensors.  The quantiser gives all readers of a tensor the rounded one."""
     names = {node.name for node in chosen}
     results = {name for node in chosen for name in node.output}
+    # In float -> QuantizeLinear -> DequantizeLinear, `exact` maps the first result back to the float, and `restored` the second.
+    # Results of the chosen operators are left out, because integer kernels compute no floats.
     exact = {node.output[0]: node.input[0] for node in graph.node if node.op_type == "QuantizeLinear" and node.input[0] not in results}
     restored = {
         node.output[0]: exact[node.input[0]] for node in graph.node if node.op_type == "DequantizeLinear" and node.input[0] in exact
@@ -194,11 +196,11 @@ def _refine_weights(quantised: onnx.GraphProto, original: onnx.GraphProto, activ
     sources = {node.output[0]: node for node in quantised.node if node.op_type == "DequantizeLinear"}
     uses = Counter(name for node in quantised.node for name in node.input)
     for node in quantised.node:
-        parts = [sources.get(name) for name in node.input]
-        if node.op_type != "Conv" or len(parts) != 3 or None in parts:
+        parts = [sources[name] for name in node.input if name in sources]
+        if node.op_type != "Conv" or len(parts) != 3:
             continue
         # These three are DequantizeLinear nodes.  The input 0 of each has the integers, and the input 1 their scale.
-        image, weight, bias = (part for part in parts if part is not None)
+        image, weight, bias = parts
         if uses[node.input[1]] > 1 or uses[weight.input[0]] > 1:
             continue  # convolutions with common weights need common scales
         before = convolutions[node.name]
@@ -218,6 +220,7 @@ def _refine_weights(quantised: onnx.GraphProto, original: onnx.GraphProto, activ
 
 def _compute_mean_output(weight: np.ndarray, means: np.ndarray, groups: int) -> np.ndarray:
     """float64 [C_out]: the convolution's output for an input that has the channel means everywhere."""
+    # [C_out, C_in / groups, *kernel] -> [groups, C_out / groups, C_in / groups]
     summed = weight.reshape(groups, -1, weight.shape[1], math.prod(weight.shape[2:])).sum(axis=3)
     result: np.ndarray = (summed * means.reshape(groups, 1, -1)).sum(axis=2).ravel()
     return result

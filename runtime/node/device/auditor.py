@@ -174,6 +174,7 @@ class Auditor:
         if not self._waiting or self.running is not None or self._node.is_stopping:
             return None
         energy = self._ledger.balance.energy
+        # The newest sample is next.  Unless it is urgent, it waits until the device has no requests and little energy debt.
         self.is_urgent = self._needs_urgent_audit(self._waiting[-1].request.task.hosted, self._waiting[-1].served)
         if is_used_up(energy) or (not self.is_urgent and (self._requests or measure_debt(energy) > LOW_DEBT)):
             return None
@@ -209,8 +210,8 @@ class Auditor:
         if decision.cuts[0] >= hosted.manifest.end(decision):
             return own_s
         up = self._node.peers.up
-        servers = self._node.collect_telemetry(at_s)[1:]
-        num_needed = 1 + (decision.cuts[1] < hosted.manifest.end(decision))
+        servers = self._node.collect_telemetry(at_s)[1:]  # the first entry is the device's own
+        num_needed = 1 + (decision.cuts[1] < hosted.manifest.end(decision))  # the edge, and the cloud if it computes
         is_private = hosted.manifest.get_similarity(decision) > min(original.max_similarity, self._node.limits.max_similarity)
         if up is None or len(servers) < num_needed or is_private or measure_debt(self._ledger.balance.traffic) > LOW_DEBT:
             return math.inf
@@ -235,6 +236,7 @@ class Auditor:
         choice = sample.served or sample.wanted  # the lossy one, because EXACT is empty
         classes = find_classes(manifest, exact) or find_classes(manifest, lossy)
         tally = self._find_tally(task.hosted, choice)
+        # `add` counts whether the answer has changed, and returns whether the choice fails.
         if classes and tally.add(classes, bool(kind.compare(lossy, exact) < kind.right_from), self._limit):
             self._paused_until[task.hosted.version, choice] = self._num_answers + PAUSE_ANSWERS
             self._ledger.has_news = True
@@ -277,7 +279,7 @@ def _summarise(request: DeviceRequest, outputs: Payload) -> np.ndarray | None:
         tensors = unpack(outputs).tensors
         if task.wants_objects == "all" and are_objects(tensors):
             tensors = [drop_duplicates(tensors[0], manifest.reading.max_overlap)]
-        batch = request.input.specs[0].shape[:1]
+        batch = request.input.specs[0].shape[:1]  # (number of rows,), or () for a scalar
         if manifest.input.shape[:1] == (1,) and batch > (1,) and not manifest.is_file(request.input.specs):
             row = task.request_id % batch[0]
             tensors = [tensor[[row]] if tensor.shape[:1] == batch else tensor for tensor in tensors]

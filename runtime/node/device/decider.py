@@ -262,6 +262,7 @@ class Decider:
     def record_outcome(self, request_id: int, outcome: Outcome, request: DeviceRequest | None = None) -> None:
         """Give an outcome to the policy that had its request, and keep it for the next report. `request`: None if it was refused."""
         client = self._node.clients.get(extract_client(request_id))
+        # The origin has no digest if the client was asked in place of the policy.
         if request is not None and request.policy is not None and request.origin is not None and request.origin.digest:
             request.policy.observe(request_id, outcome)
         if self._feedback is None or (client is not None and client.has_episode):
@@ -385,11 +386,13 @@ class Decider:
         has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._node.releases.rollout.candidate else FREE_DEBT)
         if has_room and not (report.ended and self._num_omitted):
             return report
+        # A whole report also tells how many requests were left out before it.  Without room, one may go after each pause.
         if report.ended and (has_room or at_s >= self._details_at_s):
             self._details_at_s = at_s + accounts.compute_pause_s(balance, len(msgspec.msgpack.encode(report)))
             report = replace(report, num_omitted=self._num_omitted)
             self._num_omitted = 0
             return report
+        # The requests are left out.  The state alone has a pause of its own.
         if report.ended:
             self._omitted_at_s = at_s
             self._num_omitted += len(report.ended)

@@ -54,6 +54,7 @@ def list_backup_decisions(manifest: Manifest, allowance: Allowance = DEFAULT_ALL
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
     backups: list[Decision] = []
     for each in sorted(times_s, key=lambda each: (-accuracies[each], times_s[each])):
+        # Each further backup must be faster than the one before it, and nearly as accurate as the first.
         if not backups or (times_s[each] < times_s[backups[-1]] and accuracies[each] >= LEAST_ACCURACY_SHARE * accuracies[backups[0]]):
             backups.append(each)
     return tuple(backups) or (decide_device_only(manifest),)

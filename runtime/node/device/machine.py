@@ -339,6 +339,7 @@ class DeviceMachine:
         task.decision = decision = msgspec.structs.replace(chosen.decision, route="") if route else chosen.decision
         task.ready_at_s = request.decided_at_s = at_s
         request.decided_by = chosen.decided_by
+        # From here on the task has the route, and not its decision. A request that stays on the device needs none.
         if route and decision.cuts[0] < task.hosted.manifest.end(decision) and not self.observer.routes.take(task, route):
             return [
                 Lost(task, f"the device has no route {route!r}, only {', '.join(peer.label for peer in self.node.peers.routes) or 'none'}")
@@ -375,6 +376,7 @@ class DeviceMachine:
         if has_room and refusal is None:
             return self._decide(request, at_s)
         if has_room and self.decider.spend_retry(request):
+            # After a refusal, the waiting room has only a copy of the request.
             return self._decide_again(self.requests[request.task.request_id], at_s)
         self.node.pipeline.remove(request.task)
         if refusal is not None:
@@ -414,7 +416,7 @@ class DeviceMachine:
             return None
         reason: Reason = "peer_lost"
         has_choice = True  # whether the fallback rule may choose a way; else the device computes its backup
-        if status != "peer_lost":
+        if status != "peer_lost":  # a server's failure counts like its refusal
             reason = "refused"
             has_choice = self.observer.routes.exclude(request)
         has_choice = has_choice and self.decider.may_decide_again(request)
@@ -506,6 +508,7 @@ class DeviceMachine:
     def _count(self, request_id: int, outcome: messages.Outcome, request: DeviceRequest | None = None) -> None:
         """Charge and report an ended request. On a site, the misses of an experiment are not the application's."""
         client = self.node.clients.get(extract_client(request_id))
+        # `_note_send` has charged the heartbeats already.
         joules = outcome.energy_joules - (request.heartbeat_joules if request else 0.0)
         accounts.charge_energy(self.ledger.balance, joules, outcome.status == "ok" and outcome.reused == "no")
         if outcome.status != "bad_input" and not (client and client.has_episode and self.node.releases.present.ref):
@@ -539,7 +542,7 @@ class DeviceMachine:
         after = self.node.peers.up
         if before is None or after is None or after is before:
             return out
-        if after.name:
+        if after.name:  # the first choice of an edge replaces a connection without a name, and is no change
             self.node.counters["edge_changes"] += bool(before.name)
         self.observer.trends = Trends()
         return [*out, *self.node.training.on_upstream_lost(event.at_s), *self.node.episodes.change_edge(before.name, event.at_s)]
@@ -574,6 +577,7 @@ class DeviceMachine:
         if self._used_at_s is None or self.requests or has_job:
             self._used_at_s = at_s
         peers = self.node.peers.active
+        # The budget sets the shortest rest. Few requests lengthen it, unless a training job runs.
         rest_s = accounts.compute_pause_s(self.ledger.balance, len(peers) * accounts.HEARTBEAT_BYTES)
         if at_s - self._used_at_s >= self._idle_after_s:
             rest_s = math.inf
@@ -581,7 +585,7 @@ class DeviceMachine:
             rest_s = max(rest_s, heartbeat.choose_rest_s(self._busy_until_s, self._idle_after_s, at_s))
         if rest_s <= self._period_s:
             rest_s = 0.0
-        if rest_s < self._rest_s:
+        if rest_s < self._rest_s:  # the device wakes up; `is_idle` still tells the state before
             self.decider.report_at(at_s + (REPORT_PERIOD_S if self.is_idle else PINGS_PER_REPORT * rest_s))
             if self._edges is not None and (self.is_idle or not rest_s):
                 self._edges.wake(at_s)

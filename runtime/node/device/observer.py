@@ -76,6 +76,7 @@ class Observer:
         if self.trends.num_requests:
             gap_s = max(0.0, at_s - self._trends_at_s)
         else:
+            # The first request has no gap, so its deadline stands in.
             gap_s = request.submit.deadline_s
         client = self._node.clients.get(extract_client(task.request_id))
         return Observation(

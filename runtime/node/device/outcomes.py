@@ -233,6 +233,7 @@ def _compute_rest_s(span: Span) -> float:
 def _measure_device_parts(request: DeviceRequest, at_s: float) -> dict[str, float]:
     """Durations of the device's own parts of a request's latency, by name. Each part ends where the next one begins."""
     task = request.task
+    # (part, the time at which it ended). `decided_at_s` is the time of the event, so the policy's computing time is added.
     instants = [("reuse", task.inspected_at_s)] if task.inspected_at_s else []
     instants += [
         ("preprocess", request.asked_at_s),

@@ -97,7 +97,7 @@ def expect_backlogs(up: Connection, request: DeviceRequest, unfinished: Iterable
 
     Each is the last report, plus the device's other requests that this report cannot contain. Policies, admission and hedging use them.
     """
-    reports = up.list_backlogs(at_s)
+    reports = up.list_backlogs(at_s)  # (backlog, time of the report) of the edge, then of the cloud
     backlogs_s = [backlog_s for backlog_s, _ in reports]
     for other in unfinished:
         if other is not request and other.task.route in (None, up.name):

@@ -65,13 +65,15 @@ class Routes:
         if len(views) < 2:
             task.route = peers[0].name if self._chooses and peers else None
             return views[0] if views else NO_ROUTE, ()
+        # Narrow the routes down in three steps. If none is reachable, the home edge (index 0) remains.
         reachable = [index for index, view in enumerate(views) if view.edge.reachable]
-        reachable = [index for index in reachable if (peers[index].name, "edge") not in request.failed_on] or reachable
-        working = [index for index in reachable if "edge" not in failing[index]] or reachable or [0]
+        untried = [index for index in reachable if (peers[index].name, "edge") not in request.failed_on] or reachable
+        working = [index for index in untried if "edge" not in failing[index]] or untried or [0]
         router = self._get_router(request)
-        candidates = {index: self._make_route(peers[index], views[index]) for index in working}
-        best = working[min(range(len(working)), key=lambda place: routes.score(router, candidates[working[place]], place, len(working)))]
-        routes.note_choice(router, candidates[best])
+        candidates = [self._make_route(peers[index], views[index]) for index in working]
+        best_place = min(range(len(working)), key=lambda place: routes.score(router, candidates[place], place, len(working)))
+        routes.note_choice(router, candidates[best_place])
+        best = working[best_place]
         task.route = peers[best].name
         self._last_turns = {peer.name: self._last_turns.get(peer.name, 0) for peer in peers} | {task.route: router.turn}
         return views[best], tuple(views)
@@ -89,11 +91,12 @@ class Routes:
         return peer is not None
 
     def exclude(self, request: DeviceRequest) -> bool:
-        """Keep a request away from the server that has refused or failed it. Returns whether there is another one."""
+        """Keep a request away from the server that has refused or failed it. Returns whether another server is left."""
         task = request.task
         if (peer := self._node.peers.find_peer(task)) is None:
             return False
         request.failed_on += ((peer.name, task.last_server),)
+        # That is the cloud behind a failed edge, the edge before a failed cloud, or the server of another route.
         return _may_pass_by(peer.connection, request) or task.last_server == "cloud" or bool(self._node.peers.further)
 
     def has_failed(self, request: DeviceRequest, decision: Decision) -> bool:
@@ -139,9 +142,9 @@ class Routes:
             heartbeat.confirm_within(up.heartbeat, up.estimate, self._estimate_spare_s(task, at_s) / SAFETY, at_s)
         if self._router is not None:
             slowdowns = {node.tier: node.get_slowdown(task.hosted.version) for node in self._node.speeds}
-            tiers: tuple[Tier, ...] = ("edge", "cloud")
-            edge_s, cloud_s = (task.hosted.manifest.expected_s(decision, tier) * (slowdowns.get(tier) or 1.0) for tier in tiers)
+            edge_s, cloud_s = (task.hosted.manifest.expected_s(decision, tier) * (slowdowns.get(tier) or 1.0) for tier in TIERS[1:])
             if up is not None and up.leads_to_cloud:
+                # The router takes this cloud for an edge, and counts an edge's work in seconds of the usual edge machine.
                 edge_s = cloud_s / self._compute_time_factor(up.last_telemetry[0], task)
                 cloud_s = 0.0
             routes.note_request(self._router.usual, request.uplink_bytes, edge_s, request.wan_bytes, cloud_s)
@@ -182,11 +185,13 @@ class Routes:
                 wan_bytes += other.wan_bytes
                 on_edge += other.computes_on[1]
                 in_cloud += other.computes_on[2]
+        # The wan is unknown if the peer has reported no link above it.
         uplink, wan = (*up.list_link_views(at_s, unsent_bytes + up.outstanding_bytes), UNKNOWN_LINK)[:2]
         avoided = self._list_avoided(up, request, failing, at_s)
         backlogs_s = dict(zip(TIERS[1:], expect_backlogs(up, request, self._requests.values(), at_s), strict=True))
         failed = [tier for name, tier in request.failed_on if name == up.name]
-        if _may_pass_by(up, request) and {*failed, *failing} == {"edge"}:  # the edge is shown as full, so its cloud stays allowed
+        # Hiding an edge would also close the way to its cloud. So if only the edge fails, it is shown as too full for the deadline.
+        if _may_pass_by(up, request) and {*failed, *failing} == {"edge"}:
             backlogs_s["edge"] = 2 * request.submit.deadline_s
         else:
             avoided = avoided + failed
@@ -212,6 +217,7 @@ class Routes:
         )
 
     def _view_edge(self, edge: NodeTelemetry, num_own: int, task: Task) -> NodeView:
+        """The view of an edge. It has its own speed and cores only if it may differ from the one edge that a cost model knows."""
         if self._node.peers.further or self._topology.edges or edge.batch_gain > 1:
             return make_node_view(edge, num_own, self._compute_time_factor(edge, task), edge.cores)
         return make_node_view(edge, num_own)
@@ -233,7 +239,7 @@ class Routes:
         task = request.task
         if avoided or up.heartbeat.is_unconfirmed:
             spare_s = self._estimate_spare_s(task, at_s)
-            if spare_s < 0:
+            if spare_s < 0:  # the device alone would be late, so a doubtful tier is the better chance
                 avoided = []
             elif up.heartbeat.is_unconfirmed and spare_s < SAFETY * heartbeat.compute_patience_s(up.heartbeat, up.estimate):
                 avoided = avoided if self._would_hedge(up, request, at_s) else ["edge", "cloud"]
@@ -280,6 +286,7 @@ def make_node_view(node: NodeTelemetry, num_own: int, time_factor: float = 1.0, 
 
 
 def _estimate_contention(up: Connection, edge: NodeView, cloud: NodeView, wan: LinkView) -> tuple[float, float, float]:
+    """The jobs of other devices on edge, wan and cloud. The zeros stand for tiers that have not reported."""
     edge_share, cloud_share = (*up.others_shares, 0.0)[:2]
     edge_jobs, cloud_jobs = (*(node.mean_jobs for node in up.last_telemetry), 0.0, 0.0)[:2]
     return compute_contention(

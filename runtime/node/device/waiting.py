@@ -45,6 +45,7 @@ class Place(NamedTuple):
     wait_s: float
     """Infinite if nobody knows when the machine will take the request."""
     needed_s: float
+    """Time for computing and for the links. The time left minus this is the request's slack."""
 
 
 class WaitingRequest(NamedTuple):
@@ -86,8 +87,10 @@ class WaitingRoom:
             return False
         room = find_room(self._list_places(request, at_s), task.expires_at_s - at_s)
         # A refusal despite room shows that the estimates are off. Other requests may be the cause, and will end.
-        if room == "never" or (room == "now" and not (refusal and len(self._requests) > 1)):
+        doubts_room = refusal and len(self._requests) > 1
+        if room == "never" or (room == "now" and not doubts_room):
             return False
+        # The copy keeps the load of the refused decision, which `clear_load` removes from the request.
         self._waiting[task.request_id] = WaitingRequest(copy.copy(request) if refusal else request, refusal, until_s)
         self.next_tick_at_s = min(self.next_tick_at_s, until_s)
         task.state = "ready"
@@ -110,12 +113,13 @@ class WaitingRoom:
                 known[kind] = list(self._list_places(waiting.request, at_s))
             room = find_room(known[kind], task.expires_at_s - at_s) if at_s < waiting.until_s else "never"
             if room == "now":
-                known.clear()
+                known.clear()  # this request will take some of the room
             if room != "later":
                 self.forget(task.request_id)
                 yield waiting, room == "now"
 
     def _list_places(self, request: DeviceRequest, at_s: float) -> Iterator[Place]:
+        """The place on the device, then those on the servers of each route."""
         task = request.task
         scheduler = self._node.scheduler
         fastest = self._hedging.get_backups(task.hosted)[-1]
@@ -128,7 +132,7 @@ class WaitingRoom:
             if up.takes_work and up.compute_overdue_s(at_s) < STALL_S:
                 yield from self._list_servers(peer, request, fastest, at_s)
             elif up.last_telemetry and at_s - up.heartbeat.heard_at_s < LONG_OUTAGE_S:
-                yield Place(math.inf, 0.0)
+                yield Place(math.inf, 0.0)  # the server is away, but may be back in time
 
     def _list_servers(self, peer: Peer, request: DeviceRequest, fastest: Decision, at_s: float) -> Iterator[Place]:
         """The places on one route. They are optimistic until the request is refused, because the policy may find a faster decision.
@@ -141,7 +145,7 @@ class WaitingRoom:
         backlogs_s = expect_backlogs(up, request, self._requests.values(), at_s)
         own = [each for each in self._requests.values() if each.above_s and each.task.tenant == task.tenant]
         for node in up.last_telemetry:
-            index = int(node.tier == "cloud")  # of its backlog and its load
+            index = int(node.tier == "cloud")  # backlogs and loads are pairs: (edge, cloud)
             decision = replace(fastest, cuts=(0, 0 if node.tier == "cloud" else fastest.cuts[1]))
             above_s = scheduler.estimate_time_above_s(task.hosted, decision, up)
             if request.was_refused:
@@ -154,4 +158,5 @@ class WaitingRoom:
             # A server may refuse for lack of space. So it gets that request again only when it runs out of this device's work.
             if (peer.name, node.tier) in request.failed_on and len(peer.held) > node.cores:
                 backlog_s = math.inf
+            # The request waits for the link or for the server, whose backlog shrinks while messages are on their way.
             yield Place(max(up.wait_s(at_s), backlog_s - sending_s - 2 * up.estimate.delay_s), sending_s + above_s)

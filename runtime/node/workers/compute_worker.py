@@ -183,6 +183,7 @@ class ComputeWorker:
             self._meter.make_way()  # a speed measurement in the background would slow these stages down
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
+        # For each row: its input tensors, and the Timing of decoding its picture file.
         inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)
         read_at_s = time.perf_counter()
         outputs, exit, reference_s, unsure = self._run(first, inputs, fixed_fraction)
@@ -205,7 +206,7 @@ class ComputeWorker:
             codec_s = max(codec_s, first.slowdown * least_s)
             emulated_s = first.slowdown * (reference_s + least_s)
             overran = time.perf_counter() - started_at_s >= emulated_s
-            if all(row.has_waited for row in rows):
+            if all(row.has_waited for row in rows):  # date the start back to the end of the worker's last job
                 started_at_s = max(self._free_at_s[first.worker], started_at_s - HANDOVER_S)
             self._free_at_s[first.worker] = started_at_s + emulated_s
             self._stopping.wait(started_at_s + emulated_s - time.perf_counter())
@@ -274,7 +275,7 @@ class ComputeWorker:
     def _find_least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
         """The shortest time that this host has needed for the codecs of such a job. `took_s`: the time of this job."""
         key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)
-        if not took_s:
+        if not took_s:  # no codec has run, so there is nothing to time again
             return self._codecs.add(key, took_s, None)
         return self._codecs.add(key, took_s, lambda: _sum_codec_s(job, unpack(job.payload), pack(tensors, payload.codec)))
 

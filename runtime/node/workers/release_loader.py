@@ -175,6 +175,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         return self._wait_for_release()
 
     def _wait_for_release(self) -> ReleaseLoaded:
+        # `error` is that of the last load, and goes to the controller with the next report.
         error = logged = ""
         num_attempts = 0
         while True:
@@ -221,6 +222,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 self.record.end_loading(time.perf_counter())
             self._keep(job.ref)
             if job.restarts and self._configurator is not None:
+                # Without the record and the files on the disk, the node might start with the old release again.
                 if not self.record.is_saved or self._unkept:
                     self._unkept = None
                     return ReleaseLoaded(ref=job.ref, error="its settings need a restart, but the node cannot write to its disk", at_s=0.0)

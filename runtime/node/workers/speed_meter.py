@@ -136,6 +136,7 @@ class SpeedMeter:
         return version.estimate.report(full_variant, at_s)
 
     def _find_versions(self) -> None:
+        """Follow the engines: add new versions, forget dropped ones, and measure anew after a change of an engine's fallback."""
         engines = {engine.manifest.version: engine for engine in list(self._engines.values())}
         self._versions = {name: self._versions.get(name) or _Version(engine) for name, engine in engines.items()}
         for name, engine in engines.items():
@@ -144,11 +145,13 @@ class SpeedMeter:
             self._versions[name].engine = engine  # a version may have been dropped and loaded again
 
     def _start_due(self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool) -> None:
+        """Start to measure the first version that was never measured, or whose speed is stale."""
         for name, version in self._versions.items():
             speed = speeds.get(name)
             is_slow = bool(is_needed and speed and version.fastest and speed.slowdown > SLOW_FACTOR * version.fastest.slowdown)
             version.is_check = is_needed or version.num_full >= NUM_FULL
-            is_stale = at_s - max(version.measured_at_s, self._computed_at_s) >= (self._check_s if is_slow else version.pause_s)
+            age_s = at_s - max(version.measured_at_s, self._computed_at_s)  # a request shows the speed too
+            is_stale = age_s >= (self._check_s if is_slow else version.pause_s)
             if not version.pause_s or (may_repeat and is_stale):
                 self._is_measuring = True
                 self._repeated = Cancellation()

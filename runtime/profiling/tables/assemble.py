@@ -54,7 +54,7 @@ def build_table_profile(tables: Sequence[TableConfig]) -> Profile:
     for each in measured:
         for name in [each.variant] if each.variant in by_variant else by_variant:
             by_variant[name].append(each)
-    sizes = _find_first_known(measured, "num_bytes")
+    sizes = _find_sizes(measured)
     variants = {name: _build_variant(name, rows, sizes, exit_ends, config) for name, rows in by_variant.items()}
     profile = Profile(
         model=config.model or Path(config.file).name.partition(".")[0],
@@ -82,7 +82,7 @@ def build_table_profile(tables: Sequence[TableConfig]) -> Profile:
 def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:
     """The profile with one stage between any two of these cuts, which include all exits.  Raises InvalidTable for other blocks."""
     bounds = sorted({0, *cuts})
-    stage = {cut: index for index, cut in enumerate(bounds)}
+    stage = {cut: index for index, cut in enumerate(bounds)}  # old number of a cut -> its new number
     if bounds[-1] > profile.num_stages:
         raise InvalidTable(f"`cuts` has block {bounds[-1]}, but {profile.table} has only blocks 1 to {profile.num_stages}")
 
@@ -125,7 +125,7 @@ def _build_variant(
     name: str, rows: list[BlockMeasurement], sizes: dict[int, float], exit_ends: tuple[int, ...], config: TableConfig
 ) -> VariantProfile:
     num_blocks = exit_ends[-1]
-    own_sizes = sizes | _find_first_known(rows, "num_bytes")  # cut -> bytes; sizes of any variant fill the gaps of this one
+    own_sizes = sizes | _find_sizes(rows)  # cut -> bytes; sizes of any variant fill the gaps of this one
     together = {each.tier for each in rows if each.together and each.tier is not None}
     seconds = _compute_means(rows, "seconds")
     joules = _compute_means(rows, "joules")
@@ -150,7 +150,7 @@ def _build_variant(
         raise InvalidTable(f"{config.file} has no {what}")
     exits = [_find_exit_shares(name, rows, end, num_blocks, config) for end in exit_ends]
     correct, taken = make_answers(exits)
-    has_early_exits = len(exits) > 1 and any(each.leaves for each in exits[:-1])
+    has_early_exits = any(each.leaves for each in exits[:-1])
     return VariantProfile(
         stage_s=stage_s,
         head_s=dict.fromkeys(TIERS, (0.0,) * len(exit_ends)),
@@ -179,19 +179,19 @@ def _build_variant(
 
 def _find_exit_shares(name: str, rows: list[BlockMeasurement], end: int, num_blocks: int, config: TableConfig) -> ExitShares:
     known = [each.exit for each in rows if each.stop == end and each.exit is not None]
-    if not known and end < num_blocks:
-        raise InvalidTable(f"{config.file} has no accuracy of {name!r} after block {end}, where other variants have an exit")
     if known:
         return known[0]
+    if end < num_blocks:
+        raise InvalidTable(f"{config.file} has no accuracy of {name!r} after block {end}, where other variants have an exit")
     return ExitShares(accuracy=1.0)
 
 
-def _find_first_known(rows: Iterable[BlockMeasurement], field: str) -> dict[int, float]:
-    """Cut -> the first value of a field there."""
+def _find_sizes(rows: Iterable[BlockMeasurement]) -> dict[int, float]:
+    """Cut -> its bytes, from the first row that has them."""
     found: dict[int, float] = {}
     for each in rows:
-        if (value := getattr(each, field)) is not None:
-            found.setdefault(each.stop, value)
+        if each.num_bytes is not None:
+            found.setdefault(each.stop, each.num_bytes)
     return found
 
 

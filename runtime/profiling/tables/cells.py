@@ -52,7 +52,7 @@ def to_number(text: str, place: str, column: str, *, most: float = math.inf) -> 
     return value
 
 
-def read_rows(path: Path, where: Mapping[str, str] | None = None) -> list[CsvRow]:
+def read_rows(path: Path, where: Mapping[str, str]) -> list[CsvRow]:
     """The rows of a CSV file, possibly compressed with gzip, whose cells have the values of `where`.
 
     Raises InvalidTable if the file cannot be read, a row has too few or too many cells, or no row is left.
@@ -70,7 +70,7 @@ def read_rows(path: Path, where: Mapping[str, str] | None = None) -> list[CsvRow
         if len(cells) != len(header):
             raise InvalidTable(f"{path}, line {line}: expected {len(header)} cells, one for each column, got {len(cells)}")
     rows = [CsvRow(f"{path}, line {line}", dict(zip(header, cells, strict=True))) for line, cells in lines]
-    found = [row for row in rows if all(_is_same(row[column], value) for column, value in (where or {}).items())]
+    found = [row for row in rows if all(_is_same(row[column], value) for column, value in where.items())]
     if not found:
         raise InvalidTable(
             f"{path} has no rows" + (f" with {', '.join(f'{key} = {value!r}' for key, value in where.items())}" if where else "")

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable
 
 from drlctl.runtime.errors import InvalidTable
 from drlctl.runtime.messages import TIERS, Tier
@@ -31,6 +30,7 @@ _BLOCK = re.compile(r"(\d+)(?:-(\d+))?")
 
 def read_own_form(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
     """The measurements of a table.  Raises InvalidTable with the line and the column of a wrong cell."""
+    # Documented column -> the template that a row fills, such as `{seconds}`. The configuration's templates take precedence.
     templates = {name: f"{{{name}}}" for name in COLUMNS if name in rows[0].cells} | config.columns
     if unknown := sorted({*templates, *config.scale} - set(COLUMNS)):
         raise InvalidTable(f"{config.file}: columns and scale can have {', '.join(COLUMNS)}, got {unknown[0]!r}")
@@ -51,9 +51,8 @@ def make_input_row(num_bytes: float) -> BlockMeasurement:
     return BlockMeasurement(tier=None, start=0, stop=0, num_bytes=num_bytes)
 
 
-def select_model_rows(rows: Iterable[CsvRow], column: str, config: TableConfig) -> list[CsvRow]:
+def select_model_rows(rows: list[CsvRow], column: str, config: TableConfig) -> list[CsvRow]:
     """The rows of one model; `column` is a text like `{model}`.  Raises InvalidTable unless it is clear which model is meant."""
-    rows = list(rows)
     if not column:
         return rows
     names = dict.fromkeys(row.fill(column) for row in rows)
@@ -68,6 +67,7 @@ def select_model_rows(rows: Iterable[CsvRow], column: str, config: TableConfig) 
 def find_tier(name: str, config: TableConfig, place: str) -> Tier | None:
     """The tier of a machine; None if the machine is not among `config.tiers`.  Raises InvalidTable for an unknown tier."""
     for tier in TIERS:
+        # Without `config.tiers`, the table itself names the tiers.
         if name == config.tiers.get(tier, "" if config.tiers else tier):
             return tier
     if config.tiers:
@@ -97,7 +97,7 @@ def _read_measurement(row: CsvRow, templates: dict[str, str], config: TableConfi
     The column `block` has the number of one block, or the two cuts around several blocks that were measured together.
     """
     filled = {name: row.fill(text) for name, text in templates.items()}
-    block = _BLOCK.fullmatch(filled["block"])
+    block = _BLOCK.fullmatch(filled["block"])  # group 1 is the first number, and group 2 the one after a dash
     if block is None or (block[2] and int(block[1]) >= int(block[2])):
         raise InvalidTable(f"{row.place}, column 'block': expected a number like 3, or two cuts like 2-5, got {filled['block']!r}")
     if block[2]:

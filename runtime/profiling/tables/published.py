@@ -45,6 +45,7 @@ def _read_scission(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasure
     columns = {"tier": "{tier}", "block": "{block_index}", "seconds": "{latency_s}", "bytes": "{output_bytes}", "model": "{model}"}
     if config.tiers:
         columns["tier"] = "{machine}"
+    # By default, the input is a square picture with three channels of float32.
     input_bytes = config.input_bytes or 3 * 4 * _SCISSION_SIDES.get(config.model or rows[0].fill("{model}"), 224) ** 2
     return read_own_form(rows, replace(config, columns=columns, first_block=0, input_bytes=input_bytes))
 
@@ -62,11 +63,11 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
     for row in rows:
         cut = int(row.number("layer"))
         variant = row.fill("{cpu-freq}-{edge-accelerator}-{server-accelerator}")
+        # Each side has a pair: (seconds, joules).
         board = row.number("avg latency edge (ms)") / 1e3, row.number("avg energy edge (J)")
         server = row.number("avg latency cloud (ms)") / 1e3, row.number("avg energy cloud (J)")
         if cut == 0:  # the board only prepares the input, which the profile counts on the server
             server = (board[0] + server[0], board[1] + server[1])
-            board = (0.0, 0.0)
         answers = ExitShares(row.number("accuracy", most=1)) if "accuracy" in row.cells else None
         sent_bytes = row.number("tensor size (KB)") * 1024
         # This has only the size of the data at the cut.  Copies of it get the times of the two sides, each measured in one go.
@@ -132,7 +133,7 @@ def _read_portend(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurem
             from_first[tier, int(row.number("partition_end"))] = sorted(times)[len(times) // 2]
     measured = [make_input_row(sizes[0])]
     before_s = dict.fromkeys(config.tiers, 0.0)
-    for (tier, block), seconds in sorted(from_first.items(), key=lambda item: item[0][1]):
+    for (tier, block), seconds in sorted(from_first.items(), key=lambda item: item[0][1]):  # in the order of the blocks
         added_s = max(0.0, seconds - before_s[tier])
         before_s[tier] = max(seconds, before_s[tier])
         size = sizes[block] if block < len(sizes) else None
@@ -159,7 +160,7 @@ def _read_portend_exits(path: Path, config: TableConfig) -> dict[int, ExitShares
     The table has the confident answers of each exit alone.  So exits are assumed to be right where the exits before them were.
     """
     rows = read_rows(path, {"model": config.model, "split": "validation"})
-    counts = {}
+    counts = {}  # (block, threshold) -> (inputs that leave at its exit, those of them that are right)
     for row in rows:
         block = int(to_number(row["exit_partition"].strip("[]").rpartition(",")[2], row.place, "exit_partition"))
         counts[block, row.number("threshold")] = row.number("n_exited"), row.number("n_correct")

@@ -79,6 +79,7 @@ class Connection:
         self._sequence = 0
         self._was_lost = False
         self._nodes: tuple[NodeTelemetry, ...] = ()
+        """The telemetry in the last Pong: that of the node first, then that of the nodes above it."""
         self._links: tuple[LinkView, ...] = ()
         self._pong_at_s = 0.0
         self._queue_at_last_ack: tuple[float, int, float] | None = None
@@ -125,6 +126,7 @@ class Connection:
             link_estimate.forget_rate(self.estimate)
             self._jobs = contention.RecentJobs(self._jobs.memory_s)
             self._pinged.clear()
+            # Forget the probes, which have negative ids.
             self._on_the_way = {transfer_id: each for transfer_id, each in self._on_the_way.items() if transfer_id >= 0}
 
     # ------------------------------------------------------------ sending
@@ -206,6 +208,7 @@ class Connection:
             self._queue_at_last_ack = None
 
     def _ping(self, at_s: float) -> Send:
+        # Forget lost pings. The dictionary has the oldest first.
         while self._pinged and at_s - next(iter(self._pinged.values()))[0] > LONGEST_ROUND_TRIP_S:
             del self._pinged[next(iter(self._pinged))]
         self._sequence += 1
@@ -392,9 +395,11 @@ class Connection:
         """A pair for the edge and one for the cloud: (backlog in seconds, time of the report).
 
         A backlog contains the requests that were acknowledged until that time. The peer's own backlog is reduced by its work since then.
+        A tier without a report has (0, inf).
         """
         reports = {node.tier: (node.backlog_s, self._pong_at_s - node.age_s) for node in self._nodes}
         if reports:
+            # For the peer itself, an acknowledgement may be newer than the last Pong.
             backlog_s, _, reported_at_s = self._queue_at_last_ack or (self._nodes[0].backlog_s, 0, self._pong_at_s)
             reports[self._nodes[0].tier] = contention.drain_backlog(backlog_s, at_s - reported_at_s, self.others_load), reported_at_s
         return [reports.get(tier, (0.0, math.inf)) for tier in TIERS[1:]]

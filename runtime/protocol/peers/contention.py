@@ -82,6 +82,7 @@ def compute_contention(
     edge_share: float, cloud_share: float, edge_jobs: float, wan_jobs: float, cloud_jobs: float, edge_waiting: int, cloud_waiting: int
 ) -> tuple[float, float, float]:
     """The jobs of other devices on edge, wan and cloud. `cloud_share`: of other edges. `*_jobs`: results of `compute_mean_jobs`."""
+    # A job in the cloud is the device's own only if it came from its edge, and was its own there.
     cloud_share = 1 - (1 - edge_share) * (1 - cloud_share)
     return (
         edge_share * (edge_jobs + PRESENT_WEIGHT * (edge_waiting - edge_jobs)),

@@ -19,6 +19,9 @@ The table is a `Peers`. A peer's `name` is its address, and an empty name stands
     further    the other edges that get requests
     routes     `above` and `further`
     active     `routes`, and former edges that still hold requests
+
+An edge is ready if it answers, is not stopping, is trusted, and has the device's models.
+In its offer, `load.nodes` is the telemetry of the edge itself, and then that of its cloud if it reaches one.
 """
 
 from __future__ import annotations
@@ -81,8 +84,9 @@ class EdgeChoice:
         self._patient_until_s = math.inf
         """Until when a device that has just started waits for its preferred edge, although another one is ready."""
         peers.by_name = {address: self._find_or_make_peer(address) for address in self._listed}
-        for address in self._listed[1:] if link_to is not None and self._preset_address else ():
-            peers.add_route(peers.by_name[address])
+        if link_to is not None and self._preset_address:
+            for address in self._listed[1:]:  # the first is the home edge
+                peers.add_route(peers.by_name[address])
         self._relate_routes()
 
     @property
@@ -104,7 +108,7 @@ class EdgeChoice:
         if isinstance(event, Tick):
             if event.at_s >= self._update_at_s:
                 out = self._update(event.at_s)
-            elif self._current.connection.is_reachable:
+            elif self._current.connection.is_reachable:  # between two updates, a Tick matters only without a working home edge
                 return []
         elif (edge := self._peers.by_name.get(event.peer)) is not None and edge.is_trusted:
             out = self._on_edge(edge, event)
@@ -153,7 +157,7 @@ class EdgeChoice:
 
     def _update(self, at_s: float) -> list[Instruction]:
         """Connect to new edges, forget old ones, and ask for offers."""
-        self._patient_until_s = min(self._patient_until_s, at_s + ASK_S)
+        self._patient_until_s = min(self._patient_until_s, at_s + ASK_S)  # only the first update sets it
         before = self._find_trusted()
         self._peers.by_name = {address: self._update_trust(self._find_or_make_peer(address)) for address in self._list_wanted()}
         out: list[Instruction] = [Connect(addresses=self._find_trusted())] if self._find_trusted() != before else []
@@ -193,16 +197,18 @@ class EdgeChoice:
     def _reconsider(self, at_s: float) -> list[Instruction]:
         """Note which edges were lost, and change the home edge if `_choose` prefers another."""
         current = self._current
-        for lost in self._peers.routes:
-            for same in self._list_aliases(lost) if lost.connection.take_loss() else ():
+        for route in self._peers.routes:
+            if not route.connection.take_loss():
+                continue
+            for same in self._list_aliases(route):
                 same.answers = False
-                if lost.connection.heartbeat.rest_s:  # else it would be asked again only in a minute
+                if route.connection.heartbeat.rest_s:  # else it would be asked again only in a minute
                     self.wake(at_s)
         edge = self._choose(current, at_s)
         if edge.name == current.name:
             return []
         out: list[Instruction] = [*current.connection.take_notes()]
-        is_in_use = edge in self._peers.further
+        is_in_use = edge in self._peers.further  # a further route has begun already
         self._peers.use(edge)
         if is_in_use:
             return out
@@ -246,6 +252,7 @@ class EdgeChoice:
         return [note, *self._ask(edge, at_s)]
 
     def _release_former(self) -> list[Instruction]:
+        """Stop the heartbeats to former edges that hold no more requests, and tell them that the device has left."""
         done = [edge for edge in self._peers.active if edge not in self._peers.routes and not edge.held]
         for edge in done:
             self._peers.active.remove(edge)
@@ -295,6 +302,7 @@ class EdgeChoice:
         if not edge.is_trusted:
             return UNTRUSTED
         if edge.offer is not None and edge.name != self._preset_address:
+            # The edge must have each of the device's versions: in use, or among the others that it holds.
             others = edge.offer.load.nodes[0].other_versions if edge.offer.load.nodes else ()
             for model, version in self._versions.items():
                 if edge.offer.models.get(model) != version and version not in others:
@@ -346,6 +354,7 @@ class EdgeChoice:
         return RouteReport(
             edge=name,
             state=state,
+            # The slowdown for the device's first model; 0 if it is unknown.
             slowdown=nodes[0].time_factor * (nodes[0].get_slowdown(next(iter(self._versions.values()), "")) or 0.0),
             cores=nodes[0].cores,
             backlog_s=nodes[0].backlog_s,

@@ -68,6 +68,7 @@ def is_silent(beat: Heartbeat, at_s: float) -> bool:
 
 def on_ping(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
     """A ping that was due is sent."""
+    # During a rest, silence counts only from a ping on. A radio that has paused needs time to start.
     if beat.is_reachable and beat.lost_at_s == math.inf:
         beat.lost_at_s = at_s + compute_patience_s(beat, link) + (RADIO_START_S if at_s - beat.heard_at_s > PAUSE_S else 0.0)
     if beat.rest_s >= IDLE_PERIOD_S:
@@ -76,9 +77,9 @@ def on_ping(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
         beat.next_ping_at_s = at_s + beat.rest_s
     elif beat.is_reachable and at_s - beat.heard_at_s > QUIET_PERIODS * beat.period_s:
         beat.next_ping_at_s = at_s + beat.period_s / HURRIED
-    elif beat.next_ping_at_s <= 0:
+    elif beat.next_ping_at_s <= 0:  # the first ping
         beat.next_ping_at_s = at_s + beat.period_s
-    else:
+    else:  # keep the rhythm, and skip the periods that were missed
         beat.next_ping_at_s += ((at_s - beat.next_ping_at_s) // beat.period_s + 1) * beat.period_s
 
 
@@ -99,6 +100,7 @@ def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
 def take_probe(beat: Heartbeat, link: LinkEstimate, at_s: float) -> bool:
     """Whether a probe follows this ping on an empty link."""
     beat.num_since_probe += 1
+    # Pings go out every IDLE_PERIOD_S even in a longer rest, so more of them must pass then. An idle device never probes.
     is_early = beat.rest_s > 0 and beat.num_since_probe < PINGS_PER_PROBE * max(1.0, beat.rest_s / IDLE_PERIOD_S)
     if is_early or not (beat.is_reachable and needs_probe(link, at_s)):
         return False
@@ -119,6 +121,7 @@ def choose_rest_s(busy_until_s: float, idle_after_s: float, at_s: float) -> floa
     """Time between pings for a device that is not idle: about four gaps between requests, or 0 (no rest) while it is busy."""
     if at_s <= busy_until_s:
         return 0.0
+    # The exponential is 1 / count, at most 1, with the fading count of `extend_busy`. A gap is idle_after_s / 2 / count.
     return 2 * idle_after_s * math.exp(min(2 * (at_s - busy_until_s) / idle_after_s - math.log(BUSY_REQUESTS), 0.0))
 
 
@@ -127,7 +130,7 @@ def set_rest(beat: Heartbeat, link: LinkEstimate, rest_s: float, at_s: float) ->
     wakes = rest_s < beat.rest_s == math.inf
     if wakes:
         _wake(beat, link, at_s)
-    if rest_s <= beat.period_s:
+    if rest_s <= beat.period_s:  # such a rest would save no ping
         rest_s = 0.0
     if rest_s < beat.rest_s:
         beat.next_ping_at_s = min(beat.next_ping_at_s, at_s + rest_s)

@@ -129,6 +129,7 @@ def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: flo
     if num_bytes < PROBE_BYTES or (is_known and 2 * num_bytes < link.answer_bytes):
         return
     weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.answer_bytes else 1.0
+    # An answer cannot use the link before the previous one has arrived.
     link.answer_s += weight * (max(at_s - max(empty_at_s, link.answered_at_s), SHORTEST_S) - link.answer_s)
     link.answer_bytes += weight * (num_bytes - link.answer_bytes)
     link.answered_at_s = at_s
@@ -143,6 +144,7 @@ def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
         link.has_pinged = True
         link.round_trip_s = round_trip_s
         link.delay_s = round_trip_s / 2
+    # The delay falls at once, and rises slowly.
     link.delay_s = min(round_trip_s / 2, link.delay_s + DELAY_MEMORY * (round_trip_s / 2 - link.delay_s))
     link.deviation_s += DEVIATION_SMOOTHING * (abs(round_trip_s - link.round_trip_s) - link.deviation_s)
     link.round_trip_s += MEAN_SMOOTHING * (round_trip_s - link.round_trip_s)
@@ -204,6 +206,7 @@ def estimate_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> flo
     if at_s - link.acknowledged_at_s > CURRENT_S + 2 * min(link.last_s, CURRENT_S):
         return 0.0
     share = num_bytes / link.last_bytes
+    # `growing_s` is the part of the last time that surely grows with the size. A small payload shows no such part.
     if link.last_bytes > 2 * PROBE_BYTES:
         growing_s = max(0.0, link.last_s - 2 * link.delay_s - JITTER_S)
     else:
@@ -245,7 +248,7 @@ def compute_budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_byte
 
 def compute_overdue_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
     """How late the acknowledgement of the oldest payload is; 0 without payloads."""
-    for oldest in transfers:
+    for oldest in transfers:  # only the first is read
         from_s = max(oldest.sent_at_s + 2 * link.delay_s, link.acknowledged_at_s)
         return max(0.0, at_s - from_s - oldest.num_bytes / link.rate_bytes_per_s)
     return 0.0

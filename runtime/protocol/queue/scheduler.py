@@ -114,7 +114,7 @@ class Scheduler:
             if not rows:  # their requests have ended
                 self._queue.finished(worker)
                 continue
-            # Other jobs run or wait, so this one must leave the other cores to them.
+            # Other jobs run or wait, so this one must leave the other cores to them. A lone job has worker 0, the default of a Run.
             if self._queue.num_workers > 1 and (len(self._queue.running) > 1 or self._queue.num_waiting):
                 rows = tuple(msgspec.structs.replace(row, worker=worker, is_alone=False) for row in rows)
             self._started[worker] = rows[0]
@@ -234,7 +234,8 @@ class Scheduler:
         """The seconds that a device's request adds to the backlogs of edge and cloud. A tier without a recent pace has its usual speed."""
         loads_s = {}
         for node in up.last_telemetry:
-            slowdown = dict(self._above).get(node.tier, 1.0) * node.pace or node.get_slowdown(hosted.version) or 0.0
+            recent_slowdown = dict(self._above).get(node.tier, 1.0) * node.pace  # 0 without a recent pace
+            slowdown = recent_slowdown or node.get_slowdown(hosted.version) or 0.0
             loads_s[node.tier] = (
                 slowdown * node.time_factor * hosted.manifest.expected_s(decision, node.tier) / (node.cores * node.batch_gain)
             )
@@ -262,9 +263,8 @@ class Scheduler:
         # A cascade that begins here has an answer even if the one from above comes too late.
         if self._identity.tier == "device" and hosted.manifest.has_own_answer(decision):
             return 0.0
-        return up.estimate_sending_s(self._sizes.estimate_bytes(hosted, decision, stop), at_s) + self.estimate_time_above_s(
-            hosted, decision, up
-        )
+        sending_s = up.estimate_sending_s(self._sizes.estimate_bytes(hosted, decision, stop), at_s)
+        return sending_s + self.estimate_time_above_s(hosted, decision, up)
 
     def _make_batch_key(self, manifest: Manifest, run: Run) -> Segment | None:
         """The key that runs of one batch share; None: the run is computed alone."""

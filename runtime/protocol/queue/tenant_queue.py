@@ -112,8 +112,8 @@ class TenantQueue:
         return None
 
     def make_room(self, tenant: str, at_s: float) -> None:
-        """Remove expired jobs if the queue has no space for the tenant ("": the first)."""
-        if self._check_room(tenant or self._first) is not None:
+        """Remove expired jobs if the queue has no space for the tenant."""
+        if self._check_room(tenant) is not None:
             self._fair.keep(lambda item: at_s < item.expires_at_s)
 
     def start_next(self, at_s: float) -> tuple[list[Run], list[Run]]:
@@ -250,9 +250,10 @@ class TenantQueue:
         overruns = (self._pace.follow_overrun(at_s - started_at_s, expected_s) for started_at_s, expected_s in self.running.values())
         pace = max(self._pace.estimate(at_s), min(overruns, default=0.0))
         reserve = pace * self._pace.deviation
+        # For each busy worker: the rest of its job, plus a reserve for the spread of durations.
         free_in_s = [max(0.0, pace * job_s - (at_s - started_at_s)) + reserve * job_s for started_at_s, job_s in self.running.values()]
         ahead_s *= pace * self._find_batched_share()
-        if num_idle:  # jobs are about to start there
+        if num_idle:  # each idle worker is about to take a waiting job of the mean duration
             free_in_s.append(ahead_s / num_waiting)
             ahead_s -= num_idle * free_in_s[-1]
         return min(free_in_s) + max(0.0, ahead_s) / self.num_workers

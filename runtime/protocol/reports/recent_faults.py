@@ -53,6 +53,7 @@ class RecentFaults:
         return faults
 
     def _count_recent(self, counters: Counter[str], at_s: float) -> Counter[str]:
+        """The growth of the counters over the recent requests. It stores a new change, and forgets those that are too old."""
         if self._count_ended(counters) != self._count_ended(self._since[-1][1] if self._since else self._before):
             self._since.append((at_s, counters.copy()))
         while self._since:

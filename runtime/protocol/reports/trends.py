@@ -41,7 +41,7 @@ def advance_averages(
     """The averages of `advance_trends`, in the order of their fields.  `before` has the fields of Trends."""
     num = before.num_requests + 1
     weight = 1 / min(num, LONG)
-    of_gap = 1 / min(max(num - 1, 1), LONG)
+    of_gap = 1 / min(max(num - 1, 1), LONG)  # there is one gap fewer than requests, so the first real gap replaces the deadline
     gap_s = gap_s + LEAST_GAP_S
     rate = rate_bytes_per_s + LEAST_RATE_BYTES_PER_S
     mean_rate = _blend_geometric(before.uplink_bytes_per_s, rate, weight)

@@ -93,11 +93,11 @@ class RequestCache:
 
         Answers of a wrong exit, of a wrong size, or with values that are not finite are not stored either.
         """
-        question = task.question if task.reused == "no" else None
-        answer = _unpack_answer(task.hosted.manifest, question, logits) if question is not None else []
-        if self._cache is None or question is None or task.fingerprint is None or not answer:
+        question = task.question
+        if self._cache is None or question is None or task.fingerprint is None or task.reused != "no":
             return
-        if _may_answer(question, exit):
+        answer = _unpack_answer(task.hosted.manifest, question, logits)
+        if answer and _may_answer(question, exit):
             self._cache.store(question, task.fingerprint, [*answer, np.array(exit)], at_s, owner=extract_client(task.request_id))
 
     def list_since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
@@ -117,6 +117,7 @@ class RequestCache:
         if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not _fits(hosted.manifest, question, answer):
             return False
         sketcher = self._sketchers.get(hosted.key)
+        # A sketch that this node cannot compare is dropped. The answer then serves only equal inputs.
         if sketcher is None or len(key.sketch or b"") != sketcher.num_bytes:
             key = msgspec.structs.replace(key, sketch=None)
         return self._cache.store(question, key, stored.tensors, at_s, owner=NOBODY, left_s=stored.left_s)

@@ -50,6 +50,7 @@ class Aggregator(msgspec.Struct, frozen=True, kw_only=True):
         with np.errstate(over="ignore"):
             combined = self._combine(updates, num_trained)
             new_weights, next_state = self.optimiser.apply(weights, combined, state)
+            # Running statistics bypass the optimiser.
             new_weights[num_trained:] = weights[num_trained:] + combined[num_trained:]
         defect = find_defect(new_weights, weights.size)
         if defect is not None:

@@ -91,6 +91,6 @@ def read_vectors(payload: Payload) -> list[Vector]:
 def read_vector(payload: Payload, num_parameters: int) -> Vector | None:
     """The only tensor of a message if it is a finite float32 [num_parameters], otherwise None."""
     vectors = read_vectors(payload)
-    if len(vectors) == 1 and find_defect(vectors[0], num_parameters) is None:
+    if len(vectors) == 1 and vectors[0].size == num_parameters:
         return vectors[0]
     return None

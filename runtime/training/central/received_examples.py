@@ -9,7 +9,6 @@ from __future__ import annotations
 from pathlib import Path
 from urllib.parse import quote, unquote
 
-import msgspec
 import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
@@ -102,7 +101,7 @@ class ReceivedExamples:
                 chunk = Examples(images=tensors["images"], labels=tensors["labels"])
                 total = int(tensors["total"])
                 self._check(chunk, self.count_held(client).num, total)
-            except (SafetensorError, KeyError, TypeError, InvalidTensor, msgspec.ValidationError):
+            except (SafetensorError, KeyError, TypeError, InvalidTensor):
                 return
             self._chunks.setdefault(client, []).append(chunk)
             self._totals[client] = total

@@ -73,12 +73,9 @@ class CentralServer(RoleBase):
                 return self._on_upload(event, event.message)
             case Uploaded(client=client, joules=joules) if event.source == "down" and client in self._expected:
                 self._since.joules += joules
-                return []
             case SetTau(tau=tau):
                 self._progress.request_tau(tau)
-                return []
-            case _:
-                return []
+        return []
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Results of the trainer."""
@@ -89,9 +86,7 @@ class CentralServer(RoleBase):
                 return self._on_steps(result, at_s)
             case Saved(error=error):
                 self._progress.note_saved(error)
-                return []
-            case _:
-                return []
+        return []
 
     def tick(self, at_s: float) -> list[Instruction]:
         """Begin if the saved examples are enough, or the deadline for uploads has passed."""
@@ -168,13 +163,12 @@ class CentralServer(RoleBase):
         )
 
     def _on_steps(self, done: CentralDone, at_s: float) -> list[Instruction]:
-        running = self._round_clients
-        if not running or done.round != self._attempt:
+        if not self._round_clients or done.round != self._attempt:
             return []
         if done.weights is None:
             return self._retry(done.error)
         self._weights = done.weights
-        self._progress.add(self._record(running, done, at_s), then_saved=True)
+        self._progress.add(self._record(self._round_clients, done, at_s), then_saved=True)
         self._since = _Since(at_s=at_s)
         state = TauState(tau=self._tau)
         save = Save(job=self._job.name, weights=self._weights, records=self._progress.records, attempt=self._attempt, tau=state)

@@ -78,7 +78,7 @@ class CentralTrainer:
                 raise InvalidTensor(f"expected images and labels, got {len(tensors)} tensors")
             segment = Examples(images=tensors[0].copy(), labels=tensors[1].copy())
             new_bytes = self._received.add(task.client, task.first, task.total, segment)
-        except (InvalidTensor, ValueError, OSError) as exc:
+        except (ValueError, OSError) as exc:  # InvalidTensor and MalformedMessage are ValueErrors
             error = str(exc)
         held = self._received.count_held(task.client)
         return StoredExamples(job=task.job, client=task.client, held=held, new_bytes=new_bytes, error=error)

@@ -87,6 +87,7 @@ def _list_tensors(network: nn.Module) -> list[torch.Tensor]:
 
 
 def _iterate_buffers(network: nn.Module) -> Iterator[torch.Tensor]:
+    """The saved floating-point buffers outside frozen modules. A module comes before its children, and marks them if it is frozen."""
     saved = network.state_dict(keep_vars=True)
     frozen = set[nn.Module]()
     for prefix, module in network.named_modules():

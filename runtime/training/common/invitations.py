@@ -59,7 +59,7 @@ def read_invitation(keyring: Keyring | None, invite: FitInvite) -> Terms:
     except (msgspec.MsgspecError, ValueError, RecursionError) as exc:
         raise NotAllowed(f"this device cannot read the job: {exc}; upgrade drlctl on it") from exc
     off_s = abs(time.time() - terms.signed_at_s)
-    if not off_s <= VALID_S:
+    if not off_s <= VALID_S:  # this also refuses NaN
         raise NotAllowed(
             f"this device's clock differs by {off_s:.0f} s from the time of the job's signature, expected at most {VALID_S:g} s;"
             " set the clocks of the device and of the trainer's host"

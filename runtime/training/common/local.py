@@ -149,6 +149,7 @@ class LocalTrainer:
         if num_steps < 1:
             raise InvalidConfig(f"local training needs num_steps >= 1, got {num_steps}")
         set_training_mode(self._network)
+        # The network still has the client's own weights of the last round. The global ones replace them next.
         own = self._measure(after) if compare and self._num_steps else None
         flat.from_vector(self._network, weights)
         self._optimiser.forget_round()  # the last one may have been cancelled
@@ -235,6 +236,7 @@ class LocalTrainer:
         The first step has just computed the gradient at the global weights, on the same minibatch.
         """
         gradient = flat.read_gradients(self._network).copy()
+        # A weight vector begins with the values that have gradients (flat.py). The slice leaves out the running statistics after them.
         distance = float(np.linalg.norm((own.weights - weights)[: gradient.size].astype(np.float64)))
         if not 0.0 < distance < math.inf:
             return None

@@ -67,6 +67,7 @@ class Optimiser:
             nesterov=False,
             maximize=False,
         )
+        # `sgd` has written each parameter's first velocity into the list. Without momentum, the entries stay None.
         self.velocities |= {parameter: new for parameter, new in zip(parameters, velocities, strict=True) if new is not None}
 
     def _apply_adamw(self, parameters: list[torch.Tensor], gradients: list[torch.Tensor]) -> None:

@@ -109,6 +109,7 @@ class Parts:
                 return []
             self._outgoing[link][0].num_under_way -= 1
             return self._release(link, event.at_s)
+        # Only the first part has the specifications of the tensors. It replaces an unfinished transfer on this connection.
         if message.number == 0 and sum(map(count_raw_bytes, message.tensors)) <= MAX_WEIGHTS_BYTES:
             self._incoming[link] = _Incoming(message.transfer, message.tensors, event.at_s)
         incoming = self._incoming.get(link)
@@ -152,7 +153,8 @@ class Parts:
         """
         current = self._outgoing[link][0]
         current.moved_at_s = at_s
-        sends = [current.rest.popleft() for _ in range(min(WINDOW_PARTS - current.num_under_way, len(current.rest) - 1))]
+        num_unsent_parts = len(current.rest) - 1  # the last entry is the message
+        sends = [current.rest.popleft() for _ in range(min(WINDOW_PARTS - current.num_under_way, num_unsent_parts))]
         current.num_under_way += len(sends)
         if current.num_under_way:
             return sends

@@ -101,6 +101,7 @@ class ServerProgress:
         With `then_saved`, the job is done only after `note_saved`, so that its result is on disk once the phase is `done`.
         """
         assert self._evaluating is None, "one round is evaluated at a time"
+        # Each reason gets an equal share of the room. A character that is cut in two is dropped.
         reasons = {name: why.encode()[: REASONS_BYTES // len(self.left_out)].decode(errors="ignore") for name, why in self.left_out.items()}
         self.left_out = {}
         self._evaluating = record = msgspec.structs.replace(record, left_out=reasons)

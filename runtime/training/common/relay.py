@@ -65,10 +65,9 @@ class Relay(RoleBase):
 
     def _pass_down(self, client: str, message: Round | Gossip, payload: Payload) -> list[Instruction]:
         peer = self._peers.get(client)
-        if peer is None and isinstance(message, Round):
-            return self._decline(message.round, f"{client} has not joined at {self._ports.name}", client)
         if peer is None:
-            return []  # a message for a peer that has not joined; its weight is lost
+            assert isinstance(message, Round), "gossip goes down only to a peer that has joined"
+            return self._decline(message.round, f"{client} has not joined at {self._ports.name}", client)
         return [self._ports.down(peer, message, payload).send]
 
     def report(self, request_id: int, since_round: int) -> FitReport:

@@ -45,7 +45,7 @@ class Uncompressed:
 def pack(levels: np.ndarray, bits: int) -> bytes:
     """Levels uint8 [n] below 2^bits, with bits 1, 2, 4 or 8 -> ceil(n bits / 8) bytes. The first level has the lowest bits."""
     per_byte = 8 // bits
-    padded = np.zeros(-(-levels.size // per_byte) * per_byte, dtype=np.uint8)
+    padded = np.zeros(count_packed_bytes(levels.size, bits) * per_byte, dtype=np.uint8)
     padded[: levels.size] = levels
     columns = padded.reshape(-1, per_byte)
     packed = columns[:, 0].copy()
@@ -117,7 +117,7 @@ class Qsgd:
         scaled = (np.abs(vector) * spread(inverse, self._bucket, vector.size)).astype(np.float32)
         scaled += rng.random(vector.size, dtype=np.float32)
         levels = np.minimum(scaled.astype(np.int16), self._num_levels)
-        signed = np.where(np.signbit(vector), -levels, levels) + self._num_levels
+        signed = np.where(np.signbit(vector), -levels, levels) + self._num_levels  # -s..s is stored as 0..2 s
         return CompressedUpdate(header=AS_IS, frames=(scales.tobytes(), pack(signed.astype(np.uint8), self._bits)))
 
     def decode(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:

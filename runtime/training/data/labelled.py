@@ -103,7 +103,7 @@ def _split_held_back(examples: Examples, is_held_back: Iterable[bool]) -> Labell
 
 def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
     """Raise InvalidDataset unless the examples fit the model's input. A picture model also accepts its network's float input."""
-    inputs = examples.array
+    inputs = examples.array  # [N, 1, *sides]; the sides of a picture are C, H, W
     _, *sides = facts.input.shape
     fitting = {(tuple(sides), facts.input.dtype)}
     if facts.scales_pixels:
@@ -137,7 +137,7 @@ def _read_folder(folder: Path, spec: DataSpec, facts: ModelFacts) -> Labelled:
     train = parts["train"]
     if not train:
         raise InvalidDataset(f"{folder} must have pictures, or WAV files for a model of sounds, each in the subfolder of its class")
-    if len(train) == len(files):
+    if len(train) == len(files):  # the folder has no parts for validation or tests
         train = {file: name for file, name in files.items() if not _is_held_back(bytes(Path(name, file.name)), spec.held_back)}
     files = train | files  # those to train on come first, so that both parts are views of one array
     labels = map_job_labels(files.values(), spec.classes, folder)

@@ -16,7 +16,7 @@ def iid(labels: np.ndarray, num_clients: int, rng: np.random.Generator) -> Parti
     Raises InvalidConfig for fewer examples than clients. Source: McMahan et al., AISTATS 2017 (arXiv:1602.05629), section 3.
     """
     _check_clients(labels, num_clients)
-    return _sort_parts(list(np.array_split(rng.permutation(labels.size), num_clients)))
+    return _sort_parts(np.array_split(rng.permutation(labels.size), num_clients))
 
 
 def dirichlet(labels: np.ndarray, num_clients: int, alpha: float, rng: np.random.Generator) -> Partition:
@@ -30,13 +30,14 @@ def dirichlet(labels: np.ndarray, num_clients: int, alpha: float, rng: np.random
     if not 0 < alpha < np.inf:
         raise InvalidConfig(f"a Dirichlet partition needs a finite alpha > 0, got {alpha}; use iid for equal shares")
     pools = [rng.permutation(np.flatnonzero(labels == label)) for label in range(int(labels.max()) + 1)]
-    left = np.array([pool.size for pool in pools])
+    left = np.array([pool.size for pool in pools])  # [C]: the examples of each class that no client has yet
     parts = []
     quotas = [part.size for part in np.array_split(labels, num_clients)]
     shares = np.zeros((num_clients, left.size))
     shares[:, left > 0] = rng.dirichlet(alpha * left[left > 0] / left.sum(), num_clients)
     for quota, share in zip(quotas, shares, strict=True):
         counts = _draw_counts(quota, share, left, rng)
+        # A pool has the shuffled indices of one class. Its first `rest` are still free, and the client takes the last `count` of those.
         parts.append(np.concatenate([pool[rest - count : rest] for pool, rest, count in zip(pools, left, counts, strict=True)]))
         left = left - counts
     return _sort_parts(parts)

@@ -56,8 +56,7 @@ class Aggregation:
         """Share of clients sampled -> number of private sums released with it, including rounds without a record."""
         stragglers = job.stragglers
         num_clients = job.data.num_clients
-        is_coded = stragglers is not None and stragglers.rule == "coded"
-        self._code = make_encoding(num_clients, stragglers.tolerated) if stragglers is not None and is_coded else None
+        self._code = make_encoding(num_clients, stragglers.tolerated) if stragglers is not None and stragglers.rule == "coded" else None
         """The gradient code, which gives the sum of all updates although some clients are late; None if the job has none."""
         self._air_rng = np.random.default_rng([job.seed, AIR_SEED])
         self._noise = np.random.default_rng()  # not from job.seed: every node has it, and a restart would repeat the noise

@@ -64,6 +64,7 @@ class FederatedClient(RoleBase):
         if event.source != "up" or not isinstance(message, Round) or message.client != self._name:
             return []
         out = self._ports.acknowledge(event)
+        # During a round, only a client with its own data sends Joins, because its aggregator stops waiting for silent ones.
         self._join_at_s = event.at_s + ALIVE_S if self._job.data.is_own else math.inf
         if self._round is not None and message.round == self._round.round:
             return out  # a repeated message of the current round
@@ -98,10 +99,8 @@ class FederatedClient(RoleBase):
         number = self._round.round
         tau = self._round.tau
         out = self._score(self._round, result)
-        self._round = None
         self.job_view.advance(number, tau)
-        self._last_round = number
-        self._join_at_s = at_s + REJOIN_S
+        self._end_round(number, at_s)
         if result.header is None:  # the local steps gave no update
             return [*out, *self._decline(number, result.error)]
         return [*out, *self._contribute(result, at_s)]
@@ -110,9 +109,7 @@ class FederatedClient(RoleBase):
         """Send a Join, or cancel local steps whose update would be late."""
         if at_s >= self._round_ends_at_s and self._round is not None:
             number = self._round.round
-            self._round = None
-            self._last_round = number
-            self._join_at_s = at_s + REJOIN_S
+            self._end_round(number, at_s)
             return [CancelLocal(round=number)]
         is_busy = self._round is not None
         idle_s = FIRST_JOIN_S if self._job.data.is_own and self._last_round < 0 else REJOIN_S
@@ -150,6 +147,12 @@ class FederatedClient(RoleBase):
     def _begin(self, steps: LocalSteps) -> list[Instruction]:
         """First instructions of a round. Subclasses override it."""
         return [steps]
+
+    def _end_round(self, number: int, at_s: float) -> None:
+        """Become idle, and join again unless the next round comes soon."""
+        self._round = None
+        self._last_round = number
+        self._join_at_s = at_s + REJOIN_S
 
     def _score(self, message: Round, done: LocalDone) -> list[Instruction]:
         """Send the results on the held-back examples, if the round has any."""

@@ -67,6 +67,7 @@ class EdgeAggregator(RoleBase):
         match event.message:
             case Join() if event.source == "down":
                 out = self._rounds.join(event.message, event.peer, event.at_s)
+                # An idle edge plans its own Join to the cloud. While devices are missing, it first gives them some time.
                 if self._outer is None and math.isinf(self._join_at_s):
                     self._join_at_s = event.at_s + (0.0 if self._rounds.complete else REJOIN_S)
                 return [*out, *self._advance(event.at_s)]
@@ -122,14 +123,13 @@ class EdgeAggregator(RoleBase):
         out = self._ports.acknowledge(event)
         if message.round == (self._outer.round if self._outer is not None else self._last_round):
             return out  # a repeated message of the current or last round
-        vectors = read_vectors(event.payload)
+        vectors = read_vectors(event.payload)  # the weights, and then the frozen base model if the cloud sends it
         if vectors and find_defect(vectors[0], self._num_parameters) is None:
             weights = vectors[0]
         else:
             weights = None
         self._rounds.base = BaseModel.from_vector(vectors[1]) if len(vectors) > 1 else self._rounds.base
         if (reason := self._find_reason_against(weights)) or weights is None:
-            self._outer = None
             return [*out, *self._give_up(message, reason, event.at_s)]
         self._outer = message
         self._arrived_at_s = event.at_s
@@ -169,9 +169,7 @@ class EdgeAggregator(RoleBase):
             self._num_inner_failed += 1
             if self._num_inner_failed < self._job.max_failed_rounds and not self._rounds.only_scores:
                 return self._open(at_s)
-            outer = self._outer
-            self._outer = None
-            return self._give_up(outer, f"{self._num_inner_failed} rounds of its devices failed: {self._rounds.failure}", at_s)
+            return self._give_up(self._outer, f"{self._num_inner_failed} rounds of its devices failed: {self._rounds.failure}", at_s)
         if self._rounds.phase != "closed":
             return []
         self._collected = self._rounds.take(at_s)
@@ -195,9 +193,7 @@ class EdgeAggregator(RoleBase):
         if collected is None or self._outer is None:
             return []
         if result.weights is None:
-            outer = self._outer
-            self._outer = None
-            return self._give_up(outer, result.error, at_s)
+            return self._give_up(self._outer, result.error, at_s)
         self._count(collected)
         self._weights = result.weights
         self._num_inner_done += 1
@@ -248,6 +244,7 @@ class EdgeAggregator(RoleBase):
         return [sent.send] if sent is not None else []
 
     def _give_up(self, outer: Round, reason: str, at_s: float) -> list[Instruction]:
+        self._outer = None
         self._last_round = outer.round
         self._join_at_s = at_s + REJOIN_S
         return self._decline(outer.round, reason)

@@ -164,15 +164,14 @@ class Rounds:
         member.peer = peer
         member.num_examples = join.num_examples
         member.alive_at_s = at_s
-        member.base_digest = join.base if is_new_peer or not join.is_busy else member.base_digest  # a busy one may just be receiving it
+        is_working = join.is_busy and not is_new_peer  # it trains, or weights are in transit
+        if not is_working:  # else it may just be receiving the base
+            member.base_digest = join.base
         self._leave_out_absent(at_s)
-        if (
-            current is None
-            or (join.is_busy and not is_new_peer)
-            or at_s >= current.state.config.deadline_at_s
-            or name in current.decoding
-            or not current.state.is_waiting_for(name)
-        ):
+        if current is None or is_working:
+            return []
+        owes_update = current.state.is_waiting_for(name) and name not in current.decoding
+        if not owes_update or at_s >= current.state.config.deadline_at_s:
             return []
         if is_new_peer:
             member.timer = RetransmissionTimer(AGAIN_S)
@@ -250,7 +249,7 @@ class Rounds:
         if current is None or decoded.round != current.state.config.round or decoded.client not in current.decoding:
             return
         current.decoding.discard(decoded.client)
-        heard_at_s = self._members[decoded.client].heard_at_s
+        heard_at_s = self._members[decoded.client].heard_at_s  # the arrival counts, so that decoding makes no update late
         if decoded.update is None:
             refusal: Refusal | None = current.state.refuse("unreadable")
         elif current.message.compare and not _is_sound(decoded):
@@ -304,8 +303,7 @@ class Rounds:
     def deadline_at_s(self) -> float:
         """Deadline of the current round. Infinite if there is none, or while updates that arrived in time are being decoded."""
         current = self._open
-        is_due = current is not None and current.state.phase == "open" and not current.decoding
-        if current is not None and is_due:
+        if current is not None and current.state.phase == "open" and not current.decoding:
             return current.state.config.deadline_at_s
         return math.inf
 

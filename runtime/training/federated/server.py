@@ -89,6 +89,7 @@ class FederatedServer(RoleBase):
         self._by_class: np.ndarray = np.zeros((len(job.data.classes), 4), np.int64)
         """Outcomes of each class, summed over the clients. The per-class Outcomes of a single client are not kept."""
         self._gathered_at_s = at_s + GATHER_S if job.data.is_own else math.inf
+        """From this time on, a quorum of joined clients is enough to begin."""
 
     # ------------------------------------------------------------ events
 
@@ -185,7 +186,7 @@ class FederatedServer(RoleBase):
     def _open(self, at_s: float) -> list[Instruction]:
         self._attempt += 1
         tau = self._progress.choose_tau(otherwise=self._tau.tau)
-        self._tau = TauState(tau=tau, spent=self._tau.spent, surface=self._tau.surface)
+        self._tau = TauState(tau=tau, spent=self._tau.spent, surface=self._tau.surface)  # clears `discard` and `finished`
         records = self._progress.records
         message = Round(
             request_id=0,
@@ -270,7 +271,7 @@ class FederatedServer(RoleBase):
             return self._retry(at_s, result.error)
         record = self._record(collected, result, at_s)
         if self._job.data.is_own and not self._progress.num_rounds:
-            _, self._initial_loss = pool_tallies(self._scores.values())
+            _, self._initial_loss = pool_tallies(self._scores.values())  # the first round has scored the initial weights
         self._scores = {}
         others_s = collected.transfer_s + record.waiting_s
         self._tau = self._tau_rule.next(self._tau, make_round_report(record.tau, collected.compute_s, others_s, result.surface))
@@ -293,6 +294,7 @@ class FederatedServer(RoleBase):
         return [*self._open_next(at_s), evaluate]
 
     def _on_evaluated(self, result: Evaluated, at_s: float) -> list[Instruction]:
+        """Complete the last round's record and save it. Then open or aggregate the next round, if that has waited for the evaluation."""
         save = self._unsaved
         self._unsaved = None
         if save is None:

@@ -56,6 +56,7 @@ class ClientTrainer:
         self._logits: dict[int, torch.Tensor] = {}
         """Number of rounds -> the logits of the held-back examples, only for the weights that were measured last."""
         self._features: list[Features] = []
+        # With copies, the client also trains on the parts of other clients, for which it stores no features.
         has_copies = job.stragglers is not None and job.stragglers.copies
         if not has_copies and (head := find_separable_head(job, network, train)) is not None:
             self._features = [Features(network, head, examples) for examples in (train, self._held_back)]

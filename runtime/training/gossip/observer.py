@@ -1,7 +1,8 @@
 """The observer of gossip learning: sends all peers the same initial weights, measures them, and keeps the records.
 
-The peers are the clients that train. The observer forwards messages between them, but does not average their weights. A peer that joins
-late starts from the mean of the last known weights. A peer's `vector` holds its network's weights, and `weight` is its share in that mean.
+The peers are the clients that train. They average among themselves, and the observer forwards their messages.
+The mean of their last known weights is the job's result, and the start of a peer that joins late or restarts.
+A peer's `vector` holds its network's weights, and `weight` is its share in that mean.
 To assess a round, the training thread evaluates the reported vectors. `Assess` asks for that, and `on_done` gets the result.
 
 In a `local` job each peer trains alone. Its first weights do not count as traffic, because a device has the model that it serves.
@@ -33,7 +34,9 @@ class _RoundStates:
     """The states of all peers in one round."""
 
     first_at_s: float
+    """Arrival of the round's first report. The round's deadline counts from it."""
     states: dict[str, PeerState] = field(default_factory=dict)
+    """Peer -> its valid report. `vectors` has the weights that came with it."""
     vectors: dict[str, np.ndarray] = field(default_factory=dict)
     unreadable: set[str] = field(default_factory=set)
     """Peers whose weights or measurements for this round are invalid. The observer does not wait for them."""
@@ -104,11 +107,10 @@ class GossipObserver(RoleBase):
         """The next deadline."""
         if self._progress.phase == "joining":
             return self._progress.join_by_s
-        received = self._rounds.get(self._next_round)
-        waits = self._progress.phase == "training" and received is not None and received.states and self._assessing is None
-        if waits and received is not None:
-            return received.first_at_s + self._job.round_deadline_s
-        return math.inf
+        received = self._find_assessable()
+        if received is None:
+            return math.inf
+        return received.first_at_s + self._job.round_deadline_s
 
     @property
     def weights(self) -> np.ndarray | None:
@@ -170,6 +172,10 @@ class GossipObserver(RoleBase):
         return sent.send
 
     def _on_state(self, event: Received, state: PeerState) -> list[Instruction]:
+        """Store a peer's report of a round.
+
+        An invalid report marks the peer twice: in `unreadable` for that round, and in `_failed` until it restarts or reports validly.
+        """
         ack = self._ports.acknowledge(event)
         vector = read_vector(event.payload, self._num_parameters)
         if self._progress.phase != "training":
@@ -185,18 +191,29 @@ class GossipObserver(RoleBase):
             self._latest[state.client] = GossipState(weight=state.weight, vector=vector)
             received.states[state.client] = state
             received.vectors[state.client] = vector
-        if self._peers.keys() <= self._failed or self._peers.keys() <= received.unreadable:
+        all_have_failed = self._peers.keys() <= self._failed
+        all_failed_this_round = self._peers.keys() <= received.unreadable  # also if some have restarted since
+        if all_have_failed or all_failed_this_round:
             self._progress.fail(f"training diverged: no peer had finite weights and metrics in round {state.round}")
         return [*ack, *self._assess(event.at_s)]
 
+    def _find_assessable(self) -> _RoundStates | None:
+        """The reports of the next round, if one of them is valid and an assessment may begin now."""
+        received = self._rounds.get(self._next_round)
+        may_begin = self._progress.phase == "training" and self._assessing is None
+        if may_begin and received is not None and received.states:
+            return received
+        return None
+
     def _assess(self, at_s: float) -> list[Instruction]:
         """Measure the next round once all peers have reported it, or its deadline has passed."""
-        received = self._rounds.get(self._next_round)
-        if received is None or self._assessing is not None or self._progress.phase != "training":
+        received = self._find_assessable()
+        if received is None:
             return []
-        all_reported = len(received.unreadable.union(received.states, self._failed)) == len(self._names)
-        if not received.states or (not all_reported and at_s < received.first_at_s + self._job.round_deadline_s):
+        awaited = set(self._names).difference(received.states, received.unreadable, self._failed)
+        if awaited and at_s < received.first_at_s + self._job.round_deadline_s:
             return []
+        # A peer that failed in another round has stopped. Without a valid report, it counts as unreadable in this record too.
         received.unreadable |= self._failed.difference(received.states)
         self._assessing = self._rounds.pop(self._next_round)
         self._rounds = {number: other for number, other in self._rounds.items() if number > self._next_round}

@@ -42,14 +42,17 @@ class GossipPeer(RoleBase):
         self._waiting: list[GossipState] = []
         self._tau = 0
         self._round = 0
+        self._reports: set[int] = set()
+        """Ids of transfers to the observer."""
+        self._reset_counters()
+
+    def _reset_counters(self) -> None:
+        """Begin the measurements for the next report to the observer."""
         self._sent_bytes = 0
         self._received_bytes = 0
         self._sending_s = 0.0
         self._dropped = 0
         self._compute_s = 0.0
-        """Compute time since the last report to the observer. The four counters above cover the same period."""
-        self._reports: set[int] = set()
-        """Ids of transfers to the observer."""
 
     # ------------------------------------------------------------ events
 
@@ -162,11 +165,7 @@ class GossipPeer(RoleBase):
             "down_bytes": float(self._received_bytes),
             "dropped": float(self._dropped),
         }
-        self._sent_bytes = 0
-        self._received_bytes = 0
-        self._sending_s = 0.0
-        self._dropped = 0
-        self._compute_s = 0.0
+        self._reset_counters()
         message = PeerState(
             request_id=0,
             job=self._job.name,

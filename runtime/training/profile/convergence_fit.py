@@ -30,10 +30,11 @@ _RANGES = np.array([6.0, 6.0, 6.0, 1.5, 3.0, 6.0, 1.0, 1.5, 3.0])
 
 def predict(model: ConvergenceModel, recordings: Sequence[Recording]) -> list[Array]:
     """Predicted loss after each recorded round of each run, [R_i], from the recorded taus alone."""
+    # [rounds, runs]. Shorter runs are padded with tau = 1, and the padding is cut off at the end.
     taus = np.ones((max(len(recording.rounds) for recording in recordings), len(recordings)))
     for column, recording in enumerate(recordings):
         taus[: len(recording.rounds), column] = [record.tau for record in recording.rounds]
-    useful_steps, excess = np.zeros((2, len(taus) + 1, len(recordings)))
+    useful_steps, excess = np.zeros((2, len(taus) + 1, len(recordings)))  # row r is the state after r rounds
     for row, of_round in enumerate(taus):
         useful_steps[row + 1], excess[row + 1] = model.apply_round(useful_steps[row], excess[row], of_round)
     losses = model.predict_loss(useful_steps[1:], excess[1:])

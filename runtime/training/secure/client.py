@@ -13,7 +13,6 @@ import msgspec
 from drlctl.runtime.messages import FitJob, KeyBook, Message, Revealed, SealedShares, Survivors
 from drlctl.runtime.protocol.events import Instruction, Received, TrainingResult
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.role import REJOIN_S
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.tasks import LocalSteps
@@ -54,7 +53,7 @@ class SecureClientRole(FederatedClient):
             return super().on_done(result, at_s)
         is_current = self._round is not None and self._round.round == result.round
         if result.message is not None:
-            if is_current or isinstance(result.message, Revealed):
+            if is_current or isinstance(result.message, Revealed):  # shares are revealed after the round has ended here
                 return self._ports.up_control(result.message)
             return []
         if is_current:
@@ -74,7 +73,5 @@ class SecureClientRole(FederatedClient):
         return [AnswerMasking(job=self._job.name, round=steps.round, message=self._round)]
 
     def _leave(self, number: int, reason: str, at_s: float) -> list[Instruction]:
-        self._last_round = number
-        self._round = None
-        self._join_at_s = at_s + REJOIN_S
+        self._end_round(number, at_s)
         return self._decline(number, reason)

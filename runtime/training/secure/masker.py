@@ -94,7 +94,7 @@ class Masker:
         `sealed`: the shares that the other clients have sent to this one. The payload is int32 with the bits of uint32.
         """
         values, rest = np.split(update.astype(np.float64) * self._weight, [update.size - num_statistics])
-        digits = []
+        digits = []  # one array [num_statistics] for each place, from the highest down
         for place in PLACES:
             digits.append(np.trunc(rest / place) * UNIT)
             rest = np.fmod(rest, place)

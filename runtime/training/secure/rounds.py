@@ -61,8 +61,8 @@ class SecureRounds(Rounds):
     def on_declined(self, declined: Declined, at_s: float) -> list[Instruction]:
         """A client will not send an update or shares."""
         out = super().on_declined(declined, at_s)
-        current = self.exchange is not None and self._open is not None and declined.round == self._open.state.config.round
-        if current and self.exchange is not None:
+        is_current = self._open is not None and declined.round == self._open.state.config.round
+        if is_current and self.exchange is not None:
             return [*out, *self.exchange.give_up_on(declined.client, at_s)]
         return out
 

@@ -95,7 +95,6 @@ class SecureServer(FederatedServer):
         assert self._secure_rounds.exchange is not None
         cost = self._secure_rounds.exchange.get_cost()
         by_wan = self._job.root == "cloud"
-        up, down = ((uplink + added, wan + added if by_wan else 0) for (uplink, wan), added in (
-            (record.up_bytes, cost.up_bytes), (record.down_bytes, cost.down_bytes)
-        ))  # fmt: skip
+        up = (record.up_bytes[0] + cost.up_bytes, record.up_bytes[1] + cost.up_bytes if by_wan else 0)
+        down = (record.down_bytes[0] + cost.down_bytes, record.down_bytes[1] + cost.down_bytes if by_wan else 0)
         return msgspec.structs.replace(record, masking=cost, up_bytes=up, down_bytes=down)

@@ -72,7 +72,7 @@ class SplitClient(RoleBase):
             return []
         if not isinstance(message, SplitStep):
             return []
-        ack = self._ports.acknowledge(event) if message.leg != "done" else []
+        ack = self._ports.acknowledge(event) if message.leg != "done" else []  # `done` has no payload
         return [*ack, *self._on_leg(message, event.payload, event.at_s)]
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
@@ -143,14 +143,14 @@ class SplitClient(RoleBase):
         if message.leg == "part":
             if current is not None and (current.round, current.heard.leg) == (message.round, "part"):
                 return []  # a repeated message at the start of the round
-            self._current = current = _ClientRound(round=message.round, tau=message.tau, began_at_s=at_s, heard=message, heard_at_s=at_s)
+            self._current = _ClientRound(round=message.round, tau=message.tau, began_at_s=at_s, heard=message, heard_at_s=at_s)
             return [self._make_task(message, payload)]
         if current is None or current.sent is None or not _follows(message, current.sent, self._job.labels_stay):
             return []
         current.transfer_s += max(0.0, at_s - current.sent_at_s - message.dwell_s)
         if message.leg == "done":
             self._current = None
-            self._num_rounds = self._num_rounds + 1
+            self._num_rounds += 1
             self._join_at_s = at_s + REJOIN_S
             return []
         current.heard = message
@@ -178,8 +178,8 @@ class SplitClient(RoleBase):
         if sent is None:
             return []
         current.sent_at_s = at_s
-        current.sent_bytes = current.sent_bytes + sent.num_bytes
-        current.sending_s = current.sending_s + sent.sending_s
+        current.sent_bytes += sent.num_bytes
+        current.sending_s += sent.sending_s
         return [sent.send]
 
     def _give_up(self, current: _ClientRound, reason: str, at_s: float) -> list[Instruction]:

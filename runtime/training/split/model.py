@@ -57,6 +57,7 @@ class ServerModel(nn.Module):
     def forward(self, x: torch.Tensor, *early: torch.Tensor) -> Tensors:
         """Output of `ClientModel` -> logits [N, num_classes] of all exits"""
         logits = [*early]
+        # `number` counts the stages that are done. The first pass runs none: after a cut behind the last stage, only a head is left.
         for number in range(self._cut, self._cut + len(self.stages) + 1):
             if number > self._cut:
                 x = self.stages[number - self._cut - 1](x)

@@ -68,7 +68,7 @@ class SplitSession:
 
     def react(self, message: SplitStep, at_s: float, num_bytes: int) -> Reaction:
         """Whether to compute an answer to a message, repeat the last answer, or ignore it."""
-        self.up_bytes = self.up_bytes + num_bytes
+        self.up_bytes += num_bytes
         self.alive_at_s = at_s
         came: tuple[int, Leg] = (message.step, message.leg)
         if came == self.heard:
@@ -171,15 +171,17 @@ class SplitServerRole(RoleBase):
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
         """Send the computed answer."""
-        session = self._sessions.get(result.client) if isinstance(result, SplitDone) else None
-        if not isinstance(result, SplitDone) or session is None or not session.answers(result):
+        if not isinstance(result, SplitDone):
+            return []
+        session = self._sessions.get(result.client)
+        if session is None or not session.answers(result):
             return []
         if result.answer is None:
             return self._fail(result.client, result.error)
         session.advance(result, at_s)
         if result.answer == "update":
             return self._finish(result, session, at_s)
-        if result.answer == "weights":
+        if result.answer == "weights":  # never an answer; this tells mypy that the rest are legs
             return []
         return self._reply(result.client, session, result.step, result.answer, result.payload, at_s)
 
@@ -247,7 +249,7 @@ class SplitServerRole(RoleBase):
         match session.react(message, event.at_s, event.num_bytes):
             case "compute":
                 if message.leg == "activations" and not self._job.labels_stay and event.payload.frames:
-                    session.label_bytes += memoryview(event.payload.frames[-1]).nbytes
+                    session.label_bytes += memoryview(event.payload.frames[-1]).nbytes  # the labels are the last tensor
                 return [self._make_task(message.client, session.round, message.step, message.leg, event.payload)]
             case "again":
                 return self._send_reply(message.client, session, event.at_s)

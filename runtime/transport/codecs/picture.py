@@ -51,7 +51,7 @@ class PictureCodec:
     def decode(self, header: TensorHeader, frame: Content, spec: TensorSpec) -> np.ndarray:
         """The picture, enlarged to the size in `spec` if it was sent smaller."""
         if isinstance(header.parameters, AsIs):
-            get_parameters(header, AsIs)
+            get_parameters(header, AsIs)  # refuses a compressed frame
             return read_raw(frame, spec)
         get_parameters(header, Encoded)
         if not is_picture(spec.shape, spec.dtype):

@@ -32,6 +32,7 @@ def write_mask(mask: np.ndarray) -> bytes:
         return b""
     width = _choose_low_bits(indices.size, mask.size)
     gaps = np.diff(indices, prepend=-1) - 1
+    # [k]: the position of the one that ends each upper part. These parts follow the k * width low bits.
     ends = indices.size * width + np.cumsum((gaps >> width) + 1) - 1
     bits = np.zeros(int(ends[-1]) + 1, dtype=np.uint8)
     bits[ends] = 1
@@ -49,7 +50,7 @@ def read_mask(code: Frame, num_kept: int, num_elements: int) -> np.ndarray:
     bits = np.unpackbits(np.frombuffer(code, dtype=np.uint8), bitorder="little")
     low_parts = bits[: num_kept * width]
     upper = bits[num_kept * width :]
-    ends = np.flatnonzero(upper)
+    ends = np.flatnonzero(upper)  # [k]; the number of zeros before each one is the upper part of a gap
     if ends.size != num_kept or low_parts.size != num_kept * width:
         raise MalformedMessage(f"expected {num_kept} of {num_elements} indices, got {ends.size} in {len(code)} bytes")
     num_bits = num_kept * width + (int(ends[-1]) + 1 if num_kept else 0)

@@ -80,10 +80,10 @@ def _draw_bars(data: PlotData, styles: dict[str, dict[str, Any]]) -> Figure | No
                 for shares in decisions.values()
             ]
         )
-        if part.any():
-            axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0, label=key, **style)
-            axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0.4, color="none", edgecolor=palette.SOFT)
-            start += part
+        axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0, label=key, **style)
+        # A hatch has the colour of its bar's edge, so the outline is a second bar.
+        axes.barh(range(len(decisions)), part, left=start, height=0.7, linewidth=0.4, color="none", edgecolor=palette.SOFT)
+        start += part
     axes.set_xlim(0, 100)
     add_legend_below(figure, *axes.get_legend_handles_labels())
     return figure
