@@ -42,8 +42,8 @@ def replay_arrival_times(path: str, seed: int, rate_per_s: float, count: int, de
 
 def find_burst_gap(path: str) -> float:
     """The mean gap in the file's heaviest burst, divided by the mean of all its gaps.  Raises like `replay_arrival_times`."""
-    sums = (np.convolve(gaps, np.ones(BURST_REQUESTS), "valid").min() for gaps in _read_relative_gaps(path))
-    return float(min(sums)) / BURST_REQUESTS
+    window = np.ones(BURST_REQUESTS)
+    return float(min(np.convolve(gaps, window, "valid").min() / min(len(gaps), BURST_REQUESTS) for gaps in _read_relative_gaps(path)))
 
 
 @lru_cache(maxsize=4)

@@ -19,6 +19,7 @@ from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.messages.goals import NO_GOALS, Goals
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.training.access import check_files, list_allowed_names
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
@@ -202,6 +203,11 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         share = min(self.workload.num_requests / compute_mean_rate_per_s(self.workload) / goals.period_s, 1.0)
         budgets = {name: share * limit for name in ("traffic_bytes", "energy_joules") if (limit := getattr(goals, name))}
         return msgspec.structs.replace(goals, period_s=share * goals.period_s, **budgets)
+
+    @property
+    def episode_limits(self) -> RequestLimits:
+        """The limits of a device during an episode."""
+        return RequestLimits(max_similarity=self.workload.max_similarity, allowance=self.allowance, goals=self.episode_goals)
 
     @property
     def num_devices(self) -> int:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Annotated
 
 from drlctl.runtime.messages.goals import GoalName, Goals, GoalState, GoalView
+from drlctl.runtime.messages.telemetry import MAX_PRICE
 
 NUM_SLOTS = 30
 """Parts of a period, such as the days of a month."""
@@ -218,7 +219,7 @@ def compute_prices(accounts: Accounts) -> tuple[float, float, float]:
     per_byte = BYTE_PRICE * (BYTE_RANGE ** measure_debt(accounts.traffic) - 1)
     per_request = miss_factor * (JOULE_RANGE ** measure_debt(accounts.energy) - 1) / JOULE_RANGE
     per_joule = per_request / accounts.request_joules if accounts.request_joules > LEAST_JOULES else 0.0
-    return miss_factor - 1, per_byte, per_joule
+    return miss_factor - 1, per_byte, min(per_joule, MAX_PRICE)
 
 
 def compute_pause_s(accounts: Accounts, num_bytes: float) -> float:

@@ -39,8 +39,9 @@ def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
 
 
 def _drop_retired(data: dict[str, Any]) -> dict[str, Any]:
+    """The data without keys of removed features. The `arguments` of a network are the user's own, so they stay whole."""
     kept = {key: value for key, value in data.items() if not _is_retired(key, value)}
-    return {key: _drop_retired(value) if isinstance(value, dict) else value for key, value in kept.items()}
+    return {key: _drop_retired(value) if isinstance(value, dict) and key != "arguments" else value for key, value in kept.items()}
 
 
 def _is_retired(key: str, value: object) -> bool:

@@ -123,7 +123,7 @@ def command(
     from drlctl.workflows.jobs import fitting, machines
 
     given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
-    refuse_between(given, settings or ())
+    refuse_between(given)
     if release and not build:
         raise typer.BadParameter("it needs a new version; leave out --no-build", param_hint="--release")
     site = site or find_site_dir()

@@ -181,7 +181,7 @@ def _refuse_without_effect(settings: Sequence[str], job: FitJob) -> None:
             )
 
 
-def refuse_between(given: Collection[str], settings: Sequence[str]) -> None:
+def refuse_between(given: Collection[str]) -> None:
     """Raise a usage error for options that exclude each other.  `given`: the command's parameters that were on the command line."""
     if "resume" in given:
         refuse_beside(

@@ -152,6 +152,8 @@ def _subtract_report(now: StatusReport, before: StatusReport | None) -> StatusRe
     """A node's report with only the requests that have ended since `before`; with all of them if it has restarted since then."""
     if before is None or before.pid != now.pid:
         return now
+    if now.counters.get("results", 0) < before.counters.get("results", 0):  # a node that restarts itself keeps its process id
+        return now
     # A count with `num_requests=0` serves as the key of its kind of decision.
     counted = {msgspec.structs.replace(one, num_requests=0): one.num_requests for one in before.decisions}
     decisions = [

@@ -107,6 +107,9 @@ class _Samples:
 
     @property
     def last_ratio(self) -> float:
+        """Measured over expected time of the last sample; infinite if a change of speed has just cleared the samples."""
+        if not self._samples:
+            return math.inf
         return self._samples[-1][0]
 
     def median(self) -> Times | None:

@@ -47,7 +47,6 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames
@@ -440,7 +439,7 @@ def launch_live(
         *model_dirs,
         entry=entry,
         cost_model=cost_model,
-        limits=RequestLimits(max_similarity=scenario.workload.max_similarity, allowance=scenario.allowance, goals=scenario.episode_goals),
+        limits=scenario.episode_limits,
         num_devices=scenario.num_devices,
         training=build_job_access(scenario),
     )

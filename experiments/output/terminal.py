@@ -105,7 +105,7 @@ def _measure_widths(grid: Grid, *, whole_titles: bool) -> list[int]:
     for column, title in enumerate(grid.header):
         longest = max(map(len, grid.get_column(column)), default=1)
         words = [title] if whole_titles else title.split()
-        widths.append(max(min(longest, PROSE_CHARS) if title == grid.prose else longest, *map(len, words)))
+        widths.append(max(1, min(longest, PROSE_CHARS) if title == grid.prose else longest, *map(len, words)))
     return widths
 
 

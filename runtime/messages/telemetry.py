@@ -17,7 +17,8 @@ from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, 
 MAX_MEASURED_VARIANTS = 16
 NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
 """The defaults of `Observation.contention` (edge, wan, cloud) and of `Observation.prices` (miss, byte, joule)."""
-Price = Annotated[float, msgspec.Meta(ge=0.0, le=1e6)]
+MAX_PRICE = 1e6
+Price = Annotated[float, msgspec.Meta(ge=0.0, le=MAX_PRICE)]
 MAX_SLOWDOWN = 1e5
 Slowdown = Annotated[float, msgspec.Meta(ge=1 / MAX_SLOWDOWN, le=MAX_SLOWDOWN)]
 """A time divided by its reference time, which was measured on the host that built the model."""

@@ -56,7 +56,7 @@ class Provision:
                 fetch_file(session, file, self.store)
         key = f"{manifest.model}@{manifest.version}"
         if (engine := self.engines.get(key)) is not None:
-            return ModelCopied(key=key, manifest=engine.manifest), engine
+            return ModelCopied(key=key, manifest=manifest), engine  # this manifest may have newer measurements than the engine's
         engine = self._load(StoredModel(manifest, self.store), is_hurried=is_hurried)
         if manifest.pictures is not None:
             load_formats()

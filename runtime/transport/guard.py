@@ -123,7 +123,8 @@ class ConnectionGuard:
         self._trusts_all = False
         if len(self._connections) > self._max_connections:
             self.check()
-            silent = min(self._connections, key=self._rank_silence)
+            known = self._connections.copy()  # the router's thread may close one meanwhile
+            silent = min(known, key=lambda each: (known[each].is_trusted, known[each].heard_at_s))  # strangers go first
             log.warning("closed a silent connection, because more than %d are open", self._max_connections)
             self._close(silent)
             self.displaced_at_s = time.monotonic()
@@ -237,10 +238,6 @@ class ConnectionGuard:
         if self._trusts_all:
             return TRUSTED_CHECK_S
         return CHECK_S
-
-    def _rank_silence(self, fd: int) -> tuple[bool, float]:
-        """Sort key for connections: strangers first, then by the time of the last message."""
-        return self._connections[fd].is_trusted, self._connections[fd].heard_at_s
 
     def _close(self, fd: int) -> None:
         """Close a connection. libzmq's events arrive late, so the descriptor may belong to another connection or listener by now."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from drlctl.envs.arrivals import find_burst_gap
 from drlctl.envs.workload import WorkloadConfig, draw_requests
 from drlctl.runtime.errors import InvalidConfig
 
@@ -30,3 +31,9 @@ def test_a_broken_file_is_refused(tmp_path: Path, text: str | None, message: str
         (tmp_path / "times.csv").write_text(text)
     with pytest.raises(InvalidConfig, match=message):
         draw_requests(WorkloadConfig(arrivals=str(tmp_path / "times.csv")), 1, 10)
+
+
+@pytest.mark.parametrize("num_requests", [20, 100])
+def test_even_arrivals_have_no_burst(tmp_path: Path, num_requests: int) -> None:
+    (tmp_path / "times.csv").write_text("\n".join(map(str, range(num_requests))))
+    assert find_burst_gap(str(tmp_path / "times.csv")) == pytest.approx(1)

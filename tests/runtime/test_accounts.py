@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from drlctl.runtime import accounts
 from drlctl.runtime.messages.goals import Goals, GoalView
+from drlctl.runtime.messages.telemetry import Price
 from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
 
 
@@ -121,3 +122,9 @@ def test_a_time_without_a_budget_saves_nothing_up() -> None:
 )
 def test_a_goal_says_what_it_costs(view: GoalView, text: str) -> None:
     assert view.describe() == text
+
+
+def test_the_price_of_a_tiny_energy_fits_into_a_message() -> None:
+    balance = open_accounts(energy_joules=1e-7)
+    accounts.charge_energy(balance, 1e-7, True)
+    assert msgspec.convert(accounts.compute_prices(balance)[2], Price) > 0

@@ -180,14 +180,18 @@ class EventSim:
         """[n] 1 if the answer is wrong, or its expected error; 0 without an answer.
 
         Reused answers have no expected error, because the decision that computed them is unknown.
+        Nor has a fallback that is not among the backups, such as the unsure answer of a late cascade.
         """
         wrong = np.array([float(one.correct is False and one.status == "ok") for _, one in found])
-        computed = [n for n, (_, one) in enumerate(found) if one.status == "ok" and one.reused == "no"]
+        computed = [n for n, (_, one) in enumerate(found) if one.status == "ok" and one.reused == "no" and self._is_listed(one)]
         if self._expected_error and computed:
             actions = np.array([self._find_action(*found[n]) for n in computed])
             examples = np.array([self._episodes[env].requests.example[one.request_id] for env, one in (found[n] for n in computed)])
             wrong[computed] = self._answers.get_errors(self._answers.find_exit_paths(actions, examples), examples)
         return wrong
+
+    def _is_listed(self, outcome: Outcome) -> bool:
+        return outcome.decided_by != "fallback" or outcome.decision in self._backups
 
     def _find_action(self, env: int, outcome: Outcome) -> int:
         """Index of the decision that produced the answer.  The device's backup decisions are numbered after the actions."""

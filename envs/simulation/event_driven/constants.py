@@ -54,14 +54,7 @@ class SimulationConstants:
     def _set_nodes(self, scenario: Scenario) -> None:
         """Use a scenario whose links are all emulated.  Its devices wait for every decision."""
         self.topology = msgspec.structs.replace(scenario.topology, decision_budget_s=sys.float_info.max)
-        device = NodeConfig(
-            name="device",
-            tier="device",
-            topology=self.topology,
-            max_similarity=scenario.workload.max_similarity,
-            allowance=scenario.allowance,
-            goals=scenario.episode_goals,
-        )
+        device = NodeConfig(name="device", tier="device", topology=self.topology, limits=scenario.episode_limits)
         self.configs = make_node_configs(device, self.topology.num_devices)
         if not self.profile.has_cloud:
             below = [config for config in self.configs if config.tier != "cloud"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -85,7 +86,12 @@ def robust(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Modu
     network = copy.deepcopy(trained.network)
     with use_seed(trained.fit.seed):
         train_network(
-            network, trained.train, _make_tuning_spec(trained.fit), exit_weights=trained.exit_weights, distort=recompress, progress=progress
+            network,
+            trained.train,
+            _make_tuning_spec(trained.fit),
+            exit_weights=trained.exit_weights,
+            distort=partial(recompress, torch.Generator().manual_seed(trained.fit.seed)),
+            progress=progress,
         )
     return network
 
@@ -104,9 +110,12 @@ CODECS = ("identity", "webp1", "webp1", "webp5", "webp30", "jpeg10", "jpeg20", "
 """Codecs for the training of a robust variant.  All entries are equally likely.  Most have a low quality, because that is harder."""
 
 
-def recompress(images: torch.Tensor) -> torch.Tensor:
-    """Encode and decode each picture, uint8 [N, C, H, W], with a codec out of CODECS.  torch's random generator chooses it."""
-    chosen = torch.randint(len(CODECS), (len(images),)).tolist()
+def recompress(generator: torch.Generator, images: torch.Tensor) -> torch.Tensor:
+    """Encode and decode each picture, uint8 [N, C, H, W], with a codec out of CODECS.
+
+    The generator chooses the codec.  It must not be torch's global one, because the training draws from that in another thread.
+    """
+    chosen = torch.randint(len(CODECS), (len(images),), generator=generator).tolist()
     decoded = [unpack(pack([image[None]], CODECS[number])).tensors[0] for image, number in zip(images.numpy(), chosen, strict=True)]
     return torch.from_numpy(np.concatenate(decoded))
 

@@ -28,7 +28,7 @@ class TableConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Column -> value. Only rows with these values are read."""
     columns: dict[str, str] = {}
     """Column of the documented form -> its text in another form, such as `"{latency_ms}"`. Braces name a column; the rest is constant."""
-    scale: dict[str, float] = {}
+    scale: dict[str, Annotated[float, msgspec.Meta(gt=0)]] = {}
     """Column of the documented form -> factor to its unit: `seconds = 0.001` for milliseconds."""
     first_block: int = 1
     """Number of the first block in the table."""

@@ -114,7 +114,8 @@ def _read_measurement(row: CsvRow, templates: dict[str, str], config: TableConfi
     if tier is None and not is_input:
         return None
     numbers = {
-        name: to_number(text, row.place, name, most=1 if name in SHARES else math.inf) * config.scale.get(name, 1.0)
+        name: to_number(text, row.place, name, most=1 / config.scale.get(name, 1.0) if name in SHARES else math.inf)
+        * config.scale.get(name, 1.0)
         for name, text in filled.items()
         if name in ("seconds", "bytes", "joules", *SHARES) and text
     }

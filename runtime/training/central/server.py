@@ -147,13 +147,16 @@ class CentralServer(RoleBase):
     def _advance(self, at_s: float) -> list[Instruction]:
         quorum = max(1, math.ceil(self._job.quorum_fraction * len(self._expected)))
         begins = self._progress.try_to_begin(self._list_complete(), len(self._expected), quorum, at_s, having="uploaded all examples")
-        return [self._begin_round()] if begins else []
+        return self._begin_round() if begins else []
 
-    def _begin_round(self) -> Instruction:
+    def _begin_round(self) -> list[Instruction]:
         self._attempt += 1
         self._tau = self._progress.choose_tau(otherwise=self._tau)
         self._round_clients = self._list_complete()
-        return CentralSteps(
+        if not self._round_clients:
+            self._progress.fail("all clients have restarted with other examples; start the job again")
+            return []
+        steps = CentralSteps(
             job=self._job.name,
             round=self._attempt,
             tau=self._tau,
@@ -161,6 +164,7 @@ class CentralServer(RoleBase):
             clients=self._round_clients,
             evaluate=self._progress.next_is_evaluated,
         )
+        return [steps]
 
     def _on_steps(self, done: CentralDone, at_s: float) -> list[Instruction]:
         if not self._round_clients or done.round != self._attempt:
@@ -175,11 +179,11 @@ class CentralServer(RoleBase):
         if self._progress.is_over:
             self._round_clients = ()
             return [save]
-        return [save, self._begin_round()]
+        return [save, *self._begin_round()]
 
     def _retry(self, reason: str) -> list[Instruction]:
         if self._progress.try_again(reason):
-            return [self._begin_round()]
+            return self._begin_round()
         self._round_clients = ()
         return []
 

@@ -33,6 +33,7 @@ from drlctl.runtime.transport.retry import RetransmissionTimer
 class _RoundStates:
     """The states of all peers in one round."""
 
+    number: int
     first_at_s: float
     """Arrival of the round's first report. The round's deadline counts from it."""
     states: dict[str, PeerState] = field(default_factory=dict)
@@ -65,7 +66,7 @@ class GossipObserver(RoleBase):
         self._assessing: _RoundStates | None = None
         """The round that the training thread is evaluating."""
         self._next_round = min(job.evaluate_every, job.rounds)
-        """The next round that gets a record."""
+        """The first round that may still get a record."""
         self._received_bytes = self._sent_bytes = 0
         """Bytes of gossip received from peers, and of weights sent to them, since the last record."""
 
@@ -93,7 +94,7 @@ class GossipObserver(RoleBase):
         self._assessing = None
         self._progress.add(self._make_record(received, result, at_s))
         self._received_bytes = self._sent_bytes = 0
-        self._next_round = min(self._next_round + self._job.evaluate_every, self._job.rounds)
+        self._next_round = min(received.number + self._job.evaluate_every, self._job.rounds)
         return self._assess(at_s)
 
     def tick(self, at_s: float) -> list[Instruction]:
@@ -181,7 +182,7 @@ class GossipObserver(RoleBase):
         if self._progress.phase != "training":
             return ack
         self._timers.pop(state.client, None)
-        received = self._rounds.setdefault(state.round, _RoundStates(event.at_s))
+        received = self._rounds.setdefault(state.round, _RoundStates(state.round, event.at_s))
         if vector is None or not has_sound_metrics(state.metrics):
             received.unreadable.add(state.client)
             self._failed.add(state.client)
@@ -198,12 +199,11 @@ class GossipObserver(RoleBase):
         return [*ack, *self._assess(event.at_s)]
 
     def _find_assessable(self) -> _RoundStates | None:
-        """The reports of the next round, if one of them is valid and an assessment may begin now."""
-        received = self._rounds.get(self._next_round)
-        may_begin = self._progress.phase == "training" and self._assessing is None
-        if may_begin and received is not None and received.states:
-            return received
-        return None
+        """The earliest round with a valid report, if an assessment may begin now. A round whose reports were all lost is skipped."""
+        if self._progress.phase != "training" or self._assessing is not None:
+            return None
+        reported = [each for each in self._rounds.values() if each.states and self._next_round <= each.number <= self._job.rounds]
+        return min(reported, key=lambda each: each.number, default=None)
 
     def _assess(self, at_s: float) -> list[Instruction]:
         """Measure the next round once all peers have reported it, or its deadline has passed."""
@@ -215,8 +215,8 @@ class GossipObserver(RoleBase):
             return []
         # A peer that failed in another round has stopped. Without a valid report, it counts as unreadable in this record too.
         received.unreadable |= self._failed.difference(received.states)
-        self._assessing = self._rounds.pop(self._next_round)
-        self._rounds = {number: other for number, other in self._rounds.items() if number > self._next_round}
+        self._assessing = self._rounds.pop(received.number)
+        self._rounds = {number: other for number, other in self._rounds.items() if number > received.number}
         states = tuple(GossipState(weight=state.weight, vector=received.vectors[name]) for name, state in sorted(received.states.items()))
         return [Assess(job=self._job.name, states=states)]
 
@@ -231,7 +231,7 @@ class GossipObserver(RoleBase):
 
         refused = {"dropped": round(sum_metric("dropped")), "unreadable": len(received.unreadable)}
         return RoundRecord(
-            round=self._next_round,
+            round=received.number,
             tau=self._job.tau.tau,
             at_s=self._progress.compute_elapsed_s(at_s),
             clients=tuple(sorted(received.states)),

@@ -23,6 +23,7 @@ from drlctl.runtime.training.common.role import RoleBase
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.gossip.sum_weight import GossipState, can_send, pick_random_peer, pick_ring_peer, send_half, start_gossip
 from drlctl.runtime.training.gossip.tasks import GossipDone, GossipSteps
+from drlctl.runtime.transport.codecs.payload import Payload
 
 MAX_WAITING = 64
 """Messages queued for averaging. Beyond this, a slow peer drops the oldest ones, which loses weight and is counted."""
@@ -44,6 +45,9 @@ class GossipPeer(RoleBase):
         self._round = 0
         self._reports: set[int] = set()
         """Ids of transfers to the observer."""
+        self._last_report: tuple[PeerState, Payload] | None = None
+        """The report with which this peer has stopped. It is repeated, because the job could not end if those of all peers were lost."""
+        self._repeat_at_s = math.inf
         self._reset_counters()
 
     def _reset_counters(self) -> None:
@@ -83,7 +87,9 @@ class GossipPeer(RoleBase):
         return out
 
     def tick(self, at_s: float) -> list[Instruction]:
-        """Send a Join until the initial weights arrive."""
+        """Send a Join until the initial weights arrive, and repeat the last report."""
+        if self._last_report is not None and at_s >= self._repeat_at_s:
+            return self._send_report(*self._last_report, at_s)
         return self._join(self._num_examples, at_s)
 
     def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
@@ -93,8 +99,8 @@ class GossipPeer(RoleBase):
 
     @property
     def next_tick_at_s(self) -> float:
-        """Time of the next Join; infinite once training has begun."""
-        return self._join_at_s
+        """Time of the next Join or repeated report."""
+        return min(self._join_at_s, self._repeat_at_s)
 
     def report(self, request_id: int, since_round: int) -> FitReport:
         """Progress of this peer."""
@@ -175,7 +181,15 @@ class GossipPeer(RoleBase):
             num_examples=self._num_examples,
             metrics=metrics,
         )
-        sent = self._ports.up(message, pack_weights([] if done.vector is None else [self._state.vector]), at_s)
+        payload = pack_weights([] if done.vector is None else [self._state.vector])
+        if done.vector is None or self._round >= self._job.rounds:
+            self._last_report = message, payload
+        return self._send_report(message, payload, at_s)
+
+    def _send_report(self, message: PeerState, payload: Payload, at_s: float) -> list[Instruction]:
+        if self._last_report is not None:
+            self._repeat_at_s = at_s + self._job.round_deadline_s
+        sent = self._ports.up(message, payload, at_s)
         if sent is None:
             return []
         self._reports.add(sent.transfer_id)

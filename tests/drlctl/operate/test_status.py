@@ -79,6 +79,8 @@ def test_recent_requests() -> None:
     assert sum(node.latencies.numbers) == 2
     restarted = build_status({"device": StatusReport(**{name: getattr(three, name) for name in three.__struct_fields__} | {"pid": 2})})
     assert subtract_status(restarted, build_status({"device": one})) == restarted
+    with_same_pid = build_status({"device": one})
+    assert subtract_status(with_same_pid, build_status({"device": three})) == with_same_pid
 
 
 @pytest.mark.long

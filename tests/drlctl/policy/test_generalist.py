@@ -14,6 +14,7 @@ from drlctl.controller.page.explanation import explain
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.policy.device_policy import RunningPolicy
+from drlctl.policy.drift import PROBE_EVERY, PROBE_S
 from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -111,6 +112,11 @@ def test_an_edge_that_gets_slower_is_drift_only_if_it_does_not_say_so(reported: 
         watch.read(report if at_s < used_s else replace(report, ended=()), at_s)
         seen |= watch.beyond
     assert seen == beyond
+
+    # A new speed clears the edge's samples, just when the unused edge is due for a probe.
+    watch.read(replace(report, ended=()), at_s + PROBE_S)
+    watch.follow((nodes[0], replace(edge, speeds=speeds(7.0))))
+    assert all(watch(observation) in watch.cost_model for _ in range(3 * PROBE_EVERY))
 
 
 @pytest.mark.parametrize(("own", "version", "cuts"), [(20.0, MANIFEST.version, (0, 3)), (20.0, "before", (0, 3)), (0.05, "", (3, 3))])

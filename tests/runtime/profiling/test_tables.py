@@ -192,3 +192,11 @@ def test_a_file_that_describes_tables(tmp_path: Path) -> None:
     (tmp_path / "net.toml").write_text('[[tables]]\nfile = "net.csv"\nmodell = "mine"\n', encoding="utf-8")
     with pytest.raises(InvalidConfig, match="did you mean 'model'"):
         load_tables(tmp_path / "net.toml")
+
+
+def test_a_share_is_checked_after_its_scale(tmp_path: Path) -> None:
+    text = "tier,block,seconds,bytes,accuracy\ndevice,1,0.2,8,{0}\nedge,1,0.02,8,{0}\n"
+    in_percent = read(tmp_path, text.format(50), input_bytes=5, scale={"accuracy": 0.01})
+    assert in_percent.variants == read(tmp_path, text.format(0.5), input_bytes=5).variants
+    with pytest.raises(InvalidTable, match="from 0 to 100"):
+        read(tmp_path, text.format(101), input_bytes=5, scale={"accuracy": 0.01})

@@ -66,4 +66,4 @@ def test_a_study_refuses_the_keys_that_it_varies(run_here: RunHere, tmp_path: Pa
 
 
 def test_a_resumed_run_takes_the_options_for_output() -> None:
-    refuse_between({"resume", "wide", "as_json"}, ())
+    refuse_between({"resume", "wide", "as_json"})

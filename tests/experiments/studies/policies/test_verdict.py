@@ -16,7 +16,7 @@ from drlctl.experiments.studies.policies.verdict import RIVALS, make_verdict_blo
 from tests.experiments.studies.policies.test_summarise import NOISE, summary_of, three_seeds
 
 
-def screen(rule_factor: float, failures: tuple[EpisodeFailure, ...] = ()) -> list[str]:
+def screen(rule_factor: float, failures: tuple[EpisodeFailure, ...] = (), in_time: float | None = 0.99) -> list[str]:
     """The lines of the verdict if the best rule costs so many times as much as the learned policy, and all others four times."""
     learned = three_seeds("learned", NOISE, simulated_latency_s=0.12, simulated_status="ok")
     rule = three_seeds("queue-price-tuned", [rule_factor * cost for cost in NOISE])
@@ -24,7 +24,7 @@ def screen(rule_factor: float, failures: tuple[EpisodeFailure, ...] = ()) -> lis
     gap = compare_sim_to_live([*learned, *rule], tabulate_arms(three_seeds("learned", [0.9 * cost for cost in NOISE]) + rule))
     summary = msgspec.structs.replace(summary_of(learned, rule, *others), sim_to_live=gap)
     stream = io.StringIO()
-    print_report(Report("", [Section("", make_verdict_blocks(summary, summary_of(learned, rule, failures=failures), 0.99))]), stream)
+    print_report(Report("", [Section("", make_verdict_blocks(summary, summary_of(learned, rule, failures=failures), in_time))]), stream)
     return stream.getvalue().splitlines()
 
 
@@ -50,3 +50,9 @@ def test_it_fits_a_screen(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_it_claims_only_what_the_intervals_show(rule_factor: float, words: str) -> None:
     """A tie and a loss are called so."""
     assert any(words in line for line in screen(rule_factor))
+
+
+@pytest.mark.parametrize("columns", ["40", "80"])
+def test_a_scenario_needs_no_goal(columns: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", columns)
+    assert "The agent wins" in " ".join(screen(1.25, in_time=None))

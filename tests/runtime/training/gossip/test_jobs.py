@@ -62,6 +62,15 @@ def test_lost_halves_and_lost_reports_do_not_stop_anybody() -> None:
     assert all(mass <= 1.0 + 1e-9 for mass in world.mass)
 
 
+@pytest.mark.parametrize(("lost", "recorded"), [(2, [1, 3]), (3, [1, 2, 3])])
+def test_a_job_ends_although_all_reports_of_a_round_are_lost(lost: int, recorded: list[int]) -> None:
+    world = flat_world(gossip_job(rounds=3, round_deadline_s=2.0))
+    world.lose = lambda source, target, message: isinstance(message, PeerState) and message.round == lost and world.now_s < 10
+    world.start()
+    report = world.run(until_s=30.0)
+    assert (report.phase, [record.round for record in report.records]) == ("done", recorded)
+
+
 def test_a_peer_that_died_is_missed_and_begins_from_the_others_mean() -> None:
     """The restarted peer continues in the current round of the others."""
     world = flat_world(gossip_job(rounds=40, round_deadline_s=1.0, local=LocalSpec(learning_rate=0.1)))
