@@ -14,7 +14,7 @@ from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.messages import DataSpec
+from drlctl.runtime.messages import DataSpec, NetworkSpec
 from drlctl.runtime.models.datasets import BUILT_IN
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
@@ -141,6 +141,10 @@ def test_retired_keys_are_read_only_with_their_feature_off(tmp_path: Path) -> No
     for setting in ("distribute=true", "neighbour.delay_s=0.1", "edge.handover.margin_s=1", "edge.model_memory_bytes=1"):
         with pytest.raises(InvalidConfig, match="unknown field"):
             load_scenario(path, settings=[f"topology.{setting}"])
+
+
+def test_an_argument_of_a_network_may_have_the_name_of_a_retired_key() -> None:
+    assert decode_config({"arguments": {"transfer": False}}, NetworkSpec, "a test").arguments == {"transfer": False}
 
 
 def test_a_scenario_says_how_its_inputs_repeat() -> None:

@@ -113,12 +113,11 @@ def _read_measurement(row: CsvRow, templates: dict[str, str], config: TableConfi
         tier = find_tier(filled["tier"], config, row.place)
     if tier is None and not is_input:
         return None
-    numbers = {
-        name: to_number(text, row.place, name, most=1 / config.scale.get(name, 1.0) if name in SHARES else math.inf)
-        * config.scale.get(name, 1.0)
-        for name, text in filled.items()
-        if name in ("seconds", "bytes", "joules", *SHARES) and text
-    }
+    numbers = {}
+    for name, text in filled.items():
+        if name in ("seconds", "bytes", "joules", *SHARES) and text:
+            scale = config.scale.get(name, 1.0)
+            numbers[name] = scale * to_number(text, row.place, name, most=1 / scale if name in SHARES else math.inf)
     if "seconds" not in numbers and not is_input:
         raise InvalidTable(f"{row.place}, column 'seconds': it is empty; only block 0, the input, has no time")
     return BlockMeasurement(

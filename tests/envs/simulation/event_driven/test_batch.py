@@ -10,7 +10,7 @@ from drlctl.envs.cost.model import list_valid_decisions
 from drlctl.envs.job_config import make_decided_tau
 from drlctl.envs.objective import compute_cost
 from drlctl.envs.observation_batch import JOB_ROW
-from drlctl.envs.scenario import Scenario
+from drlctl.envs.scenario import Scenario, override_settings
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.inference.batching import BatchingConfig
@@ -124,3 +124,17 @@ def test_a_tau_counts_only_when_it_is_due() -> None:
         loss_drop += step.loss_drop
         raw = step.raw
     assert loss_drop[0] == loss_drop[1] > 0
+
+
+@pytest.mark.slow
+def test_a_fallback_need_not_be_among_the_backups() -> None:
+    """The privacy limit forbids offloading, so the device computes the full network.  Its backups use the faster variant."""
+    profile = make_profile()
+    full = profile.variants["fp32"]
+    profile = msgspec.structs.replace(
+        profile, variants={name: msgspec.structs.replace(one, accuracy=full.accuracy) for name, one in profile.variants.items()}
+    )
+    private = override_settings(steady(1.0, 20.0, 3), ["workload.max_similarity=0"])
+    sim = EventSim(private, profile, 1, decisions=profile.list_tier_decisions("fp32")[:2], expected_error=True)
+    sim.reset([1])
+    assert sum(sim.step(np.array([1])).ended.answered.sum() for _ in range(3)) == 3
