@@ -1,7 +1,8 @@
 """Policies of the user's own, which the command line names as `module:Class`, `FILE.py:Class`, `AGENT.zip`, or by an entry point.
 
 The class, or a function, gets the same two cost models as those in `HEURISTICS`, and returns an object with `decide(observation)`.
-If it also has `reset(seed)`, that is called before each episode.  A package names its policies in the entry points `drlctl.policies`.
+If it also has `reset(seed)`, that is called before each episode.  If it has `observe(outcome)`, that gets each ended request.
+A package names its policies in the entry points `drlctl.policies`.
 """
 
 from __future__ import annotations

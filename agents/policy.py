@@ -20,7 +20,7 @@ class Policy(Protocol):
     """Decides one request at a time.
 
     Decisions come from the cost model that the policy was made with.  They use no tier that the observation marks as unreachable,
-    unless the policy is static.  After `reset(seed)` they depend only on the seed and the observations.
+    unless the policy is static.  After `reset(seed)` they depend only on the seed and on what the policy is given.
 
     A class of your own needs only `decide`.  drlctl constructs it with two CostModels: one of all valid decisions, and one of the
     catalogue, the at most 64 decisions among which learned policies choose.

@@ -112,7 +112,7 @@ def command(
     if simulated and seeds:
         raise typer.BadParameter("--simulated draws its own seeds; give --episodes", param_hint="--seeds")
     if not (simulated or site) and (episodes or ray):
-        raise typer.BadParameter("--episodes and --ray need --simulated; a live evaluation has one episode for each of --seeds")
+        raise typer.BadParameter("--episodes and --ray need --simulated or --site; a live evaluation has one episode for each of --seeds")
     if site:
         _check_site_options(profile, max(len(scenarios), len(bundles)), [] if simulated else settings or [])
     if not simulated and (len(scenarios) > 1 or len(bundles) > 1):

@@ -66,7 +66,7 @@ def as_settings(
     if seed is not None:
         values |= {"seed": seed, "data.seed": seed, "local.seed": MINIBATCH_SEEDS * seed}
     if tau:
-        values["local.epochs"] = 0
+        values["local.epochs"] = 0  # without epochs, a round has tau steps
     if tau.isdecimal() and int(tau) > 0:
         values |= {"tau.rule": "fixed", "tau.tau": int(tau), "tau.max_tau": max(100, int(tau))}
     elif tau == "adaptive":
@@ -92,9 +92,14 @@ def make_model_settings(
     return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value]
 
 
+def _read_values(settings: Sequence[str]) -> dict[str, str]:
+    """Key -> its last value, as text without quotes."""
+    return {key.strip(): value.strip('" ') for key, _, value in (setting.partition("=") for setting in settings)}
+
+
 def make_model_defaults(settings: Sequence[str]) -> list[str]:
     """Default settings for --model without a scenario: AdamW and one epoch per round, unless `settings` conflict with that."""
-    values = {key.strip(): value.strip('" ') for key, _, value in (setting.partition("=") for setting in settings)}
+    values = _read_values(settings)
     needs_sgd = values.get("fit.tau.rule") == "adaptive" or "fit.local.momentum" in values
     optimiser = values.get("fit.local.optimiser", "sgd" if needs_sgd else "adamw")
     is_averaged = values.get("fit.architecture", "federated") in {"federated", "hierarchical"}
@@ -107,6 +112,7 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
     """The scenario of a job on a site: the defaults for a model, then the site's [fit], then `settings`.
 
     `data`: the name under which the devices keep their data.  By default it is the site's `fit.data.source`, or else the model's name.
+    Last, `hand_tau_to_policy` may let the site's policy decide tau.
     """
     from msgspec.structs import replace
 
@@ -114,15 +120,18 @@ def load_site_job(site: Path, settings: Sequence[str], data: str) -> Scenario:
     from drlctl.workflows.jobs.site_job import hand_tau_to_policy
 
     refuse_beside("--set", "the machines of a site have their own places and data", find_keys_below(settings, NOT_ON_A_SITE))
-    described = read_site_scenario(site)
-    kept = read_fit_settings(site)
-    if find_keys_below(kept, ["fit.data.source"]):
-        data = data or described.fit.data.source
-    given = [*(setting for setting in kept if not find_keys_below([setting], NOT_ON_A_SITE)), *settings]
-    defaults = [f"fit.model={json.dumps(described.model)}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *make_model_defaults(given)]
-    scenario = load_job_scenario("local", [*defaults, *given, "fit.data.partition=own"])
-    job = hand_tau_to_policy(site, scenario.fit, _list_keys(given))
-    return scenario.replace_fit(replace(job, data=replace(job.data, source=data or job.model)))  # a setting could become a path
+    description = read_site_scenario(site)
+    site_settings = read_fit_settings(site)
+    usable = [setting for setting in site_settings if not find_keys_below([setting], NOT_ON_A_SITE)]
+    explicit = [*usable, *settings]
+    defaults = [f"fit.model={json.dumps(description.model)}", f"fit.round_deadline_s={OWN_DATA_DEADLINE_S}", *make_model_defaults(explicit)]
+    scenario = load_job_scenario("local", [*defaults, *explicit, "fit.data.partition=own"])
+    job = hand_tau_to_policy(site, scenario.fit, _list_keys(explicit))
+
+    # The name of the data is put in directly.  As a setting, it could be taken for a folder of this host.
+    if not data and find_keys_below(site_settings, ["fit.data.source"]):
+        data = description.fit.data.source
+    return scenario.replace_fit(replace(job, data=replace(job.data, source=data or job.model)))
 
 
 def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
@@ -134,8 +143,7 @@ def load_job_scenario(name_or_path: str, settings: Sequence[str]) -> Scenario:
     from drlctl.runtime.errors import InvalidConfig
 
     scenario = load_scenario(name_or_path)
-    # The setting has two spellings: without quotes from --set, and with them from --architecture.
-    if {"fit.architecture=split", *as_settings(architecture="split")} & set(settings) and not scenario.fit.cut:
+    if _read_values(settings).get("fit.architecture") == "split" and not scenario.fit.cut:
         first_cut = ["fit.cut=1"]
     else:
         first_cut = []

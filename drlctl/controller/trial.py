@@ -9,6 +9,10 @@ Science 2023.
 Each device has one vote (votes.py), however much it reports.  A candidate needs more than half of all votes, and fails when more than
 half are against it, or half are finally against it.  So if three of four devices agree, the fourth changes nothing.
 A device measures each model apart, and is for the candidate only if none of them is worse.
+
+A Voter stands for one device and model.  It sums the costs of both releases in `unfinished`.  After a round, `finish_pair` makes
+a pair of their means if there are enough requests, and votes once the pairs suffice.  Its `harm` watches for failures in a row.
+After such harm the device pauses: it skips the candidate's turns until the release in use has done well again.
 """
 
 from __future__ import annotations
@@ -179,7 +183,7 @@ class Trial:
         if not self._has_stopped_measuring(voter):
             return voter.vote
         if voter.vote is not None:
-            return Vote(voter.vote.is_for, voter.vote.reason)
+            return Vote(voter.vote.is_for, voter.vote.reason, is_final=True)
         if voter.num_reported >= LEFT_OUT_REQUESTS:
             return Vote(False, "it could decide too few of the requests")
         return None
@@ -213,7 +217,8 @@ def is_candidates(turn: int) -> bool:
     so that it does not keep step with a periodic load.
     """
     round_number, place = divmod(turn, ROUND_TURNS)
-    chosen = zlib.crc32(bytes(round_number // 2 % 256)) % ROUND_TURNS  # pseudo-random, and the same for two rounds
+    # The checksum of so many zero bytes is pseudo-random, and the same for two rounds.
+    chosen = zlib.crc32(bytes(round_number // 2 % 256)) % ROUND_TURNS
     return place == (chosen if round_number % 2 else ROUND_TURNS - 1 - chosen)
 
 

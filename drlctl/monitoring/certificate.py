@@ -35,7 +35,9 @@ SERVER_NAME = x509.Name.from_rfc4514_string("CN=drlctl")
 def load_certificate(keys: Path, hosts: Iterable[str], tls: ssl.SSLContext) -> None:
     """Load into `tls` the certificate of the keyring in the folder `keys`, for the names `hosts` and all addresses of this host.
 
-    An `http.pem` that drlctl has not made is used as it is.  Raises OSError if that is invalid, and InvalidConfig.
+    An `http.pem` that is a link, or has another subject than SERVER_NAME, is the owner's and is used as it is.
+    One without a readable certificate is replaced, and stays in `http.old` until the next renewal.
+    Raises OSError if TLS refuses the owner's file, and InvalidConfig.
     """
     path = keys / "http.pem"
     all_hosts = {*hosts, socket.gethostname(), *hosts_for_others(), "localhost", "127.0.0.1"}

@@ -81,7 +81,7 @@ def _find_counters() -> list[EnergyCounter]:
 def _find_packages() -> list[EnergyCounter]:
     """The RAPL counters of the processor packages.  AMD processors use the same names.
 
-    The zones of their parts (cores, memory) and of the whole platform are left out, because they would count energy twice.
+    The zones of the cores and of the whole platform would count energy twice.  The memory's energy is left out too.
     """
     zones = [file.parent for file in POWERCAP.glob("intel-rapl:*/name") if file.read_bytes().startswith(b"package")]
     return [EnergyCounter(partial(_read_number, zone / "energy_uj"), 1e-6, _read_number(zone / "max_energy_range_uj")) for zone in zones]

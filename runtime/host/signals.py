@@ -26,7 +26,7 @@ class Terminated(BaseException):
 def raise_on_signal() -> Iterator[None]:
     """Let the first signal during the block raise KeyboardInterrupt or Terminated.  Only the main thread may enter it.
 
-    A signal that the process ignores stays ignored, as SIGINT in a shell's background job.
+    Until then, a signal that the process ignores stays ignored, as SIGINT in a shell's background job.
     """
 
     def raise_once(number: int, _frame: FrameType | None) -> NoReturn:

@@ -85,7 +85,7 @@ def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress | N
 
 
 def build_task(name: str, models: Sequence[str], max_accuracy_loss: float, cache: Path | None = None) -> Path:
-    """Combine models, the smallest first, into a task of this name (runtime/models/building/combined.py).  It needs none of their files.
+    """Combine models, the smallest first, into a task of this name (building/combined.py).  The task has its own copy of them.
 
     Raises InvalidConfig for a name that is invalid or taken by one of the models, and like `ensure_model` and `write_task`.
     """

@@ -118,29 +118,32 @@ def _write_variant(folders: Sequence[Path], models: Sequence[Manifest], variant:
     """
     inputs = models[-1].inputs
     logits = (TensorSpec(shape=(1, len(models[-1].classes)), dtype="float32"),)
-    # The number of stages, and so the last cut.  Exit e is at cut e + 1, and its segments begin at the cuts 0..e + 1.
-    last = len(models)
-    unchanged = write_graph(make_passthrough(inputs), directory, f"{variant}/input.onnx", any_batch=False)
-    segments = {name_segment(start, stop): unchanged for stop in range(last) for start in range(stop)}
+    num_stages = len(models)
     infos = [model.variants.get(variant) or model.variants[model.full_variant] for model in models]
+    files = []
     for exit, (folder, model, info) in enumerate(zip(folders, models, infos, strict=True)):
-        whole = info.segments[name_segment(*model.find_largest_segment("edge"))]
+        whole = info.segments[name_segment(*model.find_largest_segment("edge"))]  # an edge can run the whole model
         graph = onnx.load_from_string(read_stored(folder, whole))
         _embed_weights(graph, load_tensors(read_stored(folder, info.weights)) if whole.weights and info.weights else {})
         _adapt(graph, model, inputs[0])
-        file = write_graph(graph, directory, f"{variant}/model{exit}.onnx", any_batch=whole.any_batch)
-        segments |= {name_segment(start, exit + 1, exit): file for start in range(exit + 2)}
-    # `file` is now the last model.  The second line replaces the loop's entry for the head of the last exit.
-    segments |= {name_segment(start, last): file for start in range(last)}
-    segments[name_segment(last, last, last - 1)] = write_graph(make_passthrough(logits), directory, f"{variant}/head.onnx", any_batch=False)
+        files.append(write_graph(graph, directory, f"{variant}/model{exit}.onnx", any_batch=whole.any_batch))
+    same_input = write_graph(make_passthrough(inputs), directory, f"{variant}/input.onnx", any_batch=False)
+    same_logits = write_graph(make_passthrough(logits), directory, f"{variant}/head.onnx", any_batch=False)
+
+    segments = {name_segment(start, stop): same_input for stop in range(num_stages) for start in range(stop)}
+    for exit, file in enumerate(files):
+        exit_cut = exit + 1
+        for start in range(exit_cut + 1):  # a segment that starts at the exit's cut is its head alone
+            segments[name_segment(start, exit_cut, exit)] = same_logits if start == num_stages else file
+    segments |= {name_segment(start, num_stages): files[-1] for start in range(num_stages)}
     differences = [info.largest_difference for info in infos if info.largest_difference is not None]
     return VariantInfo(
-        cuts=(*[inputs] * last, logits),
+        cuts=(*[inputs] * num_stages, logits),
         varying=models[-1].pictures is None and infos[-1].varying,
         segments=segments,
-        outputs=(logits,) * last,
-        stage_reference_s=(0.0,) * last,
-        head_reference_s=(0.0,) * last,
+        outputs=(logits,) * num_stages,
+        stage_reference_s=(0.0,) * num_stages,
+        head_reference_s=(0.0,) * num_stages,
         accuracy={},
         largest_difference=max(differences, default=None),
         size_bytes=sum(info.size_bytes for info in infos),

@@ -1,4 +1,4 @@
-"""Run a model as the user gave it, in ONNX Runtime or PyTorch.  This untouched model is the reference for everything that nodes run."""
+"""Run an ONNX model as the user gave it.  This untouched model is the reference for everything that nodes run."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def wrap_onnx_model(model: onnx.ModelProto) -> Untouched:
             feed = {name: tensor.copy() for name, tensor in zip(inputs, tensors, strict=True)}  # some operators change their inputs
             found = dict(zip(outputs, session.run(outputs, feed), strict=True))
         except Exception as exc:  # as above
-            shapes = ", ".join(f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in zip(inputs, tensors, strict=True))
+            shapes = ", ".join(f"{name} {tensor.dtype}{list(tensor.shape)}" for name, tensor in zip(inputs, tensors, strict=False))
             raise InvalidModel(
                 f"ONNX Runtime does not run the model on {shapes}: {exc}; give real inputs with --example FILE.npz, in arrays whose"
                 " first axis counts the examples"

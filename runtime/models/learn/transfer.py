@@ -25,6 +25,7 @@ from drlctl.runtime.models.learn.export import Untraceable, export_graph, trace
 def replace_head(network: nn.Module, image: torch.Tensor, num_classes: int) -> None:
     """Replace the layer that computes the logits by an untrained one for `num_classes` classes.
 
+    That is taken to be the last registered layer with K outputs.
     Raises InvalidModel unless the network returns logits [N, K] for the image, from a linear layer or a convolution.
     """
     with torch.no_grad():
@@ -100,7 +101,8 @@ def freeze_start(network: nn.Module, image: torch.Tensor, share: float) -> None:
     for hook in hooks:
         hook.remove()
     for layer, flops in done.items():
-        for parameter in layer.parameters(recurse=False):
+        # An attention layer uses the weights of its output projection without calling that.
+        for parameter in layer.parameters(recurse=isinstance(layer, nn.MultiheadAttention)):
             parameter.requires_grad_(flops > share * counter.get_total_flops())
 
 

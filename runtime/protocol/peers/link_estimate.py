@@ -1,6 +1,8 @@
 """Estimates of a link's delay and of its rates up and down, from the times of pings, acknowledgements and answers.
 
 The delay is half the shortest recent round trip. The rate comes from many acknowledgements (runtime/transport/rate_filter.py).
+There are three round trips. `2 * delay_s` serves optimistic estimates, and `round_trip_s` the heartbeat's timeouts.
+`filter.round_trip_s` is subtracted from an acknowledgement's time, which leaves the sending time.
 
 connection.py keeps a LinkEstimate, and passes it each measurement: `on_pong` for the delay, `on_ack` for the rate up, and `on_answer`
 for the rate down. The `estimate_*_s` functions serve admission control. Those for sending are optimistic, so that doubt refuses no request.
@@ -98,6 +100,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     late_s = max(0.0, at_s - transfer.due_at_s)
     link.late_deviation_s += DEVIATION_SMOOTHING * (abs(late_s - link.late_s) - link.late_deviation_s)
     link.late_s += MEAN_SMOOTHING * (late_s - link.late_s)
+
     left_at_s = at_s - link.filter.round_trip_s
     sending_s = left_at_s - max(transfer.sent_at_s, link.busy_until_s)
     link.busy_until_s = max(left_at_s, link.busy_until_s)
@@ -110,6 +113,8 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
         link.has_dropped = link.has_dropped or sending_s > max(2 * PROBE_BYTES / link.rate_bytes_per_s, JITTER_S)
         link.last_s = max(sending_s, SHORTEST_S)
         return
+
+    # Compare the payload's time at the filter's rate before and after this sample. Before the first sample, that time is 0.
     expected_s = transfer.num_bytes * link.filter.s_per_byte
     add_sample(link.filter, float(transfer.num_bytes), sending_s, at_s)
     link.last_s = transfer.num_bytes * link.filter.s_per_byte
@@ -117,7 +122,8 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     link.has_dropped = 0 < 2 * expected_s < (sending_s if link.filter.doubted_bytes else link.last_s)
     link.rate_bytes_per_s = 1 / link.filter.s_per_byte
     link.measured_at_s = at_s
-    link.is_current = is_large or link.large_at_s == -math.inf  # else the link has had no gap for a probe
+    # After a small payload a probe is still wanted, unless the link has never carried a large one.
+    link.is_current = is_large or link.large_at_s == -math.inf
 
 
 def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
@@ -203,10 +209,11 @@ def estimate_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> flo
 
     It scales the last payload's time by the size. A round trip and the jitter in that time do not grow for a larger payload.
     """
+    # Acknowledgements are rarer on a slow link, so its measurement counts longer: up to three times CURRENT_S.
     if at_s - link.acknowledged_at_s > CURRENT_S + 2 * min(link.last_s, CURRENT_S):
         return 0.0
     share = num_bytes / link.last_bytes
-    # `growing_s` is the part of the last time that surely grows with the size. A small payload shows no such part.
+    # `growing_s` is the part of the last time that surely grows with the size. A payload of up to two probes shows none.
     if link.last_bytes > 2 * PROBE_BYTES:
         growing_s = max(0.0, link.last_s - 2 * link.delay_s - JITTER_S)
     else:
@@ -241,6 +248,7 @@ def compute_budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_byte
     """Time that the receiver has for a payload that is sent now, from its arrival until the answer must leave.
 
     The reserve for lag is small, because a receiver that gives up too early wastes the transfer.
+    It is the mean lateness, at most a fifth of the time left, and 0 without a recent acknowledgement.
     """
     left_s = max(0.0, expires_at_s - at_s - estimate_until_ack_s(link, transfers, num_bytes, at_s))
     return left_s - min(estimate_lag_s(link, left_s, at_s), link.late_s, left_s / 5)

@@ -157,3 +157,9 @@ def test_options_of_trained_networks_need_one(photographs: Path) -> None:
     """Freezing is refused for a network that is trained from scratch."""
     with pytest.raises(InvalidConfig, match="--freeze needs --weights"):
         make_spec(FACTORY, ModelOptions(data=str(photographs), freeze=0.5))
+
+
+def test_an_attention_layer_is_frozen_as_a_whole() -> None:
+    network = nn.Sequential(*(nn.TransformerEncoderLayer(8, 2, 16) for _ in range(2))).eval()
+    freeze_start(network, torch.zeros(4, 1, 8), 0.55)
+    assert [{parameter.requires_grad for parameter in block.parameters()} for block in network] == [{False}, {True}]
