@@ -1,7 +1,7 @@
 """Estimates of a link's delay and of its rates up and down, from the times of pings, acknowledgements and answers.
 
 The delay is half the shortest recent round trip. The rate comes from many acknowledgements (runtime/transport/rate_filter.py).
-There are three round trips. `2 * delay_s` serves optimistic estimates, and `round_trip_s` the heartbeat's timeouts.
+There are three round trips. `2 * delay_s` serves the estimates here. `round_trip_s` gives the deviation for the heartbeat.
 `filter.round_trip_s` is subtracted from an acknowledgement's time, which leaves the sending time.
 
 connection.py keeps a LinkEstimate, and passes it each measurement: `on_pong` for the delay, `on_ack` for the rate up, and `on_answer`
