@@ -103,7 +103,7 @@ for env in gymnasium.make("drlctl/OffloadSim-v0"), gymnasium.make_vec("drlctl/Of
     assert python("-c", code).stdout.splitlines() == ["True", "[ True  True]"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_command_line_starts(python: Python) -> None:
     assert "evaluate" in python("-m", "drlctl", "--help").stdout
     joining = "import pathlib, drlctl.operate.services, drlctl.operate.joined_node, drlctl.site.machine as machine"

@@ -184,7 +184,6 @@ def test_completion_has_all_names(tmp_path: Path, bundle_path: Path, monkeypatch
     assert complete_bundle("") == ["runs/train/bundle"]
 
 
-@pytest.mark.long
 def test_a_shell_completes_without_torch() -> None:
     """As bash asks for it."""
     asked = {"_DRLCTL_COMPLETE": "complete_bash", "COMP_WORDS": "drlctl evaluate --policy gr", "COMP_CWORD": "3"}
@@ -252,7 +251,6 @@ def test_version() -> None:
     assert re.fullmatch(r"\d+\.\d+\.\d+(\.dev0(\+g[0-9a-f]{8})?)?\n", run_cli("--version").stdout)
 
 
-@pytest.mark.long
 def test_debug_shows_where_it_happened(tmp_path: Path) -> None:
     """DRLCTL_DEBUG=1 adds the traceback to an error."""
     done = run_cli("serve", str(tmp_path / "nothing"), env={"DRLCTL_DEBUG": "1"})
@@ -288,7 +286,6 @@ def test_sigterm_ends_with_143(tmp_path: Path) -> None:
     assert stderr.decode().strip() == "ended by SIGTERM"
 
 
-@pytest.mark.long
 def test_a_reader_that_leaves_is_no_error() -> None:
     """`drlctl models list | head -1` prints no message about the closed pipe."""
     command = [sys.executable, "-m", "drlctl", "models", "list"]

@@ -176,7 +176,7 @@ def output_of(code: str, cwd: Path | None = None) -> list[str]:
     return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=cwd).stdout.splitlines()
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "order",
     [
@@ -197,7 +197,7 @@ def test_importing_drlctl_registers_and_is_light(order: str) -> None:
     assert drlctl.__version__ == importlib.metadata.version("drlctl").partition("+")[0]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_environments_are_made_in_a_project_with_folders_of_the_same_names(tmp_path: Path) -> None:
     """drlctl works in a project that has its own packages `agents` and `envs`."""
     for name in ("agents", "envs", "experiments", "runtime"):
@@ -207,7 +207,7 @@ def test_environments_are_made_in_a_project_with_folders_of_the_same_names(tmp_p
     assert output_of(code, tmp_path) == ["own agents", "own envs"]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_vectorised_environment_equals_single_ones(cost_model: CostModel) -> None:
     """The vectorised environment gives the same rewards and observations as single ones with the same seeds.
 

@@ -150,7 +150,7 @@ def test_truncated_files_are_refused(path: Path, name: str, size: int) -> None:
         load_bundle(path)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @given(garbage=st.binary(max_size=400) | st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
     lambda children: st.lists(children) | st.dictionaries(st.text(), children),
@@ -169,7 +169,7 @@ def test_garbage_manifests_are_refused(tmp_path_factory: pytest.TempPathFactory,
 _JSON = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.just([]) | st.just({})
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @given(data=st.data())
 @settings(max_examples=150)
 def test_manifests_with_one_wrong_value_are_refused(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:

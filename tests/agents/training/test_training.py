@@ -112,7 +112,7 @@ def test_training_starts_as_the_generalist(run: Run) -> None:
     assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("network", [NetworkConfig(start="rule"), NetworkConfig(hidden_size=8)])
 def test_training_can_start_as_the_queue_price(tmp_path: Path, network: NetworkConfig) -> None:
     """It does on request, and if the generalist's weights do not fit."""
@@ -126,7 +126,7 @@ def _poor_weights(**sizes: int) -> Weights:
     return Weights(shape, arrays | {"kappa": np.array(0.01, np.float32)})
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_poor_start_leaves_the_rule(tmp_path: Path, algo: Algorithm) -> None:
     """Training begins with the given weights.  They never beat the queue price, so the saved bundle decides as that rule."""
@@ -189,7 +189,7 @@ class Crash(Exception):
     """Raised in place of an interruption."""
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
     """A resumed run continues from the last checkpoint, without missing or repeated evaluations."""
@@ -209,7 +209,7 @@ def test_a_crashed_run_can_be_resumed(tmp_path: Path, algo: Algorithm) -> None:
     assert load_bundle(tmp_path / BUNDLE_NAME).manifest == result.bundle.manifest
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_checkpoint_needs_no_module_of_drlctl(run: Run, tmp_path: Path) -> None:
     """A run is resumed if its checkpoint names a module that does not exist.  A damaged checkpoint is a typed error."""
     shutil.copytree(run.folder, tmp_path, dirs_exist_ok=True)

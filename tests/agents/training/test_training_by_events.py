@@ -18,7 +18,7 @@ from tests.agents.training.test_training import SMALL_PPO
 from tests.envs.profiles import make_profile
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_ppo_trains_with_batching(tmp_path: Path) -> None:
     """PPO trains in a scenario with batching, which needs the event-driven simulator."""
     scenario = short_scenario(20)

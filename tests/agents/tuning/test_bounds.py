@@ -34,7 +34,6 @@ def test_a_single_request_gets_its_best_decision() -> None:
     np.testing.assert_allclose(bound, simulate_fixed_costs(held_out).min(axis=0))
 
 
-@pytest.mark.long
 def test_the_bound_is_below_the_rule_that_it_improves() -> None:
     """With knowledge of what comes, the clairvoyant pays less than the queue price on the same episodes."""
     scenario, profile = _short(60)

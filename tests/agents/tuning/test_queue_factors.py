@@ -22,7 +22,6 @@ def _congested(**changes: float) -> Pair:
     return Pair(replace(scenario, topology=topology, workload=workload), profile)
 
 
-@pytest.mark.long
 def test_tuned_factors_cost_less_on_other_episodes() -> None:
     """Where the edge is always busy, tuned factors cost less than greedy and than factors of 1.  Given factors are kept."""
     scenario, profile = _congested()
@@ -43,7 +42,6 @@ def test_acknowledgements_make_up_for_rare_heartbeats() -> None:
     assert costs[0] < 1.1 * costs[1]
 
 
-@pytest.mark.long
 def test_factors_far_from_the_start_are_found() -> None:
     """In `grocery-private`, the tuned rule is within 2 % of the best of a grid around the optimum."""
     scenario, profile = resolve("grocery-private", None)

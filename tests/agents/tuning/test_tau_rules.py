@@ -52,7 +52,7 @@ def test_the_search_follows_a_valley_and_tries_nothing_twice() -> None:
     assert len(tried) == len(set(tried))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_tuned_rules_are_as_good_as_their_start(monkeypatch: pytest.MonkeyPatch) -> None:
     """On the episodes of the tuning, no fixed tau beats the best one, nor the threshold.  Every rule makes the loss fall."""
     monkeypatch.setattr(tau_rules, "NUM_EPISODES", 4)

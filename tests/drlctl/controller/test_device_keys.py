@@ -65,7 +65,7 @@ def test_a_key_that_has_had_its_time_waits_for_the_next_period() -> None:
     assert not shares.is_used_up("liar", PERIOD_S)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_liar_with_a_key_and_many_connections_passes_no_bad_candidate() -> None:
     """The liar reports first and most, under the others' names, that the present policy is dear."""
     supervisor, _ = supervised()

@@ -111,7 +111,7 @@ def test_a_trial_names_the_devices_whose_requests_it_waits_for() -> None:
     assert supervisor.view.news.endswith("is on trial: 0 rounds are measured, and it needs 12 to 72; it waits for requests on camera")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(("joules", "result"), [(0.0, "accepted"), (20.0, "rolled back")])
 def test_a_trial_ends_although_the_controller_restarts_again_and_again(joules: float, result: str) -> None:
     old, new = version("old"), version("new")

@@ -12,7 +12,6 @@ from tests.drlctl.world import digest_of, released, rule_bundle, supervised, tru
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.long
 def test_a_candidate_that_fits_ends_the_drift() -> None:
     supervisor, world = supervised()
     world.slowdowns = {"edge": 15}
@@ -47,7 +46,6 @@ def test_a_candidate_does_not_pass_by_the_good_decisions_of_its_fallback(monkeyp
     assert "rolled back: its policy fails" in supervisor.view.news
 
 
-@pytest.mark.long
 def test_new_weights_are_not_judged_by_the_old_ones() -> None:
     """The owner no longer cares about energy."""
     supervisor, world = supervised()

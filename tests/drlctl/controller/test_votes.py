@@ -86,7 +86,7 @@ def test_a_candidate_needs_more_than_half_of_the_votes(votes: str, result: bool 
     assert (majority and majority.is_for) == result
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_release_that_is_as_good_is_rarely_withdrawn_and_has_a_quarter_of_the_requests() -> None:
     """One request in a hundred misses its deadline, and costs as much as 13 others."""
     devices = [Honest(failing=(0.01, 0.01)) for _ in range(50)]
@@ -111,7 +111,7 @@ def test_a_cheaper_release_is_withdrawn_if_more_requests_fail() -> None:
     assert "of its requests fail, against 0.0%" in verdict.reason
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("length_s", [1.0, 10.0])
 def test_an_outage_is_not_blamed_on_a_release(length_s: float) -> None:
     for begin_s in range(2, 12):

@@ -193,7 +193,7 @@ def test_a_cost_model_without_the_usual_members_has_a_catalogue() -> None:
     assert 1 <= len(catalogue.decisions) <= 4
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_thousands_of_decisions_are_few_enough() -> None:
     """For 1,892 decisions of a deep model, 64 members have a mean regret of at most 0.5 %."""
     profile = make_deep_profile(42)
@@ -205,7 +205,7 @@ def test_thousands_of_decisions_are_few_enough() -> None:
     assert model.num_decisions == 1892
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_exact_decisions_keep_places_beside_lossy_ones_that_seem_free() -> None:
     scenario, profile = resolve("congested", None)
     every = build_cost_model(profile, scenario)

@@ -214,7 +214,7 @@ observations = st.fixed_dictionaries(
 )
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(fields=observations)
 def test_any_valid_observation_has_features_in_the_space(fields: dict[str, Any]) -> None:

@@ -79,7 +79,7 @@ def test_without_repetitions_there_is_one_attempt() -> None:
     assert host.num_played == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_host_that_stays_busy_is_refused() -> None:
     """Calibration fails if overheads stay so large that every request would miss its deadline."""
     host = Host(BUSY)

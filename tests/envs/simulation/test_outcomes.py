@@ -112,7 +112,7 @@ def test_observations_have_all_their_numbers(system: EventSystem) -> None:
         assert again == msgspec.structs.replace(observation, route="", answer_bytes=1)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_device_that_only_encodes_is_used() -> None:
     """A device that only encodes has no compute time, but its memory is charged."""
     scenario = msgspec.structs.replace(priced(), techniques=TECHNIQUES)

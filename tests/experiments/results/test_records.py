@@ -85,7 +85,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         read_records(tmp_path / "nowhere.jsonl")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_killed_writer_leaves_a_readable_file(tmp_path: Path) -> None:
     """After a writer was killed, all lines except perhaps the last are complete."""
     path = tmp_path / "records.jsonl"

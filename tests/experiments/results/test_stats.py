@@ -68,7 +68,7 @@ def test_intervals_contain_the_truth(pool: dict[str, np.ndarray], num_seeds: int
     assert min(shares.values()) >= 0.93, shares
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_training_seeds_count() -> None:
     """With several training seeds, the interval contains the mean of all trainings, and without them it does not."""
     rng, hits, without = np.random.default_rng(0), 0, 0
@@ -87,7 +87,7 @@ def bootstrap(costs: np.ndarray, num: int, rng: np.random.Generator) -> np.ndarr
     return np.quantile((episodes @ costs * trainings).sum(axis=1), (0.025, 0.975))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_with_many_seeds_it_is_the_bootstrap_of_both_levels() -> None:
     """Both have the same width if episodes and trainings are many, and matter equally."""
     rng = np.random.default_rng(0)

@@ -216,7 +216,7 @@ def test_a_device_does_not_go_back_and_forth() -> None:
     assert network.processes[DEVICE].machine.node.counters["edge_changes"] == 2
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_every_request_is_answered_once_whatever_fails() -> None:
     """Random faults during a move. Afterwards the device uses an edge."""
     for seed in seeds(30):
@@ -230,7 +230,7 @@ def test_every_request_is_answered_once_whatever_fails() -> None:
         assert all(len(network.outcomes[number]) == 1 for number, (_, _, device) in network.sent.items() if device.alive), f"seed {seed}"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("gone", [EDGE, OTHER])
 @pytest.mark.parametrize("how", ["stop", "kill", "cut"])
 def test_no_request_fails_when_one_of_two_routes_goes(how: str, gone: str) -> None:

@@ -30,7 +30,7 @@ def failures_with_a_kill(seed: int, victim: str, deadline_s: float) -> list[tupl
     return [(network.sent[request_id][0] - killed_s, end_s - killed_s) for request_id, end_s in failed.items()]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [EDGE, CLOUD])
 def test_requests_survive_the_death_of_a_tier(victim: str) -> None:
     """Every request is answered if its deadline leaves time to notice the death and to compute elsewhere."""
@@ -38,7 +38,7 @@ def test_requests_survive_the_death_of_a_tier(victim: str) -> None:
         assert failures_with_a_kill(seed, victim, TIMEOUT_S + 0.6) == [], seed
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [EDGE, CLOUD])
 def test_only_requests_under_way_miss_a_short_deadline(victim: str) -> None:
     """They wait for the dead tier until its timeout.  Later requests avoid it at once."""

@@ -47,13 +47,13 @@ def test_the_first_signal_unwinds_the_stack(number: int, raised: type[BaseExcept
     assert signal.getsignal(number) is before
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["raise_signal(SIGINT)", STOPPED])
 def test_a_second_signal_does_not_interrupt_the_closing(tmp_path: Path, first: str) -> None:
     assert closing(tmp_path, first) == (0, "closed\n", "")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(("limit_s", "further"), [(0.01, "threading.Event().wait()"), (600.0, "raise_signal(SIGINT)")])
 def test_further_signals_end_a_process_that_does_not_finish_closing(tmp_path: Path, limit_s: float, further: str) -> None:
     assert closing(tmp_path, f"signals.CLOSING_S = {limit_s}; raise_signal(SIGINT)", further) == (143, "", "")

@@ -122,7 +122,7 @@ def test_a_torn_directory_is_not_taken(tiny_spec: ModelSpec, tiny_cache: Path, t
     assert find_model(tiny_spec.name, tmp_path) is None
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_concurrent_callers_share_one_build(tiny_spec: ModelSpec, tmp_path: Path) -> None:
     """If several processes need a model at the same time, one of them builds it."""
     finished: list[str] = []

@@ -69,7 +69,7 @@ class ServedNode:
             self.handle(event)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", ["device", "edge"])
 @given(steps=STEPS)
 def test_every_request_has_one_answer(tier: str, steps: list[tuple[object, ...]]) -> None:

@@ -135,14 +135,12 @@ def test_split_learning_of_a_model_gives_the_weights_of_fedavg(shops: dict[str, 
     np.testing.assert_allclose(split.weights, whole.weights, atol=1e-5)
 
 
-@pytest.mark.long
 def test_a_failed_job_has_the_reason_of_a_client(shops: dict[str, Path]) -> None:
     job, start = build_model_job(replace(JOB, architecture="hierarchical", max_failed_rounds=1, local=LocalSpec(learning_rate=1e30)))
     with wires(job, start=start, own=shops) as nodes:
         assert "lower the learning rate" in nodes.run().message
 
 
-@pytest.mark.long
 def test_weights_in_parts_give_the_same_result_and_are_sent_once(shops: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
     job, start = build_model_job(JOB)
     with wires(job, start=start, own=shops) as whole:

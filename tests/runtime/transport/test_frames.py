@@ -276,7 +276,7 @@ def test_garbage_is_malformed(frames: list[bytes]) -> None:
         from_frames(frames)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.sampled_from(CASES), st.data())
 def test_a_mutated_message_decodes_or_is_malformed(case: tuple[Message, list[np.ndarray]], data: st.DataObject) -> None:
@@ -483,7 +483,7 @@ def test_an_empty_tensor_of_an_impossible_shape_is_malformed() -> None:
         from_frames(frames)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.sampled_from(sorted(set(CODECS) - {"identity"})), st.data())
 def test_a_mutated_encoded_message_decodes_or_is_malformed(codec: str, data: st.DataObject) -> None:

@@ -139,7 +139,7 @@ def test_slow_devices_get_only_small_default_taus(given: tuple[int, ...], step_s
     assert leave_out_slow_taus(JobConfig(taus=given), step_s).taus == kept
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_description_comes_between_the_defaults_and_the_options(digits_model: Path, tmp_path: Path) -> None:
     prepare_site(tmp_path, "tcp://127.0.0.1:7000", "127.0.0.1:0")
     publish(tmp_path, [digits_model], settings=["fit.local.optimiser=sgd", "fit.local.epochs=3", "fit.data.source=stock"])

@@ -23,7 +23,7 @@ def _training(timesteps: int = 128) -> Training:
     return Training(scenario=scenario, profile=make_profile(scenario), timesteps=timesteps, config=config)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_seeds_have_folders_and_a_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two seeds leave two bundles.  The next training gets another folder, and a resumed one must have the same arguments."""
     monkeypatch.setattr("drlctl.workflows.spread.count_usable_processors", lambda: 1.0)

@@ -99,7 +99,6 @@ def make_env() -> OffloadEnv:
     return OffloadEnv(EventSystem(beside, known), build_cost_model(known, beside, list_valid_decisions(profile)[:40]))
 
 
-@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_the_environment_is_gymnasium_s() -> None:
     """The environment with a job passes Gymnasium's checker, and masks cover decisions and tau."""
@@ -114,7 +113,6 @@ def test_the_environment_is_gymnasium_s() -> None:
     assert vector.action_masks().shape == (2, 40 + 3)
 
 
-@pytest.mark.long
 def test_single_and_compiled_environments_agree() -> None:
     """The single and the compiled environment give the same outcomes, losses and rewards."""
     sim, env, actions = make_sim(VectorSim), make_env(), np.random.default_rng(1).integers([40, 3], size=(120, 2))

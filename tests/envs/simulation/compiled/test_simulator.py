@@ -120,7 +120,6 @@ def random_actions(num_decisions: int, num_requests: int = 300, num_envs: int = 
     return np.random.default_rng(0).integers(num_decisions, size=(num_requests, num_envs))
 
 
-@pytest.mark.long
 def test_a_seed_s_episode_does_not_depend_on_its_neighbours() -> None:
     """A seed's episode does not depend on the other environments."""
     scenario, profile = busy_scenario(), make_profile()
@@ -168,7 +167,6 @@ def test_the_same_seeds_give_the_same_episodes() -> None:
     assert not np.array_equal(rewards((7, 8)), first)
 
 
-@pytest.mark.long
 def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
     """The pending cost is the cost of the requests in flight if all later ones are dropped."""
     scenario, profile = with_free_results(busy_scenario()), without_overheads(make_profile())

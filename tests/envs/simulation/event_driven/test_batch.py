@@ -63,7 +63,7 @@ def test_rewards_are_the_costs_of_the_typed_system() -> None:
         assert total[env] == pytest.approx(-sum(compute_cost(scenario().objective, outcome) for outcome in outcomes))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_same_seeds_give_the_same_episodes() -> None:
     """The same seeds repeat all episodes, also later ones, and other seeds give others."""
 

@@ -121,7 +121,6 @@ def test_it_is_exact_with_codecs_and_early_exits() -> None:
     check(scenario, profile, list_valid_decisions(profile, TECHNIQUES), unlike=FUTURE)
 
 
-@pytest.mark.long
 def test_it_is_exact_with_picture_files() -> None:
     """Both simulators give the same results if inputs are picture files of different sizes, which may be encoded anew."""
     techniques = Techniques(codecs=("identity", "int8+zstd"), picture_codecs=("webp30",))
@@ -267,7 +266,6 @@ def test_both_agree_on_the_prices_of_a_crowd() -> None:
     assert costs[0] == pytest.approx(costs[1], rel=0.03)
 
 
-@pytest.mark.long
 def test_both_agree_on_varied_episodes() -> None:
     compiled, by_nodes = mean_costs(*resolve("cellular", None), num_episodes=12, varied_share=1.0)
     assert compiled == pytest.approx(by_nodes, rel=0.02)

@@ -41,7 +41,6 @@ def test_a_hit_on_the_device_takes_a_look_up_and_nothing_else() -> None:
         assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
 
 
-@pytest.mark.long
 def test_a_hit_at_the_edge_crosses_the_uplink_and_nothing_else() -> None:
     """A cache hit on the edge uses the uplink, and neither compute nor the wan."""
     scenario, profile = reusing(InputsConfig(zipf_exponent=8.0), {}, {"cache": CacheConfig()})
@@ -80,7 +79,6 @@ def test_a_skipped_frame_is_never_observed() -> None:
         assert sum(outcome.breakdown.compute_s) == sum(outcome.link_bytes) == outcome.leakage == 0
 
 
-@pytest.mark.long
 def test_without_a_stream_or_a_threshold_nothing_is_skipped() -> None:
     """The filter skips nothing without a stream or a threshold, and takes time only if it compares frames."""
     for inputs, filter_, look_s in (

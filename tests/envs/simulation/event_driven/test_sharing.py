@@ -41,7 +41,7 @@ def median_s(outcomes: list[Outcome]) -> float:
     return float(np.median([outcome.latency_s for outcome in outcomes]))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_batches_take_what_the_profile_says() -> None:
     """A batch takes the fixed part plus a time per row, and has at most `max_batch` rows."""
     load_per_s = 1.3 / alone_s()

@@ -120,7 +120,7 @@ def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> N
             assert record.simulated_latency_s == pytest.approx(record.latency_s, abs=1e-9)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_rules_for_tau_cost_alike_in_both_simulators() -> None:
     """The rules that a controller applies change tau, in the compiled simulator as in the loop of live episodes."""
     scenario, profile = problem()

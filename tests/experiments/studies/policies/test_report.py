@@ -219,7 +219,7 @@ def test_without_matplotlib_the_extra_is_named() -> None:
     assert "needs the extra report" in done.stdout
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_playing_and_summing_up_need_no_extra() -> None:
     """Evaluation imports neither matplotlib nor torch nor stable-baselines3."""
     program = (

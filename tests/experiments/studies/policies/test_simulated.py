@@ -54,7 +54,7 @@ def short() -> Pair:
     return Pair(msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=60)), profile)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["greedy", "cloud-only"])
 def test_both_simulators_give_the_same_table(short: Pair, name: str) -> None:
     """A policy has the same costs and quantities whether it decides requests together or one by one."""
@@ -81,7 +81,7 @@ class Observing(Greedy):
         self.num_outcomes += 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_all_policies_run_in_the_same_simulator() -> None:
     """Copies of greedy that the compiled simulator cannot run cost exactly as much as greedy, with the runtime's overheads."""
     scenario, profile = resolve("congested", None)
@@ -98,7 +98,7 @@ def test_all_policies_run_in_the_same_simulator() -> None:
     assert observing.num_outcomes == 30 * len(SEEDS)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_bound_follows_its_plan_in_both_simulators(short: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """Also if the compiled one runs the episodes in several groups."""
     monkeypatch.setattr("drlctl.experiments.studies.policies.simulated.NUM_TOGETHER", 2)

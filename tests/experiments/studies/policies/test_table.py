@@ -82,3 +82,8 @@ def test_a_site_that_loses_is_told_what_it_pays_more() -> None:
     )
     assert (100 - saved) * (100 + more) == pytest.approx(100 * 100, rel=0.002)
     assert low <= more <= high
+
+
+def test_only_the_lowest_cost_is_marked_as_the_best() -> None:
+    marked = {str(name): cost.best for name, cost, *_ in make_policies_grid(SUMMARY).rows}
+    assert marked == {"learned": True, "greedy": False}

@@ -23,7 +23,7 @@ def make_effect(name: str, **changes: object) -> Effect:
     return Effect(technique=name, what=f"what {name} does", off=setting, on=setting, change=change)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_it_shows_every_technique(tmp_path: Path) -> None:
     """The page has the plot and a text for every technique, and loads nothing from elsewhere."""
     scenario = Scenario(name="<calm>")

@@ -128,7 +128,6 @@ def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: boo
     return helper.make_model(graph, opset_imports=[helper.make_opsetid("", opset)], ir_version=6)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("changes", [{}, {"batch": 1}, {"channels_last": True}], ids=["any batch", "batch of one", "channels last"])
 @pytest.mark.usefixtures("_small_layers_gain_time")
 def test_onnx_files_of_other_tools(changes: dict[str, object], pictures: Path, tmp_path: Path) -> None:
@@ -187,7 +186,6 @@ def test_wrong_options_are_explained(changes: dict[str, object], error: type[Drl
         add_spec(FACTORY, options(pictures, variants=("fp32", "pruned"), **changes))
 
 
-@pytest.mark.long
 def test_classes_must_be_among_the_networks(pictures: Path, weights: str, tmp_path: Path) -> None:
     """A network with other outputs than the data has classes is refused, with the way out."""
     (pictures / "red").rename(tmp_path / "red")

@@ -143,7 +143,7 @@ def make_yes_or_no() -> nn.Module:
     return nn.Sequential(nn.Linear(3, 1), nn.Sigmoid(), nn.Flatten(0))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_sigmoid_of_a_module_is_found_and_jobs_refuse_it() -> None:
     spec = add_spec(f"{__name__}:make_yes_or_no", ModelOptions(shape=(1, 3)))
     assert (spec.answer, spec.reading.is_binary, spec.reading.scores) == (CLASS, True, "probabilities")

@@ -137,7 +137,7 @@ def test_a_network_of_transformers_is_exported_without_its_cache(gpt: Path) -> N
     assert (output.name, output.type.tensor_type.elem_type) == ("logits", onnx.TensorProto.FLOAT)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_missing_weights_are_not_left_random(gpt: Path) -> None:
     state = load_file(gpt / "model.safetensors")
     save_file({name: value.clone() for name, value in state.items() if "ln_f" not in name}, gpt / "model.safetensors")
@@ -145,7 +145,7 @@ def test_missing_weights_are_not_left_random(gpt: Path) -> None:
         network(str(gpt))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_only_networks_of_transformers_are_called(gpt: Path) -> None:
     (gpt / "config.json").write_text('{"architectures": ["pipeline"]}')
     with pytest.raises(InvalidModel, match="is no network of transformers"):

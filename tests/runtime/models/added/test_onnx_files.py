@@ -64,7 +64,7 @@ def test_converted_files_are_cut_like_others(form: str, tmp_path: Path) -> None:
     assert_like_file(engine, file, PICTURE, tolerance=1e-2 if form == "float16" else 1e-5)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ["-1,3,-1,-1", "N,3,H,W"])
 @pytest.mark.usefixtures("_small_layers_gain_time")
 def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:

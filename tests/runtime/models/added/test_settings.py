@@ -164,7 +164,7 @@ def test_an_uncertain_output_stays_a_tensor(ending: str, name: str, options: dic
     assert (manifest.answer, manifest.classes, manifest.origins["answer"]) == ("tensors", (), "not known")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_heads_are_exits_only_if_the_user_says_so(tmp_path: Path) -> None:
     """Labelled data need to know which head they are for."""
     body = f"{COLOURS}  a = MatMul(rgb, w)  first = MatMul(a, w)  b = MatMul(a, v)  c = Abs(b)  second = MatMul(c, w)"

@@ -113,7 +113,7 @@ class Branching(nn.Module):
         return ids * (2.0 if ids.shape[1] > 100 else 3.0)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_module_whose_export_is_wrong_for_long_texts_keeps_its_length(tmp_path: Path) -> None:
     spec = add_spec(f"{__name__}:Branching", ModelOptions(shape=(1, 5), dtype="int64"))
     manifest = Engine(build_spec(spec, tmp_path)).manifest

@@ -58,7 +58,7 @@ def test_more_exits_than_stages_are_allowed_make_more_stages() -> None:
     assert len(graph.exit_ends) == graph.num_stages == 10
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_what_cannot_be_staged_is_not_trained(tmp_path: Path) -> None:
     """A network that cannot be split is refused before training."""
     part, data = stripes(300, 1), tmp_path / "stripes"
@@ -71,7 +71,7 @@ def test_what_cannot_be_staged_is_not_trained(tmp_path: Path) -> None:
     assert phases == []
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_network_of_indices_is_built(tmp_path: Path) -> None:
     """A network with integer indices at a cut can be built."""
     spec = msgspec.structs.replace(SPEC, factory=f"{__name__}:Codebook", input=TensorSpec(shape=(1, 1, 6, 6), dtype="float32"))

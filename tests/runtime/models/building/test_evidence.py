@@ -133,7 +133,6 @@ def test_a_lost_rare_class_is_not_hidden_by_the_average(tmp_path: Path, break_in
     assert not any("int8" in choice for choice in list_choices(tmp_path, "goals.changed_answers=0.5"))
 
 
-@pytest.mark.long
 def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path) -> None:
     engine = add_classifier(tmp_path, [draw(seed) for seed in range(40)])
     assert "2 of 3 classes" in engine.manifest.evidence["int8"].lack
@@ -144,7 +143,6 @@ def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path
         assert {outputs[0].argmax() for outputs in answers(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")} == {number}
 
 
-@pytest.mark.long
 def test_copies_with_noise_and_other_brightness_are_no_evidence(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     originals = [draw(seed, lamp).clip(30) for seed in range(4) for lamp in (RED, BLUE, None)]
@@ -203,7 +201,6 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
     assert (evidence.bound < 0.2) == is_trusted
 
 
-@pytest.mark.long
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
     engine = add_detector(tmp_path, [draw(seed, RED) for seed in range(20)], answer="tensors")
     assert engine.manifest.evidence["int8"].lack, "a constant would give all answers of this sample"

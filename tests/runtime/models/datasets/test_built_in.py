@@ -49,7 +49,6 @@ def assert_same(got: dict[str, Examples], expected: dict[str, Examples]) -> None
             np.testing.assert_array_equal(getattr(got[name], kind), getattr(part, kind))
 
 
-@pytest.mark.long
 def test_what_is_kept_is_what_was_made(filled: Path, splits: dict[str, Examples], monkeypatch: pytest.MonkeyPatch) -> None:
     """Cached data equal the original ones, are read without scikit-learn, and depend on the seed."""
     monkeypatch.setenv("DRLCTL_CACHE", str(filled))

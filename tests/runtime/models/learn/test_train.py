@@ -91,7 +91,7 @@ class _AsList(nn.Module):
         return [self.network(x)]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_student_imitates_at_every_exit() -> None:
     """With distillation only, the student learns at both exits, even from wrong labels."""
     teacher = untrained()

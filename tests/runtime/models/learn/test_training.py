@@ -63,7 +63,7 @@ def test_enlarging_keeps_flat_areas() -> None:
     assert [sorted(set(image.ravel().tolist())) for image in enlarge(scans)] == [[255], [128], [0]]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_every_exit_learns(splits: dict[str, Examples], tiny_spec: ModelSpec) -> None:
     """After a few epochs, every exit is better than chance."""
     told: list[float] = []

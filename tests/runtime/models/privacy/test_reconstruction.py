@@ -34,7 +34,7 @@ def attack(own: np.ndarray, unseen: np.ndarray, crossing: list[np.ndarray], vict
     return nmse(unseen / 255, guesses, (own / 255).mean(axis=0))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_images_are_reconstructed_and_noise_is_not(pictures: tuple[np.ndarray, np.ndarray]) -> None:
     """The image itself is reconstructed well, and noise no better than by the mean image."""
     own, unseen = pictures
@@ -46,7 +46,7 @@ def test_images_are_reconstructed_and_noise_is_not(pictures: tuple[np.ndarray, n
     assert nothing > 0.9
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_any_shapes_of_tensors_are_taken(pictures: tuple[np.ndarray, np.ndarray]) -> None:
     """Activations can have several tensors of any shape and dtype."""
     own, unseen = (part[..., :13, :15] for part in pictures)

@@ -41,7 +41,6 @@ def test_all_but_the_first_and_the_last_are_quantised() -> None:
     assert num_quantised(export(*(convolution(CHANNELS, CHANNELS) for _ in range(3)))) == 3
 
 
-@pytest.mark.long
 def test_channels_of_very_different_size_stay_in_float() -> None:
     """A depthwise convolution that enlarges small channels needs exact inputs, so the one before it must not round its output."""
     before, depthwise, after = (
@@ -61,7 +60,6 @@ def test_channels_of_very_different_size_stay_in_float() -> None:
     assert np.abs(got - expected).mean() < 0.03 * expected.std()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("size", "expected"), [(1, 0), (5, 2)])
 def test_layers_that_gain_less_time_than_their_conversions_take_stay_in_float(size: int, expected: int) -> None:
     """A sigmoid has no integer kernel that ONNX Runtime finds here, so each layer has conversions on both sides."""

@@ -17,7 +17,7 @@ from drlctl.runtime.node.workers.speed_meter import LONGEST_PAUSE_S, SpeedMeter
 STALLED = Timing(100.0, 0.01)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_version_is_measured_when_it_appears_and_again_after_a_pause(digits_model: Path) -> None:
     engine = Engine(digits_model)
     version = engine.manifest.version
@@ -41,7 +41,7 @@ def test_a_version_is_measured_when_it_appears_and_again_after_a_pause(digits_mo
         assert meter.report_speeds(later_s, may_repeat=True) == {}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_slow_server_that_devices_need_measures_again_within_a_second(digits_model: Path) -> None:
     engine = Engine(digits_model)
     done = threading.Semaphore(0)

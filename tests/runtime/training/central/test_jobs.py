@@ -77,7 +77,6 @@ def test_a_piece_that_comes_twice_counts_once() -> None:
     assert report.records[0].raw_bytes == sum(array.nbytes for array in (pooled(job).images, pooled(job).labels))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("keeps", [True, False])
 def test_a_root_that_dies_during_the_upload_goes_on_where_it_was(tmp_path: Path, keeps: bool) -> None:
     """The server is killed after the first chunk. With a folder it requests the second one next, without a folder the first."""

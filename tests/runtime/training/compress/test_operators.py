@@ -21,7 +21,7 @@ def compressed_once(operator: Operator, vector: np.ndarray, seed: int = 0) -> np
     return operator.decode(operator.encode(vector, np.random.default_rng(seed)), vector.size)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("operator", [Qsgd(2, 16), Qsgd(4, 16), Qsgd(8, 16), RandomK(0.25)])
 def test_unbiased_operators_are_right_on_average(operator: Operator) -> None:
     """The mean of 1500 draws is within five standard errors of each element."""

@@ -109,7 +109,7 @@ def test_no_round_is_begun_beyond_a_target() -> None:
     assert (report.phase, report.round, len(rounds)) == ("done", 1, 1)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("at_s", np.arange(0.05, 1.5, 0.11).round(2).tolist())
 def test_a_root_killed_at_any_moment_ends_where_one_ends_that_was_not(tmp_path: Path, at_s: float) -> None:
     """Also between a round's weights and its record. The round is then repeated under a new number."""

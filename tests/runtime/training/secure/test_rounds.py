@@ -90,7 +90,7 @@ def test_with_its_root_at_the_edge_nothing_crosses_the_wan() -> None:
     assert min(record.up_bytes[0] - record.masking.up_bytes, record.down_bytes[0] - record.masking.down_bytes) > 4 * 12
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_root_never_holds_a_plain_update() -> None:
     """The masked updates look uniform and differ from the plain ones in every element."""
     world = play(masked_job(rounds=150))
@@ -175,7 +175,7 @@ def test_messages_that_come_twice_or_late_change_nothing() -> None:
     assert len(world.trajectory) == 3
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("at_s", [0.035, 0.075, 0.11, 0.2])
 def test_a_client_killed_in_a_round_and_started_again_takes_part_in_the_next(at_s: float) -> None:
     """During key exchange, sharing or local steps. The others finish the round without it."""

@@ -35,7 +35,6 @@ def alone(job: FitJob) -> np.ndarray:
     return flat.to_vector(network)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("labels_stay", [False, True])
 @pytest.mark.parametrize("cut", [1, 2])
 def test_one_client_learns_as_with_a_whole_network(cut: int, labels_stay: bool) -> None:
