@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost
     from drlctl.runtime.messages import Decision, Observation, Outcome
 
-__version__ = "0.2.0"
+__version__ = "0.3.0.dev0"
 
 __all__ = [
     "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
