@@ -111,11 +111,11 @@ def build_job_world(site: Path, world: Pair, config: JobConfig, progress: Progre
 
 
 def leave_out_slow_taus(config: JobConfig, step_s: float) -> JobConfig:
-    """The default taus without those that take too long to measure.  The two smallest stay, and any other list stays whole."""
+    """The default taus without those that take too long to measure.  The two smallest stay.  Only the default list is shortened."""
     taus = tuple(tau for tau in TAUS if tau in TAUS[:2] or MIN_ROUNDS * tau * step_s <= LONGEST_RUN_S)
     if config.taus != TAUS or taus == TAUS:
         return config
-    note(f"a local step takes {step_s:.2g} s, so the policy chooses among taus up to {taus[-1]}; any other job.taus stays whole")
+    note(f"a local step takes {step_s:.2g} s, so the policy chooses among taus up to {taus[-1]}; your own job.taus can have larger ones")
     return replace(config, taus=taus)
 
 
