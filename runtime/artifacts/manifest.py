@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -372,6 +373,13 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             position = end
             staying -= info.exit_shares[exit]
         return expected_s
+
+    def measure_scale(self, variant: str, cut: int, specs: Sequence[TensorSpec]) -> float:
+        """The size of a request's tensors at a cut, relative to those for which the reference times were measured."""
+        typical = self.variants[variant].cuts[cut]
+        if specs == typical or (self.is_input(cut) and self.is_file(specs)):
+            return 1.0
+        return max(1, sum(math.prod(spec.shape) for spec in specs)) / max(1, sum(math.prod(spec.shape) for spec in typical))
 
     def sum_reference_s(self, variant: str, start: int, stop: int, exit: int | None) -> float:
         """Reference seconds of a segment with its head."""

@@ -100,7 +100,7 @@ from drlctl.runtime.messages.releases import (
     RolloutView,
     TrialTurn,
 )
-from drlctl.runtime.messages.requests import Ack, Breakdown, Decided, Decision, Failure, Outcome, Refused, Result, Span, Submit, Work
+from drlctl.runtime.messages.requests import Ack, Breakdown, Cancel, Decided, Decision, Failure, Outcome, Refused, Result, Span, Submit, Work
 from drlctl.runtime.messages.secure_aggregation import (
     MASKED,
     KeyBook,
@@ -160,6 +160,7 @@ Message = (
     | Decided
     | Refused
     | Work
+    | Cancel
     | Ack
     | Result
     | Failure

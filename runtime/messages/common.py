@@ -17,8 +17,8 @@ WantsObjects = bool | Literal["all"]
 Tier = Literal["device", "edge", "cloud"]
 TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
 
-Status = Literal["ok", "deadline", "overload", "peer_lost", "bad_input", "internal"]
-"""`ok`, or the reason why a request failed."""
+Status = Literal["ok", "late", "deadline", "overload", "peer_lost", "bad_input", "internal"]
+"""`ok`: answered on time. `late`: answered after its SLO, which counts as a miss. Otherwise the reason why the request failed."""
 
 DecidedBy = Literal["policy", "controller", "fallback", "client", "nobody"]
 """`policy`: the release's policy. `controller`: the client of an episode, when asked. `client`: the decision came with the request."""

@@ -102,6 +102,8 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Name of the right class, if the client knows it. The device only compares the answer with it, and sends it nowhere."""
     wants_objects: WantsObjects = False
     """For one picture and a detector: the output is float32 [N, 6], the objects of `find_objects`, in place of the network's tensors."""
+    grace_s: NotNegative = 0.0
+    """Time from the deadline to the timeout. 0 makes the deadline hard. Otherwise it is an SLO, and a later response has status `late`."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)
@@ -111,6 +113,17 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             check_not_negative(self, "deadline_s", "waited_s")
         if len(self.stream) > MAX_NAME_CHARS:
             raise ValueError(f"Submit.stream must have at most {MAX_NAME_CHARS} characters, got {len(self.stream)}")
+
+
+class Cancel(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+    """Nobody waits for this Submit or Work any more. The receiver stops working on it, tells its upstream nodes, and does not reply."""
+
+    request_id: int
+    client: int = 0
+    """The client number of the Work; 0 for a Submit."""
+
+    def __post_init__(self) -> None:
+        check_request_id(self, self.request_id)
 
 
 class Decided(msgspec.Struct, frozen=True, kw_only=True, tag=True):

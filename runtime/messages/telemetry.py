@@ -279,3 +279,5 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Expected size of a server's answer."""
     prices: tuple[Price, Price, Price] = NO_PRICES
     """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the cost of a miss (runtime/accounts.py)."""
+    input_scale: NotNegative = 1.0
+    """Size of the input relative to the model's typical one. Compute times and tensor sizes are assumed to be proportional to it."""

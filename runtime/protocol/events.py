@@ -286,6 +286,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     """Whether to return a detector's objects in place of its output tensors."""
     has_waited: bool = False
     """Whether it was queued while all workers were busy."""
+    scale: float = 1.0
+    """Size of the input relative to the typical one (`Manifest.measure_scale`). It multiplies the reference time."""
 
 
 class CancelRun(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
     CacheQuery,
+    Cancel,
     Contribution,
     Decided,
     Declined,
@@ -65,9 +66,9 @@ _EPISODES = (StartEpisode, ResumeEpisode)
 _PARTS = (TensorPart, PartTaken)
 _JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
-    "client": (Submit, Decided, *_EPISODES, StatusQuery, ManifestQuery),
+    "client": (Submit, Cancel, Decided, *_EPISODES, StatusQuery, ManifestQuery),
     "trainer": (*_JOBS, *_PARTS, StatusQuery, ManifestQuery),
-    "peer": (Work, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, OfferQuery, *_FROM_CLIENTS),
+    "peer": (Work, Cancel, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, OfferQuery, *_FROM_CLIENTS),
     "edge": (CacheQuery, OfferQuery),
     "operator": (TakeOver, DevicesQuery, OfferQuery, StatusQuery),
     "invited": (),
