@@ -17,9 +17,9 @@ def command(
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Move an edge's cache and devices to another edge.
+    """Move an edge's devices to another edge.
 
-    TARGET copies the result cache of SOURCE.  Then the devices change over, while SOURCE finishes their
+    The devices change over to TARGET, while SOURCE finishes their
     requests.  The exit code is 1 if a device stays.  To undo a move, move back.
 
     Run it on the controller's host.  The move is a release, so it lasts through restarts.
@@ -31,8 +31,7 @@ def command(
     if as_json:
         print_json(moved)
     else:
-        print_text(f"cached answers  {moved.num_answers}")
-        print_text(f"devices         {moved.num_moved} of {moved.num_moved + moved.num_staying}")
+        print_text(f"devices: {moved.num_moved} of {moved.num_moved + moved.num_staying}")
         if moved.num_staying:
             print_text(f"still on {moved.source}: {', '.join(moved.staying)}; `drlctl status --address DEVICE` says why")
         else:

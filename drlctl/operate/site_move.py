@@ -1,4 +1,4 @@
-"""`drlctl move` hands the devices and the cached answers of one edge to another edge, for example before maintenance.
+"""`drlctl move` hands the devices of one edge to another edge, for example before maintenance.
 
 move.py has the steps.  This module finds the two edges by name, and publishes the release that makes the first send its devices away.
 """
@@ -19,7 +19,7 @@ from drlctl.runtime.transport.sockets import Context
 
 
 def move_in_site(site: Path, source: str, target: str, wait_s: float, tell: Callable[[str], None]) -> Moved:
-    """Move devices and cached answers between two edges, given by name.  Raises like `move`, and InvalidInput and InvalidRelease."""
+    """Move devices between two edges, given by name.  Raises like `move`, and InvalidInput and InvalidRelease."""
     old, new = (find_edge_address(site, name) for name in (source, target))
 
     def release() -> None:

@@ -76,16 +76,12 @@ from drlctl.runtime.messages.control import (
     StatusReport,
 )
 from drlctl.runtime.messages.edges import (
-    CachePage,
-    CacheQuery,
     DevicesQuery,
     DevicesReport,
     EdgeMessage,
     Offer,
     OfferQuery,
     ServiceQuery,
-    TakenOver,
-    TakeOver,
 )
 from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, DecisionOrigin, DeviceReport, Drift, Ended, Part
 from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec
@@ -100,7 +96,20 @@ from drlctl.runtime.messages.releases import (
     RolloutView,
     TrialTurn,
 )
-from drlctl.runtime.messages.requests import Ack, Breakdown, Cancel, Decided, Decision, Failure, Outcome, Refused, Result, Span, Submit, Work
+from drlctl.runtime.messages.requests import (
+    Ack,
+    Breakdown,
+    Cancel,
+    Decided,
+    Decision,
+    Failure,
+    Outcome,
+    Refused,
+    Result,
+    Span,
+    Submit,
+    Work,
+)
 from drlctl.runtime.messages.secure_aggregation import (
     MASKED,
     KeyBook,

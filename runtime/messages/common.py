@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidTensor
 
-WIRE_VERSION = 10
+WIRE_VERSION = 11
 """The protocol number. Raise it for a change that is not only an addition (runtime/transport/compatibility.py)."""
 
 WantsObjects = bool | Literal["all"]

@@ -71,7 +71,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
         read_invitation=equipment.read_invitation,
     )
     if config.tier != "device":
-        return ServerMachine(node, equipment.trusts, config.controller)
+        return ServerMachine(node, config.controller)
     link_to = (lambda edge: topology.get_uplink(config.name, edge).name) if topology.routing != "home" else None
     if node.peers.up:
         edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to)

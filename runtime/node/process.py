@@ -50,7 +50,6 @@ from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.equipment import build_equipment, make_edge_trust
 from drlctl.runtime.node.provision import Provision
 from drlctl.runtime.node.sockets import NodeSockets
-from drlctl.runtime.node.workers.cache_copier import CacheCopier
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.provider_checker import check_providers
@@ -147,7 +146,6 @@ class NodeLoop:
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.get_busy_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
-            self._copier = stack.enter_context(closing(CacheCopier(context, wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
             self._connect()
             if config.announce and context.keyring is not None:
@@ -268,8 +266,6 @@ class NodeLoop:
             self._take(self._releases.done)
             while self._trainer.done:
                 self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
-            if self._copier.done:  # one page at a time, so that requests do not wait
-                self._handle(msgspec.structs.replace(self._copier.done.popleft(), at_s=time.perf_counter()))
             if self._browser is not None and self._browser.addresses is not self._announced:
                 self._announced = self._browser.addresses
                 self._tell_edges()
@@ -403,8 +399,6 @@ class NodeLoop:
                 del self._engines[key]
             case events.Connect():
                 self._sockets.connect(instruction)
-            case events.CopyCache():
-                self._copier.submit(instruction)
             case events.CutOff(peer=peer):
                 self._sockets.router.cut_off(peer)
             case events.Note(text=text, details=details, level=level):

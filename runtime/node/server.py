@@ -12,8 +12,6 @@ telemetry. Work carries the version too, because a node may have restarted since
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import msgspec
 
 from drlctl.runtime.errors import InvalidInput
@@ -35,21 +33,21 @@ from drlctl.runtime.messages.common import extract_request_id, make_local_id
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import is_encoded
 from drlctl.runtime.node.service import Service
-from drlctl.runtime.protocol.events import ConnectionChanged, Copied, Event, Inspected, Instruction, Received, ReleaseLoaded, Send, Tick
+from drlctl.runtime.protocol.events import ConnectionChanged, Event, Inspected, Instruction, Received, ReleaseLoaded, Send, Tick
 from drlctl.runtime.protocol.identity import HostedModel, describe_other_version
 from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
 from drlctl.runtime.transport.codecs.payload import Payload
 
 
 class ServerMachine:
-    """The state machine of an edge or a cloud. `trusts` tells whether it may use the edge at an address that another node has named.
+    """The state machine of an edge or a cloud.
 
     `controller`: the address of the controller whose releases it follows; empty for none.
     """
 
-    def __init__(self, node: NodeMachine, trusts: Callable[[str], bool], controller: str) -> None:
+    def __init__(self, node: NodeMachine, controller: str) -> None:
         self.node = node
-        self._service = Service(node, trusts)
+        self._service = Service(node)
         self._controller = controller.encode()
         self._is_open = False
         """Whether there is a connection to the controller."""
@@ -84,8 +82,6 @@ class ServerMachine:
                     return [*self._service.on_query(event.peer, message, event.at_s)]
         elif isinstance(event, Inspected):
             return self._on_inspected(event)
-        elif isinstance(event, Copied):
-            return [*self._service.on_copied(event)]
         elif isinstance(event, ConnectionChanged) and event.source == "controller":
             return self._on_controller(event)
         elif isinstance(event, ReleaseLoaded) or (isinstance(event, Tick) and event.memory_bytes):  # one Tick a second has the memory

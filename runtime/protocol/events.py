@@ -18,7 +18,6 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
-from drlctl.runtime.inference.cache.results import StoredAnswer
 from drlctl.runtime.messages import Message, ReleaseRef, Speed
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.messages.health import Condition
@@ -177,24 +176,6 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
 
 
-class AnswersCopied(msgspec.Struct, frozen=True, kw_only=True):
-    """A CopyCache has fetched a page of the cache. `last` is the number of the page's last answer."""
-
-    answers: tuple[StoredAnswer, ...]
-    last: int
-    at_s: float
-
-
-class CopyEnded(msgspec.Struct, frozen=True, kw_only=True):
-    """A CopyCache has succeeded or failed."""
-
-    at_s: float
-    error: str = ""
-
-
-Copied = AnswersCopied | CopyEnded
-
-
 class Stop(msgspec.Struct, frozen=True, kw_only=True):
     """The node's process will end: finish what was accepted."""
 
@@ -231,7 +212,6 @@ Event = (
     | Undelivered
     | ConnectionChanged
     | Announced
-    | Copied
     | Stop
     | Tick
 )
@@ -351,13 +331,6 @@ class Connect(msgspec.Struct, frozen=True, kw_only=True):
     addresses: frozenset[bytes]
 
 
-class CopyCache(msgspec.Struct, frozen=True, kw_only=True):
-    """Copy cached answers from the edge at `source`, starting after the answer with the number `after`."""
-
-    source: str
-    after: int
-
-
 class RestartLinks(msgspec.Struct, frozen=True, kw_only=True):
     """A client starts an episode. Emulated links drop the messages of its requests, and follow the traces of the seed."""
 
@@ -396,7 +369,6 @@ Instruction = (
     | KeepRelease
     | DropModel
     | Connect
-    | CopyCache
     | TrainingTask
     | CutOff
     | Note

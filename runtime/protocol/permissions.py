@@ -13,7 +13,6 @@ from drlctl.runtime.keys.identity import derive_curve_key, split_address
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
-    CacheQuery,
     Cancel,
     Contribution,
     Decided,
@@ -45,7 +44,6 @@ from drlctl.runtime.messages import (
     StartEpisode,
     StatusQuery,
     Submit,
-    TakeOver,
     TensorPart,
     Tier,
     Upload,
@@ -69,14 +67,14 @@ ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, Cancel, Decided, *_EPISODES, StatusQuery, ManifestQuery),
     "trainer": (*_JOBS, *_PARTS, StatusQuery, ManifestQuery),
     "peer": (Work, Cancel, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, OfferQuery, *_FROM_CLIENTS),
-    "edge": (CacheQuery, OfferQuery),
-    "operator": (TakeOver, DevicesQuery, OfferQuery, StatusQuery),
+    "edge": (OfferQuery,),
+    "operator": (DevicesQuery, OfferQuery, StatusQuery),
     "invited": (),
 }
 """Role -> messages that its holder may send to a node."""
 _ALSO_FROM_ABOVE = frozenset((FitInvite, FitStop, *_PARTS))
 """A device follows an invitation only if a trainer has signed it (runtime/training/common/invitations.py)."""
-_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], CacheQuery, Submit, *_EPISODES)) - _ALSO_FROM_ABOVE
+_COMMANDS = frozenset((*ALLOWED["trainer"], *ALLOWED["operator"], Submit, *_EPISODES)) - _ALSO_FROM_ABOVE
 """The messages that a node above may not send."""
 _OF_CONTROLLERS = frozenset((Refused, Rollout))
 

@@ -96,12 +96,11 @@ def server_of(
     up: Connection | None,
     down: Downstream,
     *,
-    trusts: Callable[[str], bool] = lambda address: False,
     controller: str = "",
     **of_node: Any,
 ) -> ServerMachine:
     """An edge or a cloud. `of_node`: options of its NodeMachine."""
-    return ServerMachine(NodeMachine(identity, models, Peers(up), down, **of_node), trusts, controller)
+    return ServerMachine(NodeMachine(identity, models, Peers(up), down, **of_node), controller)
 
 
 def device_of(

@@ -15,10 +15,9 @@ hashing, and one neighbour instead of its vote.
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -76,23 +75,9 @@ class Hit(msgspec.Struct, frozen=True, kw_only=True):
     kind: Literal["exact", "similar"]
 
 
-class StoredAnswer(msgspec.Struct, frozen=True, kw_only=True):
-    """An entry of the cache, with all that another cache needs to store it."""
-
-    number: int
-    """Entries are numbered from 1 as they are stored."""
-    question: Question
-    key: Fingerprint
-    tensors: tuple[np.ndarray, ...]
-    left_s: float
-    """Rest of its lifetime."""
-
-
 class _Entry(msgspec.Struct, frozen=True):
     tensors: tuple[np.ndarray, ...]
     owner: int
-    number: int
-    key: Fingerprint
     num_bytes: int
     expires_at_s: float
 
@@ -113,9 +98,7 @@ class ResultCache:
         self._by_use: OrderedDict[_Place, _Entry] = OrderedDict()
         """All entries, the least recently used first."""
         self._by_age: OrderedDict[_Place, _Entry] = OrderedDict()
-        """The same entries, the oldest first. They expire in this order, except for those in `_early`."""
-        self._early: list[tuple[float, int, _Place]] = []
-        """Heap of the entries with a shorter lifetime: (end of it, number, place). Some may have been removed or replaced."""
+        """The same entries, the oldest first. They expire in this order."""
         self._indices: dict[Question, HammingIndex[bytes]] = {}
         """For each question, the sketches of its entries. A search gives the digest of the nearest."""
 
@@ -126,12 +109,10 @@ class ResultCache:
         self.counters["misses" if hit is None else f"hits_{hit.kind}"] += 1
         return hit
 
-    def store(
-        self, question: Question, key: Fingerprint, tensors: Sequence[np.ndarray], at_s: float, owner: int = 0, left_s: float = math.inf
-    ) -> bool:
+    def store(self, question: Question, key: Fingerprint, tensors: Sequence[np.ndarray], at_s: float, owner: int = 0) -> bool:
         """Store a computed answer, replacing an older one. False if it is larger than the budget.
 
-        `owner`: the client for which it was computed. Other clients may receive it too. `left_s`: a shorter lifetime.
+        `owner`: the client for which it was computed. Other clients may receive it too.
         Raises InvalidInput for a digest or sketch of another length than the others.
         """
         self._check(question, key)
@@ -147,22 +128,12 @@ class ResultCache:
             self._evict(next(iter(self._by_use)), "budget")
         self.num_bytes += num_bytes
         self.counters["stored"] += 1
-        expires_at_s = self._at_s + min(self._config.ttl_s, left_s)
-        entry = _Entry(tuple(_copy_read_only(tensor) for tensor in tensors), owner, self.counters["stored"], key, num_bytes, expires_at_s)
+        expires_at_s = self._at_s + self._config.ttl_s
+        entry = _Entry(tuple(_copy_read_only(tensor) for tensor in tensors), owner, num_bytes, expires_at_s)
         self._by_use[place] = self._by_age[place] = entry
-        if left_s < self._config.ttl_s:
-            heapq.heappush(self._early, (expires_at_s, entry.number, place))
         if key.sketch is not None:
             self._indices.setdefault(question, HammingIndex(len(key.sketch))).add(key.digest, key.sketch)
         return True
-
-    def list_newer(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
-        """The entries that were stored after the one with this number, in order. The cache must not change meanwhile."""
-        self._expire(at_s)
-        for (question, _), entry in self._by_age.items():
-            if entry.number > number:
-                left_s = entry.expires_at_s - self._at_s
-                yield StoredAnswer(number=entry.number, question=question, key=entry.key, tensors=entry.tensors, left_s=left_s)
 
     def clear(self, owner: int | None = None) -> None:
         """Remove all answers, or those computed for this client."""
@@ -197,10 +168,6 @@ class ResultCache:
 
     def _expire(self, at_s: float) -> None:
         self._at_s = max(self._at_s, at_s)
-        while self._early and self._early[0][0] <= self._at_s:
-            place = heapq.heappop(self._early)[2]
-            if place in self._by_use and self._by_use[place].expires_at_s <= self._at_s:
-                self._evict(place, "expired")
         while self._by_age and next(iter(self._by_age.values())).expires_at_s <= self._at_s:
             self._evict(next(iter(self._by_age)), "expired")
 

@@ -9,9 +9,6 @@ results of equal tensors, because that distance is calibrated on pictures.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -20,8 +17,7 @@ from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, make_question
 from drlctl.runtime.inference.cache.key import Question
-from drlctl.runtime.inference.cache.results import StoredAnswer
-from drlctl.runtime.messages import NOBODY, Decision, Tier, extract_client
+from drlctl.runtime.messages import Decision, Tier, extract_client
 from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels
 from drlctl.runtime.protocol.task import Finished, Task
@@ -35,7 +31,6 @@ class RequestCache:
     """
 
     def __init__(self, config: CacheConfig | None, models: HostedModels) -> None:
-        self._models = models
         self._cache = ResultCache(config) if config is not None else None
         self._by_similarity = config is not None and config.max_distance is not None
         self._sketchers: dict[str, Sketcher] = {}
@@ -99,28 +94,6 @@ class RequestCache:
         answer = _unpack_answer(task.hosted.manifest, question, logits)
         if answer and _may_answer(question, exit):
             self._cache.store(question, task.fingerprint, [*answer, np.array(exit)], at_s, owner=extract_client(task.request_id))
-
-    def list_since(self, number: int, at_s: float) -> Iterator[StoredAnswer]:
-        """The answers that were stored after the one with this number, for another node."""
-        if self._cache is None:
-            return iter(())
-        return self._cache.list_newer(number, at_s)
-
-    def adopt(self, stored: StoredAnswer, at_s: float) -> bool:
-        """Store an answer of another node for the rest of its lifetime. False if it is not one that `keep` could have stored."""
-        question = stored.question
-        key = stored.key
-        hosted = self._models.held.get((question.model, question.version))
-        if self._cache is None or hosted is None or len(stored.tensors) < 2:
-            return False
-        *answer, exit = stored.tensors
-        if exit.shape or exit.dtype.kind != "i" or not _may_answer(question, int(exit)) or not _fits(hosted.manifest, question, answer):
-            return False
-        sketcher = self._sketchers.get(hosted.key)
-        # A sketch that this node cannot compare is dropped. The answer then serves only equal inputs.
-        if sketcher is None or len(key.sketch or b"") != sketcher.num_bytes:
-            key = msgspec.structs.replace(key, sketch=None)
-        return self._cache.store(question, key, stored.tensors, at_s, owner=NOBODY, left_s=stored.left_s)
 
     def forget(self, client: int | None = None) -> None:
         """Remove the answers to this client's requests; without a client, all answers."""

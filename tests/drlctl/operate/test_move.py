@@ -19,14 +19,12 @@ from drlctl.operate.move import Moved, move
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.inference.cache import CacheConfig
-from drlctl.runtime.inference.cache.pages import PAGE_ENTRIES
 from drlctl.runtime.keys.keyring import Keyring, Role, make_keys
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.protocol.peers.edge_choice import SILENT, UNTRUSTED
-from drlctl.runtime.topology import TierConfig, Topology, strip_emulation
+from drlctl.runtime.topology import Topology, strip_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.keys import allow
@@ -36,7 +34,7 @@ from tests.runtime.protocol_helpers import release_move
 
 MODEL, DEADLINE_S = "digits-cnn", 30.0
 ON_EDGE = Decision(model=MODEL, variant="fp32", cuts=(0, 7), exit=2)
-TOPOLOGY = strip_emulation(Topology(edge=TierConfig(cache=CacheConfig(ttl_s=600.0)), peer_timeout_s=30.0))
+TOPOLOGY = strip_emulation(Topology(peer_timeout_s=30.0))
 
 
 class Site:
@@ -47,10 +45,9 @@ class Site:
         for name in ("device", "hall", "yard", "ops"):
             make_keys(folder / name)
         self.allow("device", "ops", "client")
-        for edge, other in (("hall", "yard"), ("yard", "hall")):
+        for edge in ("hall", "yard"):
             self.allow(edge, "device", "peer")
             self.allow(edge, "ops", "operator")
-            self.allow(edge, other, "edge")
         self._context = stack.enter_context(Context())
 
     def allow(self, host: str, name: str, role: Role) -> None:
@@ -97,16 +94,16 @@ def wait_for(device: Session, edge: NodeLoop, state: str) -> None:
 @pytest.mark.live
 def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path) -> None:
     """The device has never heard of the new edge. Then back, and to an edge without the device's trust."""
-    model, images = site.part(digits_model, MODEL, "fp32"), load_examples(digits_model, "test").images[: PAGE_ENTRIES + 6]
+    model, image = site.part(digits_model, MODEL, "fp32"), load_examples(digits_model, "test").images[0]
     site.allow("device", "yard", "edge")
     hall, yard = site.start("hall", model), site.start("yard", model)
     node = site.start("device", model, upstream=hall.address)
     device, stop = site.connect(node), threading.Event()
     wait_for(device, hall, "in use")
-    before = [device.infer(MODEL, image, DEADLINE_S, ON_EDGE) for image in images]
+    before = device.infer(MODEL, image, DEADLINE_S, ON_EDGE)
 
     def ask() -> set[str]:
-        return {device.infer(MODEL, images[0], DEADLINE_S, ON_EDGE, fresh=True).status for _ in iter(stop.is_set, True)}
+        return {device.infer(MODEL, image, DEADLINE_S, ON_EDGE).status for _ in iter(stop.is_set, True)}
 
     with ThreadPoolExecutor() as pool:
         statuses = pool.submit(ask)
@@ -115,12 +112,9 @@ def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path
         finally:
             stop.set()
     assert statuses.result() == {"ok"}
-    assert (moved.num_answers, moved.num_moved) == (len(images), 1)
+    assert moved.num_moved == 1
     assert "device uses yard at tcp://127.0.0.1:" in CliRunner().invoke(app, ["status", "--address", node.address]).stdout
-    after = [device.infer(MODEL, image, DEADLINE_S, ON_EDGE) for image in images]
-    assert [(one.reused, one.confidence) for one in after] == [("cache-exact", one.confidence) for one in before]
-    assert site.connect(yard).status().counters["cache_hits_exact"] == len(images)
-    assert device.infer(MODEL, images[0], DEADLINE_S, ON_EDGE, fresh=True).prediction == before[0].prediction
+    assert device.infer(MODEL, image, DEADLINE_S, ON_EDGE).prediction == before.prediction
     assert move_between(yard, hall).num_staying == 0
     wait_for(device, hall, "in use")
     site.allow("device", "yard", "client")
@@ -131,10 +125,9 @@ def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path
 
 @pytest.mark.live
 def test_a_move_that_cannot_work_redirects_nobody(site: Site, digits_model: Path) -> None:
-    site.allow("hall", "yard", "peer")
-    hall, yard = (site.start(name, digits_model) for name in ("hall", "yard"))
+    hall = site.start("hall", digits_model)
     other = site.start("yard", site.part(digits_model, MODEL, "int8"))
-    for source, target, reason in ((hall, hall, "two edges"), (hall, other, "the same release"), (yard, hall, "does not know")):
+    for source, target, reason in ((hall, hall, "two edges"), (hall, other, "the same release")):
         with pytest.raises(DrlctlError, match=reason):
             move_between(source, target)
         assert site.connect(source).status().moved_to is None

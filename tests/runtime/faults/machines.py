@@ -21,8 +21,6 @@ from drlctl.runtime.protocol.events import (
     Computed,
     ComputedBatch,
     Connect,
-    CopyCache,
-    CopyEnded,
     CutOff,
     Event,
     Inspect,
@@ -69,7 +67,6 @@ def edge(*, reuses: bool = False, instance: str = "") -> ServerMachine:
         upstream(),
         Downstream(),
         cache=CacheConfig() if reuses else None,
-        trusts=EDGES.__contains__,
     )
 
 
@@ -130,8 +127,6 @@ class Worker:
             case Inspect():
                 inspected = self._inspector.inspect(instruction)
                 return msgspec.structs.replace(inspected, started_at_s=at_s, finished_at_s=at_s, at_s=at_s)  # not the host's clock
-            case CopyCache():
-                return CopyEnded(at_s=at_s, error=self._rng.choice(["", "failed"]))
             case _:
                 return self._trained(instruction, at_s)
 

@@ -9,7 +9,6 @@ import pytest
 from drlctl.runtime.keys.identity import OwnKey, generate_seed, insert_key
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role, make_keys
 from drlctl.runtime.messages import (
-    CacheQuery,
     ChunkQuery,
     Contribution,
     Decided,
@@ -27,7 +26,6 @@ from drlctl.runtime.messages import (
     Refused,
     StatusQuery,
     Submit,
-    TakeOver,
     Tier,
     UpdateHeader,
     Work,
@@ -72,8 +70,7 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
         (ChunkQuery(sha256="a" * 64, offset=0), set()),
         (Leaving(), {"peer"}),
         (OfferQuery(request_id=1), {"peer", "edge", "operator"}),
-        (CacheQuery(request_id=1, after=0), {"edge"}),
-        (TakeOver(request_id=1, source="tcp://a:1"), {"operator"}),
+        (DevicesQuery(request_id=1), {"operator"}),
         (DevicesQuery(request_id=1), {"operator"}),
         (DECIDED, {"client"}),
         (Pong(sequence=1, nodes=()), set()),
