@@ -38,7 +38,6 @@ CONTROLLER_ROLES: tuple[Role, ...] = ("client", "trainer", "operator")
 ROLES_OF_PEERS: dict[tuple[str, str], tuple[Role, ...]] = {
     ("device", "edge"): ("edge",),
     ("edge", "device"): ("peer",),
-    ("edge", "edge"): ("edge",),
     ("cloud", "edge"): ("peer",),
 }
 """(Tier of a machine, tier of a peer) -> the roles that the peer has on that machine."""

@@ -71,7 +71,6 @@ def holder(*roles: Role, name: str = "somebody") -> Holder:
         (Leaving(), {"peer"}),
         (OfferQuery(request_id=1), {"peer", "edge", "operator"}),
         (DevicesQuery(request_id=1), {"operator"}),
-        (DevicesQuery(request_id=1), {"operator"}),
         (DECIDED, {"client"}),
         (Pong(sequence=1, nodes=()), set()),
     ],

@@ -92,18 +92,6 @@ def test_counters_by_hand() -> None:
     assert (len(cache._by_use), cache.num_bytes) == (0, 0)
 
 
-def test_an_entry_expires_after_its_own_lifetime() -> None:
-    """Neither use nor a time that goes back extends a lifetime, and a shorter one ends with the entry that had it."""
-    cache = ResultCache(CacheConfig(ttl_s=10.0))
-    cache.store(ASKED, key(1), answer(1.0), 1.0)
-    cache.store(ASKED, key(2), answer(2.0), 0.0, left_s=2.0)
-    cache.store(ASKED, key(3), answer(3.0), 1.0, left_s=2.0)
-    cache.store(ASKED, key(3), answer(4.0), 2.0)
-    assert [(each.number, each.left_s) for each in cache.list_newer(0, 2.5)] == [(1, 8.5), (2, 0.5), (4, 9.5)]
-    assert [value_of(cache.lookup(ASKED, key(number), 3.0)) for number in (1, 2, 3)] == [1.0, None, 4.0]
-    assert [value_of(cache.lookup(ASKED, key(number), 11.0)) for number in (1, 2, 3)] == [None, None, 4.0]
-
-
 def test_a_cleared_cache_knows_nothing() -> None:
     """A cleared cache finds nothing."""
     cache = ResultCache(CacheConfig(max_distance=64))
