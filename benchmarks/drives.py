@@ -23,8 +23,8 @@ from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.envs.workload import DrawnRequests, draw_requests
 from drlctl.runtime.messages import Decision, Outcome
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import load_profile
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import TraceRate, draw_trace
 

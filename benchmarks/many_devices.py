@@ -39,8 +39,8 @@ from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import read_token
 from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.node.features.reports import REPORT_PERIOD_S, ROLLOUT_PERIOD_S, summarise_outcome
 from drlctl.runtime.profiling.profile import load_profile
-from drlctl.runtime.protocol.reports.feedback import REPORT_PERIOD_S, ROLLOUT_PERIOD_S, summarise_outcome
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Dealer
 from drlctl.site.members import edit_members

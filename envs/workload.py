@@ -192,4 +192,6 @@ def make_background_decision(config: BackgroundConfig, model: str, exit_ends: tu
 def make_background_work(config: BackgroundConfig, decision: Decision, number: int) -> Work:
     """The message of a background request.  Its picture stands for another user's input, so the cache must not answer it."""
     request_id = BACKGROUND_ID | number
-    return Work(request_id=request_id, decision=decision, stage=0, budget_s=BACKGROUND_BUDGET_S, tenant=config.tenant, fresh=True)
+    return Work(
+        request_id=request_id, decision=decision, stage=0, budget_s=BACKGROUND_BUDGET_S, tenant=config.tenant, fresh=True, keeps_place=True
+    )

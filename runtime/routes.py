@@ -20,6 +20,7 @@ import zlib
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
+from drlctl.runtime.latency import estimate_done_s
 from drlctl.runtime.messages import LinkView
 from drlctl.runtime.messages.route_map import MAX_EDGES
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
@@ -116,20 +117,7 @@ def estimate_finish_s(leg: Leg, start_s: float, num_bytes: float, work_s: float)
     envs/cost/predictor.py computes the same for many decisions at once.
     """
     sent_s = max(start_s, leg.queue_s) + num_bytes / max(leg.rate_bytes_per_s, FLOOR_BYTES_PER_S)
-    return _estimate_done_s(sent_s, leg.delay_s, leg.backlog_s, work_s * leg.time_factor)
-
-
-def estimate_min_answer_s(delay_s: float, work_s: float, next_delay_s: float, next_work_s: float) -> float:
-    """Seconds from the end of sending until the answer is back, over two legs with empty queues. Admission control counts on this."""
-    first_s = _estimate_done_s(0.0, delay_s, 0.0, work_s)
-    return _estimate_done_s(first_s, next_delay_s, 0.0, next_work_s) + next_delay_s + delay_s
-
-
-def _estimate_done_s(sent_s: float, delay_s: float, backlog_s: float, work_s: float) -> float:
-    arrives_s = sent_s + delay_s
-    if work_s:
-        return max(arrives_s, backlog_s) + work_s
-    return arrives_s
+    return estimate_done_s(sent_s + leg.delay_s, leg.backlog_s, work_s * leg.time_factor)
 
 
 def make_router(routing: Routing, device: str, num_devices: int, deadline_s: float) -> Router:

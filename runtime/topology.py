@@ -225,7 +225,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     telemetry_period_s: Annotated[float, msgspec.Meta(ge=0.005, le=60)] = 0.1
     """Time between two heartbeats of a node to the tier above."""
     peer_timeout_s: Positive | None = None
-    """Silence after which another node counts as lost. It must be longer than `telemetry_period_s`.
+    """Silence after which another node counts as lost. If `telemetry_period_s` is longer, it counts from an unanswered heartbeat.
     Default: 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""
     idle_after_s: Positive = 20.0
     """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute.
@@ -253,7 +253,6 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         self._count_named("edges", self.edges)
         check_ranges(self)
         self._check_names()
-        require(self.silence_s > self.telemetry_period_s, "peer_timeout_s must be longer than telemetry_period_s")
         for name in TIERS[1:]:
             require(self.tier(name).filter is None, f"{name}.filter: only the device filters streams; move it to device.filter")
 

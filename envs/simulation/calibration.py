@@ -33,8 +33,8 @@ from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.host.steal import LONG_S, StealMeter, is_disturbed
 from drlctl.runtime.messages import TIERS, Decision, Ended, Observation, Outcome
 from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, limit_slowdown
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import LinkProfile, Overheads, Profile
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 NUM_REQUESTS = 72

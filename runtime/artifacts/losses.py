@@ -74,7 +74,7 @@ class Allowance(msgspec.Struct, frozen=True):
     trusted: frozenset[str] = frozenset()
     """The choices that are allowed whatever their bound is.  A device's audits have proved them, or `add_unrefuted` added them."""
     withdrawn: frozenset[str] = frozenset()
-    """The choices for which a device's audits overrule the evidence of the build (runtime/node/device/auditor.py)."""
+    """The choices for which a device's audits overrule the evidence of the build (runtime/node/features/audits.py)."""
 
     @property
     def watched_share(self) -> float:

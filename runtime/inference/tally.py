@@ -1,7 +1,7 @@
 """Counts how often a lossy choice changes answers, and tests whether that share stays within the owner's limit.
 
 A lossy choice is a cheaper way to answer that may change the answer, such as an int8 variant, an early exit or a JPEG codec.
-In an audit, a device computes one input with such a choice and without it.  runtime/node/device/auditor.py does that, and adds the
+In an audit, a device computes one input with such a choice and without it.  runtime/node/features/audits.py does that, and adds the
 result to the choice's `Tally`, under each class that the answer has: one for a classifier, perhaps several for a detector.
 
 `limit` is the share of each class's answers that may change.  Two sequential tests tell the auditor what to do with the choice:

@@ -104,6 +104,7 @@ from drlctl.runtime.messages.requests import (
     Decision,
     Failure,
     Outcome,
+    Receipt,
     Refused,
     Result,
     Span,

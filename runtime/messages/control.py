@@ -16,6 +16,7 @@ from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.goals import GoalSummary, GoalViews
 from drlctl.runtime.messages.health import Condition, Problem
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
+from drlctl.runtime.messages.requests import Receipt
 from drlctl.runtime.messages.route_map import RouteMap, RouteReports
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
@@ -43,6 +44,7 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """For each of `nodes`, the share of its recent requests that other nodes have sent it (runtime/protocol/peers/contention.py)."""
     num_others: Count = 0
     """Number of nodes below the sender, other than the receiver, that have recently sent a heartbeat."""
+    receipt: Receipt | None = None
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -12,6 +12,7 @@ from drlctl.runtime.messages.common import (
     MAX_NAME_CHARS,
     Count,
     DecidedBy,
+    Finite,
     Fraction,
     NotNegative,
     Reused,
@@ -161,6 +162,12 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     """How often the sender has given up on work with this id. Answers repeat it, so that a late answer matches no later request."""
     wants_objects: WantsObjects = False
     """Whether to return a detector's objects in place of its tensors. The node that computes the last stage finds them."""
+    grace_s: NotNegative = 0.0
+    """Time after the budget for which a response is still wanted, as late work; 0 for a hard deadline."""
+    is_late: bool = False
+    """Whether the request cannot meet its SLO any more. It then gives way to all other work, and the budget ends at its timeout."""
+    keeps_place: bool = False
+    """Whether requests with earlier deadlines may not overtake it. Urgent audits and emulated background load set it."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)
@@ -169,14 +176,23 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
             check_not_negative(self, "budget_s")
 
 
-class Ack(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
-    """Answer to Work: it has arrived completely. The sender measures the link's rate with it."""
+class Ack(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A payload of a training job has arrived completely. The sender measures the link's rate with it."""
 
     request_id: int
-    client: int = 0
-    """The client number of the Work that this answers."""
-    queue: tuple[NotNegative, Count] | None = None
-    """The node's backlog in seconds and its number of waiting jobs, with this work if it was queued at once. None in training jobs."""
+
+
+class Receipt(msgspec.Struct, frozen=True, array_like=True):
+    """A server's state, and its delayed acknowledgements of Work. Each Result, Failure and Pong to a node carries one."""
+
+    at_s: Finite
+    """The server's clock. Only differences between its values are used."""
+    backlog_s: NotNegative
+    num_waiting: Count
+    pace: NotNegative
+    """As in NodeTelemetry, like the two fields before it."""
+    arrivals: tuple[tuple[int, NotNegative], ...] = ()
+    """For each Work since the last receipt: the sender's local id of it, and how long ago it arrived."""
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -224,6 +240,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=
     """The client number of the Work that this answers."""
     attempt: int = 0
     """The attempt number of the Work that this answers."""
+    receipt: Receipt | None = None
 
 
 class Failure(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -236,6 +253,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults
     """The client number of the Work that this answers."""
     attempt: int = 0
     """The attempt number of the Work that this answers."""
+    receipt: Receipt | None = None
 
 
 class Breakdown(msgspec.Struct, frozen=True, kw_only=True):

@@ -110,6 +110,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     """Emulation: the node's computations take this many times as long as on its tier's usual machine, which `speeds` describes."""
     batch_gain: Slowdown = 1.0
     """Factor by which full batches raise its throughput."""
+    max_batch: AtLeastOne = 1
 
     def get_slowdown(self, version: str) -> float | None:
         """The slowdown of the full model in this version; None if it has not been measured."""
@@ -133,12 +134,12 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """A node as the device sees it at a decision."""
 
     backlog_s: NotNegative
-    """The reported backlog, plus this device's requests that were still on their way to the node."""
+    """The reported backlog, plus this device's requests that are on their way to the node or will be sent there first."""
     num_waiting: int
     num_own: int
     """Unfinished requests of this device whose decisions give the node something to compute."""
     age_s: NotNegative
-    """Age of the report, which comes with heartbeats and acknowledgements; 0 for the device itself."""
+    """Age of the report, which comes with heartbeats and replies; 0 for the device itself."""
     reachable: bool = True
     time_factor: NotNegative = 1.0
     """Its computations take this many times as long as the policy's cost model says for its tier."""
@@ -156,7 +157,7 @@ class LinkView(msgspec.Struct, frozen=True, kw_only=True):
     delay_s: NotNegative
     """Estimated one-way delay of a small message."""
     outstanding_bytes: NotNegative
-    """Bytes that decisions send over this link and that are not acknowledged yet."""
+    """Bytes that decisions send over this link and that have not left yet, by the estimated rate."""
     age_s: NotNegative
     """Time since the last measurement of the rate."""
     overdue_s: NotNegative = 0.0

@@ -15,8 +15,15 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.outcomes import ReadAnswer, read_answer
+from drlctl.runtime.node.features.audits import Auditor
+from drlctl.runtime.node.features.cache import RequestCache
+from drlctl.runtime.node.features.canary import Policies
+from drlctl.runtime.node.features.frame_filter import FrameFilter, Streams
+from drlctl.runtime.node.features.releases import HeldRelease, Releases
+from drlctl.runtime.node.features.reports import DeviceReports, ServerReports
+from drlctl.runtime.node.features.service import Service
+from drlctl.runtime.node.features.training import Training
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -24,8 +31,9 @@ from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.policy import Fallback
-from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.training.common.invitations import ReadInvitation, trust_nobody
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 Machine = DeviceMachine | ServerMachine
@@ -58,35 +66,36 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
 
 def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
     """The state machine of a node."""
+    downstream = Downstream(equipment.bytes_of, config.topology.telemetry_period_s)
+    node = NodeMachine(_build_identity(config, equipment), equipment.models, _build_peers(config, equipment), downstream)
+    return assemble(node, config, equipment)
+
+
+def assemble(node: NodeMachine, config: NodeConfig, equipment: Equipment) -> Machine:
+    """Make a device or a server of a node, and plug in the features that its configuration switches on."""
     topology = config.topology
     tier = topology.get_machine(config.tier, config.name)
-    node = NodeMachine(
-        _build_identity(config, equipment),
-        equipment.models,
-        _build_peers(config, equipment),
-        Downstream(equipment.bytes_of, topology.telemetry_period_s),
-        cache=tier.cache,
-        power=(topology.compute_power, topology.radio_power) if config.tier == "device" else None,
-        release=equipment.release or HeldRelease(None, equipment.models.in_use, limits=config.limits),
-        read_invitation=equipment.read_invitation,
-    )
+    power = (topology.compute_power, topology.radio_power) if config.tier == "device" else None
+    participant = Participant(Ports(node.identity, node.peers, node.down, power), node.identity.slowdown, equipment.read_invitation)
+    releases = Releases(node, equipment.release or HeldRelease(None, node.models.in_use, limits=config.limits))
+    node.plug(Training(participant), releases, Service(node, releases))
+    if tier.cache is not None:
+        node.plug(RequestCache(tier.cache, node))
     if config.tier != "device":
-        return ServerMachine(node, config.controller)
-    link_to = (lambda edge: topology.get_uplink(config.name, edge).name) if topology.routing != "home" else None
-    if node.peers.up:
+        node.plug(ServerReports(node, releases, config.controller))
+        return ServerMachine(node, has_controller=bool(config.controller))
+    edges = None
+    if config.above or config.finds_edges:
+        link_to = (lambda edge: topology.get_uplink(config.name, edge).name) if topology.routing != "home" else None
         edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to)
-    else:
-        edges = None
-    return DeviceMachine(
-        node,
-        topology,
-        edges=edges,
-        controller=config.controller,
-        fallback=equipment.fallback,
-        streams=Streams(tier.filter) if tier.filter is not None else None,
-        read=equipment.read,
-        ledger=equipment.ledger,
-    )
+    policies = Policies(releases)
+    device = DeviceMachine(node, topology, policies, edges=edges, fallback=equipment.fallback, read=equipment.read, ledger=equipment.ledger)
+    device.observer.job = participant
+    auditor = Auditor(device)
+    node.plug(auditor, DeviceReports(device, releases, policies, auditor, config.controller))
+    if tier.filter is not None:
+        node.plug(FrameFilter(Streams(tier.filter)))
+    return device
 
 
 def _build_identity(config: NodeConfig, equipment: Equipment) -> Identity:

@@ -15,8 +15,8 @@ from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.node.build import Equipment
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.node.provision import Provision
-from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels
 from drlctl.runtime.protocol.permissions import trusts_edge

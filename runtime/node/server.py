@@ -1,10 +1,4 @@
-"""The state machine of an edge or a cloud: receives Work, and answers it with a Result or a Failure.
-
-    Work --Ack--> [cache] --> this node's pipeline --> Result or Failure
-
-`NodeMachine` (machine.py) has the parts that all tiers share, and gets the events that are not handled here. Its pipeline returns effects:
-instructions, and news that a Task has finished, failed or lost the node above. `_act` turns that news into answers.
-`Service` (service.py) makes offers to devices, and moves them to another edge.
+"""The state machine of an edge or a cloud. It makes one attempt for each Work, and replies with a Result or a Failure.
 
 A node without a request's version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
 telemetry. Work carries the version too, because a node may have restarted since its last report.
@@ -12,101 +6,74 @@ telemetry. Work carries the version too, because a node may have restarted since
 
 from __future__ import annotations
 
-import msgspec
+from dataclasses import dataclass
 
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import (
-    Ack,
-    Failure,
-    Leaving,
-    NodeReport,
-    OfferQuery,
-    Result,
-    Rollout,
-    ServiceQuery,
-    Status,
-    StatusQuery,
-    StatusReport,
-    Work,
-)
-from drlctl.runtime.messages.common import extract_request_id, make_local_id
+from drlctl.runtime.messages import TIERS, Cancel, Failure, Result, Span, StatusQuery, StatusReport, Work, make_local_id
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import is_encoded
-from drlctl.runtime.node.service import Service
-from drlctl.runtime.protocol.events import ConnectionChanged, Event, Inspected, Instruction, Received, ReleaseLoaded, Send, Tick
-from drlctl.runtime.protocol.identity import HostedModel, describe_other_version
-from drlctl.runtime.protocol.task import Effect, Failed, Finished, Lost, Task
+from drlctl.runtime.protocol.clients import NUM_NUMBERS
+from drlctl.runtime.protocol.events import Event, Inspected, Instruction, Received, Send
+from drlctl.runtime.protocol.identity import Plan, describe_other_version
+from drlctl.runtime.protocol.request import LONGEST_S, Attempt, Failed, Request, Response
 from drlctl.runtime.transport.codecs.payload import Payload
+from drlctl.runtime.transport.frames import count_frame_bytes
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class ServerRequest(Request):
+    """An unfinished request on a server."""
+
+    work: Work
+    plan: Plan
 
 
 class ServerMachine:
-    """The state machine of an edge or a cloud.
+    """An edge or a cloud. Its NodeMachine gets the events that are not about accepting and answering requests."""
 
-    `controller`: the address of the controller whose releases it follows; empty for none.
-    """
-
-    def __init__(self, node: NodeMachine, controller: str) -> None:
+    def __init__(self, node: NodeMachine, *, has_controller: bool = False) -> None:
         self.node = node
-        self._service = Service(node)
-        self._controller = controller.encode()
-        self._is_open = False
-        """Whether there is a connection to the controller."""
+        self._has_controller = has_controller
 
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event, and return the instructions that follow from it. An error ends only that event."""
         node = self.node
-        out: list[Instruction] = []
+        pipeline = node.pipeline
+        at_s = event.at_s
         try:
-            if expired := node.pipeline.expire(event.at_s):
-                out += self._act(expired, event.at_s)
-            out += self._act(self._on_event(event), event.at_s)
-            if node.scheduler.may_start:
-                out[:0] = self._act(node.pipeline.start_next(event.at_s), event.at_s)  # start the worker before messages are sent
+            if at_s >= pipeline.next_timeout_at_s:
+                for request, failed in pipeline.take_expired(at_s):
+                    self._reply(request, failed, at_s)
+            self._on_event(event)
+            pipeline.start_next(at_s)  # first, so that receipts show the queue with the next job started
+            while pipeline.ended:
+                attempt = pipeline.ended.popleft()
+                assert attempt.end is not None, "cancelled attempts are not listed"
+                self._reply(attempt.request, attempt.end, at_s)
         except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
-            out += node.on_fault(event, exc)
+            node.on_fault(event, exc)
+        out = node.out.copy()
+        node.out.clear()
         return out
 
-    def _on_event(self, event: Event) -> list[Effect]:
-        if isinstance(event, Received):
-            if event.source == "controller" and isinstance(event.message, Rollout):
-                return self._follow(event.message, event.at_s)
-            match message := event.message if event.source == "down" else None:
-                case Work():
-                    return self._on_work(event, message)
-                case StatusQuery():
-                    return [Send(target="down", peer=event.peer, message=self.status(message.request_id, event.at_s))]
-                case Leaving():  # the NodeMachine gets it too, in the last line
-                    self._service.release(event.peer, event.at_s)
-                # A cloud only makes offers, which devices need for the direct route.
-                case _ if isinstance(message, ServiceQuery) and (self.node.identity.tier == "edge" or isinstance(message, OfferQuery)):
-                    return [*self._service.on_query(event.peer, message, event.at_s)]
-        elif isinstance(event, Inspected):
-            return self._on_inspected(event)
-        elif isinstance(event, ConnectionChanged) and event.source == "controller":
-            return self._on_controller(event)
-        elif isinstance(event, ReleaseLoaded) or (isinstance(event, Tick) and event.memory_bytes):  # one Tick a second has the memory
-            return [*self.node.handle(event), *self._service.follow_release(event.at_s), *self._report()]
-        return self.node.handle(event)
-
-    def _follow(self, rollout: Rollout, at_s: float) -> list[Effect]:
-        before = self.node.releases.view
-        out = [*self.node.releases.on_rollout(rollout, at_s), *self._service.follow_release(at_s)]
-        return [*out, *(self._report() if self.node.releases.view != before else ())]
-
-    def _on_controller(self, event: ConnectionChanged) -> list[Effect]:
-        if event.change == "moving":  # a message is making progress, so the connection stays as it is
-            return []
-        self.node.releases.is_connected = False  # also for a new connection, until the controller answers the report
-        self._is_open = event.change == "opened"
-        return self._report()
-
-    def _report(self) -> list[Effect]:
-        if not self._is_open:
-            return []
-        report = NodeReport(
-            name=self.node.identity.name, tier=self.node.identity.tier, release=self.node.releases.view, condition=self.node.condition
-        )
-        return [Send(target="controller", peer=self._controller, message=report)]
+    def _on_event(self, event: Event) -> None:
+        node = self.node
+        match event:
+            case Received(source="down", message=Work() as work):
+                self._on_work(event, work)
+            case Received(source="down", message=Cancel(request_id=request_id, client=client)):
+                request = node.pipeline.requests.get(make_local_id(node.clients.find(event.peer, client).number, request_id))
+                if request is not None:
+                    node.counters["cancelled"] += 1
+                    node.pipeline.finish(request, None, event.at_s)
+            case Received(source="down", message=StatusQuery(request_id=request_id)):
+                node.out.append(Send(target="down", peer=event.peer, message=self.status(request_id, event.at_s)))
+            case Inspected():
+                if (request := node.pipeline.record_inspection(event)) is not None:
+                    self._begin(request, event.at_s)
+            case _:
+                node.handle(event)
 
     @property
     def next_tick_at_s(self) -> float:
@@ -115,68 +82,85 @@ class ServerMachine:
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status. `request_id`: the id of the status query."""
-        return msgspec.structs.replace(self.node.status(request_id, at_s), moved_to=self._service.moved_to)
+        return self.node.status(request_id, at_s)
 
     # ------------------------------------------------------------ accepting
 
-    def _on_work(self, event: Received, work: Work) -> list[Effect]:
+    def _on_work(self, event: Received, work: Work) -> None:
         node = self.node
-        request_id = make_local_id(node.clients.note_request(event.peer, work.client, event.at_s).number, work.request_id)
-        out = self._accept(request_id, event, work)
-        ack = Ack(request_id=work.request_id, client=work.client, queue=node.scheduler.measure_queue(event.at_s))
-        return [node.down.send_control(event.peer, ack, request_id), *out]
-
-    def _accept(self, request_id: int, event: Received, work: Work) -> list[Effect]:
-        node = self.node
-        if request_id in node.pipeline.tasks:
+        at_s = event.at_s
+        node.down.note_arrival(event.peer, make_local_id(work.client % NUM_NUMBERS, work.request_id), at_s)
+        request_id = make_local_id(node.clients.note_request(event.peer, work.client, at_s).number, work.request_id)
+        if request_id in node.pipeline.requests:
             node.counters["duplicates"] += 1
-            return []
+            return
+        request = self._build(request_id, event, work)
+        if isinstance(request, Failed):
+            self._send_failure(request_id, event.peer, work, request, at_s)
+            return
+        while (no_room := node.pipeline.explain_no_room(work.tenant, request.input_bytes)) is not None:
+            node.counters["refused_memory"] += 1
+            if work.is_late or (late := node.pipeline.find_late(work.tenant)) is None:
+                self._send_failure(request_id, event.peer, work, Failed("overload", no_room), at_s)
+                return
+            self._reply(late, Failed("overload", no_room), at_s)
+        if not work.is_late:
+            scheduler = node.scheduler
+            work_s = (
+                scheduler.pace.estimate(at_s)
+                * node.identity.slowdown
+                * request.scale
+                * request.plan.reference_s[TIERS.index(node.identity.tier)]
+            )
+            node.down.count_work(
+                event.peer, work_s / (scheduler.queue.num_workers * scheduler.batch_gain), scheduler.queue.backlog_s(at_s), at_s
+            )
+        if not node.pipeline.accept(request):
+            self._begin(request, at_s)
+
+    def _build(self, request_id: int, event: Received, work: Work) -> ServerRequest | Failed:
+        node = self.node
         model = work.decision.model
+        payload = event.payload
         hosted = node.models.held.get((model, work.version))
         # An unknown model is bad input, unless the node follows a controller, whose next release may bring that model.
-        if hosted is None and work.version and (self._controller or model in node.models.in_use):
+        if hosted is None and work.version and (self._has_controller or model in node.models.in_use):
             node.counters["other_version"] += 1
-            text = describe_other_version(f"the {node.identity.tier}", model, node.models.versions.get(model, "none"), work.version)
-            return self._refuse(request_id, event.peer, work, "peer_lost", text)
+            return Failed(
+                "peer_lost",
+                describe_other_version(f"the {node.identity.tier}", model, node.models.versions.get(model, "none"), work.version),
+            )
         try:
             hosted = hosted or node.models.find(model)
-            self._check(hosted, work, event.payload)
+            plan = hosted.plan(work.decision)
+            self._check(hosted.manifest, work, payload)
         except InvalidInput as exc:
             node.counters["bad_input"] += 1
-            return self._refuse(request_id, event.peer, work, "bad_input", str(exc))
-        if (no_room := node.pipeline.explain_no_room(work.tenant, event.payload)) is not None:
-            return self._refuse(request_id, event.peer, work, "overload", no_room)
-        task = Task(
+            return Failed("bad_input", str(exc))
+        return ServerRequest(
             request_id=request_id,
             hosted=hosted,
-            sender=event.peer,
-            client=work.client,
-            attempt=work.attempt,
-            arrived_at_s=event.at_s,
-            ready_at_s=event.at_s,
-            expires_at_s=event.at_s + work.budget_s,
-            payload=event.payload,
-            decision=work.decision,
+            payload=payload,
+            stage=work.stage,
+            input_bytes=count_frame_bytes(payload.frames),
+            is_file=hosted.manifest.is_input(work.stage) and hosted.manifest.is_file(payload.specs),
+            scale=hosted.manifest.measure_scale(work.decision.variant, work.stage, payload.specs),
             tenant=work.tenant,
             fresh=work.fresh,
             wants_objects=work.wants_objects,
+            sender=event.peer,
+            arrived_at_s=event.at_s,
+            due_at_s=event.at_s + min(work.budget_s, LONGEST_S),
+            expires_at_s=event.at_s + min(work.budget_s + work.grace_s, LONGEST_S),
+            is_late=work.is_late,
+            keeps_place=work.keeps_place,
+            work=work,
+            plan=plan,
         )
-        at_s = event.at_s
-        node.down.count_work(task.sender, node.scheduler.estimate_load_s(hosted, work.decision, at_s), node.scheduler.backlog_s(at_s), at_s)
-        node.pipeline.accept(task)
-        if node.cache.in_use and not task.fresh:
-            return [node.cache.inspect(task, work.stage, node.identity.slowdown)]
-        return node.pipeline.run(task, work.decision, at_s)
 
-    def _refuse(self, request_id: int, peer: bytes, work: Work, status: Status, message: str) -> list[Effect]:
-        failure = Failure(request_id=work.request_id, client=work.client, attempt=work.attempt, status=status, message=message)
-        return [self.node.down.send_control(peer, failure, request_id)]
-
-    def _check(self, hosted: HostedModel, work: Work, payload: Payload) -> None:
+    def _check(self, manifest: Manifest, work: Work, payload: Payload) -> None:
         """Raise InvalidInput unless the decision gives this node the stage, and the tensors are those of its cut."""
         decision = work.decision
-        manifest = hosted.manifest
-        manifest.check(decision)
         start, _ = manifest.get_stage_range(decision, self.node.identity.tier)
         if work.stage != start or start >= manifest.end(decision):
             raise InvalidInput(f"cuts {decision.cuts} do not give the {self.node.identity.tier} work at stage {work.stage}")
@@ -184,56 +168,67 @@ class ServerMachine:
             raise InvalidInput(f"expected tensors in the decision's codec {decision.codec!r}, got {payload.codec!r}")
         manifest.check_tensors(decision.variant, start, payload.specs)
 
-    def _on_inspected(self, event: Inspected) -> list[Effect]:
+    def _begin(self, request: Request, at_s: float) -> None:
+        assert isinstance(request, ServerRequest)
         pipeline = self.node.pipeline
-        task = pipeline.record_inspection(event)
-        if task is None or (decision := task.decision) is None:
-            return []
-        if event.error:
-            return pipeline.fail(task, "bad_input", event.error)
-        start, _ = task.hosted.manifest.get_stage_range(decision, self.node.identity.tier)
-        at_s = event.at_s
-        return pipeline.recall(task, decision, start, at_s) or pipeline.run(task, decision, at_s)
+        if request.inspected is not None and request.inspected.error:
+            self._reply(request, Failed("bad_input", request.inspected.error), at_s)
+        elif (reused := pipeline.recall(request, request.plan.decision, at_s)) is not None:
+            self._reply(request, reused, at_s)
+        else:
+            attempt = Attempt(request, request.plan)
+            if TIERS[request.plan.top] != self.node.identity.tier:
+                pipeline.estimator.update(attempt, self.node.peers.above, at_s)
+            pipeline.start(attempt, self.node.peers.above, at_s)
 
-    # ------------------------------------------------------------ answering
+    # ------------------------------------------------------------ replying
 
-    def _act(self, effects: list[Effect], at_s: float) -> list[Instruction]:
-        """Turn what happened to tasks into instructions."""
-        out: list[Instruction] = []
-        for effect in effects:
-            if isinstance(effect, Finished):
-                out.append(self._result(effect, at_s))
-            elif isinstance(effect, Failed):
-                self.node.counters[f"failed_{effect.status}"] += 1
-                out.append(self._send_failure(effect))
-            elif isinstance(effect, Lost):
-                out += self._act(self.node.pipeline.fail(effect.task, effect.status, effect.message), at_s)  # the device may try elsewhere
-            else:
-                out.append(effect)
-        return out
-
-    def _result(self, finished: Finished, at_s: float) -> Send:
-        task = finished.task
-        self.node.counters["results"] += 1
-        self.node.cache.keep(task, finished.logits, finished.exit, at_s)
+    def _reply(self, request: Request, end: Response | Failed, at_s: float) -> None:
+        assert isinstance(request, ServerRequest)
+        node = self.node
+        work = request.work
+        computed = request.attempts[0] if request.attempts and isinstance(end, Response) else None
+        node.pipeline.finish(request, computed, at_s)
+        if isinstance(end, Failed):
+            node.counters[f"failed_{end.status}"] += 1
+            self._send_failure(request.request_id, request.sender, work, end, at_s)
+            return
+        node.counters["results"] += 1
         result = Result(
-            request_id=extract_request_id(task.request_id),
-            client=task.client,
-            attempt=task.attempt,
-            exit=finished.exit,
-            spans=(task.make_span(at_s), *task.upstream_spans),
-            reused=task.reused,
-            reused_at=task.reused_at,
+            request_id=work.request_id,
+            client=work.client,
+            attempt=work.attempt,
+            exit=end.exit,
+            spans=_list_spans(computed or Attempt(request, request.plan), at_s),
+            reused=end.reused,
+            reused_at=end.reused_at,
+            receipt=node.make_receipt(request.sender, at_s),
         )
-        return self.node.down.send_payload(task.sender, task.request_id, result, finished.logits)
+        node.out.append(node.down.send_payload(request.sender, request.request_id, result, end.outputs))
 
-    def _send_failure(self, failed: Failed) -> Send:
-        task = failed.task
+    def _send_failure(self, request_id: int, peer: bytes, work: Work, failed: Failed, at_s: float) -> None:
         failure = Failure(
-            request_id=extract_request_id(task.request_id),
-            client=task.client,
-            attempt=task.attempt,
+            request_id=work.request_id,
+            client=work.client,
+            attempt=work.attempt,
             status=failed.status,
             message=failed.message,
+            receipt=self.node.make_receipt(peer, at_s),
         )
-        return self.node.down.send_control(task.sender, failure, task.request_id)
+        self.node.out.append(self.node.down.send_control(peer, failure, request_id))
+
+
+def _list_spans(attempt: Attempt, at_s: float) -> tuple[Span, ...]:
+    """The durations of an attempt on this node if it replies now, then those on the nodes upstream."""
+    own = Span(
+        queue_s=max(0.0, attempt.started_at_s - attempt.queued_at_s),
+        compute_s=max(0.0, attempt.computed_at_s - attempt.started_at_s - attempt.codec_s),
+        codec_s=attempt.codec_s,
+        dwell_s=at_s - attempt.request.arrived_at_s,
+        upstream_s=attempt.answered_at_s - attempt.sent_at_s,
+        sent_bytes=attempt.sent_bytes,
+        returned_bytes=attempt.returned_bytes,
+        reuse_s=attempt.request.reuse_s,
+        batch=attempt.batch,
+    )
+    return (own, *attempt.upstream_spans)

@@ -3,7 +3,7 @@
     slack    time until the deadline, minus the least time that the request needs: computations, links there and back
     refuse   if the request would wait longer than USABLE_SLACK of its slack
 
-Each node applies the rule to its own queue and to its own link, whose state it knows. It assumes that the request waits nowhere else. So a
+Each node applies the rule to its own queue, whose state it knows. It assumes that the request waits nowhere else. So a
 request that waits nowhere is refused only if it cannot be on time at all.
 
 Without a reserve, an overloaded node would plan to answer every request just before its deadline, and many answers would be late.

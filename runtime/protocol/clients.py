@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 MAX_CLIENTS = 1024
 """Most clients. Each connection is a new client; the one that has been silent for longest is removed first."""
@@ -35,6 +35,8 @@ class KnownClient:
     has_episode: bool = False
     decides: bool = False
     """Whether it is asked for the decisions of its requests."""
+    questions: set[int] = field(default_factory=set)
+    """Local ids of the requests that wait for its decision."""
 
 
 class Clients:

@@ -281,7 +281,7 @@ class Inspect(msgspec.Struct, frozen=True, kw_only=True):
 
     request_id: int
     payload: Payload
-    digest: bool
+    digest: bool = False
     """Whether to compute a fingerprint."""
     file_for: Manifest | None = None
     """The model for whose input the payload, a picture file, is decoded; None if the payload is no file."""

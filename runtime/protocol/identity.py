@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
-from drlctl.runtime.messages import MAX_NAME_CHARS, Tier
+from drlctl.runtime.messages import MAX_NAME_CHARS, TIERS, Decision, Tier
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 
@@ -54,6 +55,25 @@ def describe_other_version(holder: str, model: str, got: str, expected: str) -> 
     return f"{holder} has version {got} of {model}, expected {expected}; `drlctl status` shows why a node lacks the release"
 
 
+DEVICE, EDGE, CLOUD = range(3)
+"""Indices into TIERS."""
+MAX_PLANS = 1024
+"""Most plans that a model keeps, because decisions come from clients."""
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """A valid decision, with what it asks of each tier."""
+
+    decision: Decision
+    top: int
+    """The tier that computes the exit."""
+    has_stages: tuple[bool, bool, bool]
+    reference_s: tuple[float, ...]
+    """Each tier's reference time for a typical input."""
+    has_own_answer: bool
+    """Whether it is a cascade that begins on the device, which then has a response whatever happens upstream."""
+
+
 @dataclass(eq=False)
 class HostedModel:
     """One version of a model on a node. A request keeps it from its arrival to its answer."""
@@ -66,6 +86,36 @@ class HostedModel:
     """When a request or a release last needed it."""
     allowance: Allowance = DEFAULT_ALLOWANCE
     """On a device: the losses that its owner and its audits allowed at the last request."""
+
+    _plans: dict[Decision, Plan] = field(default_factory=dict)
+    _allowed: dict[tuple[Allowance, Decision], bool] = field(default_factory=dict)
+
+    def allows(self, decision: Decision) -> bool:
+        """Whether the present allowance permits a valid decision."""
+        key = self.allowance, decision
+        if key not in self._allowed:
+            if len(self._allowed) >= MAX_PLANS:
+                self._allowed.clear()
+            self._allowed[key] = self.allowance.allows(self.manifest, decision)
+        return self._allowed[key]
+
+    def plan(self, decision: Decision) -> Plan:
+        """The plan of a decision. Raises InvalidInput if the model cannot carry it out."""
+        plan = self._plans.get(decision)
+        if plan is None:
+            self.manifest.check(decision)
+            if len(self._plans) >= MAX_PLANS:
+                self._plans.clear()
+            p, q = decision.cuts
+            end = self.manifest.end(decision)
+            plan = self._plans[decision] = Plan(
+                decision=replace(decision, route=""),
+                top=(p < end) + (q < end),
+                has_stages=(p > 0, q > p, end > q),
+                reference_s=tuple(self.manifest.expected_s(decision, tier) for tier in TIERS),
+                has_own_answer=self.manifest.has_own_answer(decision),
+            )
+        return plan
 
     @cached_property
     def manifest_payload(self) -> Payload:

@@ -54,12 +54,12 @@ from drlctl.runtime.messages import (
     Pong,
     Rollout,
 )
-from drlctl.runtime.node.device.policies import Policies
-from drlctl.runtime.node.releases import HeldRelease, Releases
+from drlctl.runtime.node.features.canary import Policies
+from drlctl.runtime.node.features.releases import HeldRelease, Releases
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.placement import describe_placement
 from drlctl.runtime.protocol.events import Instruction, LoadRelease, ReleaseLoaded
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
 from drlctl.runtime.transport.frames import to_frames

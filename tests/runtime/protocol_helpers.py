@@ -9,6 +9,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.energy.model import ComputePower, RadioPower
+from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import (
     Decision,
     EpisodeStarted,
@@ -22,20 +23,20 @@ from drlctl.runtime.messages import (
     Tier,
     Work,
 )
-from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.build import Equipment, Machine, assemble
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.releases import HeldRelease
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.protocol.events import Computed, Instruction, Received, Run, Send, Source, Tick
 from drlctl.runtime.protocol.identity import HostedModels, Identity
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.routes import Routing
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 
@@ -97,10 +98,13 @@ def server_of(
     down: Downstream,
     *,
     controller: str = "",
-    **of_node: Any,
+    cache: CacheConfig | None = None,
+    release: HeldRelease | None = None,
 ) -> ServerMachine:
-    """An edge or a cloud. `of_node`: options of its NodeMachine."""
-    return ServerMachine(NodeMachine(identity, models, Peers(up), down, **of_node), controller)
+    """An edge or a cloud."""
+    topology = Topology(**{identity.tier: TierConfig(cache=cache)})
+    config = NodeConfig(name=identity.name, tier=identity.tier, listen="", model_dirs=("",), topology=topology, controller=controller)
+    return assemble(NodeMachine(identity, models, Peers(up), down), config, Equipment(models=models, release=release))
 
 
 def device_of(
@@ -117,21 +121,31 @@ def device_of(
     **options: Any,
 ) -> DeviceMachine:
     """A device. `edges`: the listed ones, and its trust in others. `options`: those of its NodeMachine, and its own."""
-    of_node = {name: options.pop(name) for name in ("cache",) if name in options}
     policy = options.pop("policy", None)
     policies = dict.fromkeys(models.in_use, policy) if policy else {}
     release = options.pop("release", None) or HeldRelease(None, models.in_use, policies, limits=options.pop("limits", DEFAULT_LIMITS))
-    node = NodeMachine(identity, models, Peers(up), Downstream(), power=(compute_power, radio_power), release=release, **of_node)
     topology = Topology(
+        device=TierConfig(cache=options.pop("cache", None), filter=options.pop("filter", None)),
+        hedge=options.pop("hedge", True),
         max_in_flight=max_in_flight,
         decision_budget_s=decision_budget_s,
         compute_power=compute_power,
         radio_power=radio_power,
         routing=routing,
     )
-    link_to = None if routing == "home" else lambda edge: "uplink"
-    choice = EdgeChoice(identity.name, models.versions, node.peers, *edges, link_to) if edges is not None else None
-    return DeviceMachine(node, topology, edges=choice, **options)
+    listed, trusts = edges or ((), bool)
+    config = NodeConfig(
+        name=identity.name,
+        tier="device",
+        listen="",
+        model_dirs=("",),
+        topology=topology,
+        controller=options.pop("controller", ""),
+        above=tuple(listed),
+        discover=edges is not None,
+    )
+    node = NodeMachine(identity, models, Peers(up), Downstream())
+    return assemble(node, config, Equipment(models=models, release=release, trusts=trusts, **options))
 
 
 def make_node(tier: Tier = "edge", *, upstream: bool = True, max_waiting: int = 4) -> Machine:
@@ -254,4 +268,4 @@ def runs(instructions: list[Instruction]) -> list[Run]:
 
 def release_move(node: NodeMachine, target: str | None) -> None:
     """Let an edge's release say that its service is at `target`. The edge acts at its next report."""
-    node.releases.present = HeldRelease(None, node.models.in_use, None, target)
+    node.get_feature(Releases).present = HeldRelease(None, node.models.in_use, None, target)

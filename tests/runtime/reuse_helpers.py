@@ -12,12 +12,12 @@ from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.features.frame_filter import Streams
 from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.protocol.events import Computed, Event, Inspect, Inspected, Instruction, Received, Run
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from tests.runtime.protocol_helpers import (
     LOGITS,

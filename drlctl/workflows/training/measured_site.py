@@ -45,9 +45,9 @@ from drlctl.policy.generalist import measure_reference, restrict_to_profile
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.errors import InvalidInput, InvalidRelease, SystemFailure, describe_unknown_name
 from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.profiler import complete_reference
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.site.description import read_site_scenario
 from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import get_measured_dir

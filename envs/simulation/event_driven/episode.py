@@ -28,8 +28,7 @@ from drlctl.runtime.messages import NOBODY, Decision, Observation, Outcome, Subm
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.emulation import make_line
 from drlctl.runtime.protocol.events import RestartLinks, Send
-from drlctl.runtime.protocol.task import Task
-from drlctl.runtime.transport.codecs.payload import unpack
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, unpack
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 BACKGROUND_PEER = b"background"
@@ -142,7 +141,7 @@ class EventEpisode:
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
         others = OtherClients(topology, job.num_clients, seed, self._zero_s)
         simulated = SimulatedJob(job, tau, self._clock, connection, uplink, downlink, others, self._zero_s, last_s)
-        client.machine.job = simulated
+        client.machine.observer.job = simulated
         client.device.interrupt = simulated.interrupt
         return simulated
 
@@ -199,10 +198,17 @@ class EventEpisode:
         device = client.machine
         hosted = device.node.models.find(scenario.model)
         request = DeviceRequest(
-            task=Task(request_id=request_id, hosted=hosted, sender=b"", arrived_at_s=now_s, expires_at_s=expires_at_s),
+            request_id=request_id,
+            hosted=hosted,
+            payload=NO_PAYLOAD,
+            sender=b"",
+            arrived_at_s=now_s,
+            due_at_s=expires_at_s,
+            expires_at_s=expires_at_s,
+            caller=device.node.clients.find(b"client", 0),
             submit=Submit(request_id=request_id, model=scenario.model, deadline_s=scenario.workload.deadline_s),
         )
-        return device.observer.observe(request, device.job.view(now_s), now_s)
+        return device.observer.observe(request, now_s)[1]
 
     def _finish(self, outcome: Outcome) -> None:
         """Store an outcome with the correctness of the answer, and the profile's leakage and energy."""

@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.inspector import Pictures, SimulatedInspector
@@ -19,7 +20,7 @@ from drlctl.runtime.messages import Message
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.protocol import events
-from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Source, Tick
+from drlctl.runtime.protocol.events import Computed, ComputedBatch, Event, Instruction, Received, Send, Source, Tick
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 
@@ -77,6 +78,8 @@ class SimulatedNode(VirtualNode):
         self._worker = worker
         self._inspector = inspector
         self._pictures = pictures
+        self._running: dict[int, Computed | ComputedBatch] = {}
+        """Worker -> the event with which its job will end."""
         self._tick_s = -np.inf  # so that no Tick is scheduled before `begin`
 
     def begin(self, memory_bytes: int) -> None:
@@ -102,6 +105,8 @@ class SimulatedNode(VirtualNode):
                 self._compute(self._worker.compute(instruction, now_s))
             case events.RunBatch():
                 self._compute(self._worker.compute_batch(instruction, now_s))
+            case events.CancelRun(worker=worker):
+                self._cancel(worker)
             case events.Inspect():
                 self._schedule_event(self._inspector.inspect(instruction, self._pictures, now_s))
             case events.RestartLinks():
@@ -115,10 +120,24 @@ class SimulatedNode(VirtualNode):
             case _:
                 raise SystemFailure(f"the simulator does not support the instruction {type(instruction).__name__}")
 
-    def _compute(self, done: Event) -> None:
+    def _compute(self, done: Computed | ComputedBatch) -> None:
+        worker = done.worker if isinstance(done, Computed) else done.rows[0].worker
+        self._running[worker] = done
         if self.interrupt is not None:
             self.interrupt(done.at_s)
-        self._schedule_event(done)
+        self._clock.at(done.at_s, self._finish, worker, done)
+
+    def _finish(self, worker: int, done: Computed | ComputedBatch) -> None:
+        if self._running.get(worker) is done:
+            self.handle(self._running.pop(worker))
+
+    def _cancel(self, worker: int) -> None:
+        done = self._running[worker]
+        now_s = self._clock.now_s
+        rows = (done,) if isinstance(done, Computed) else done.rows
+        self._compute(
+            ComputedBatch(rows=tuple(replace(row, error="cancelled", finished_at_s=now_s, at_s=now_s) for row in rows), at_s=now_s)
+        )
 
     def _schedule_event(self, event: Event) -> None:
         self._clock.at(event.at_s, self.handle, event)

@@ -15,9 +15,9 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.messages import Decision, Tier
 from drlctl.runtime.node.device.outcomes import read_answer
+from drlctl.runtime.node.device.request import ExitAnswer
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch
-from drlctl.runtime.protocol.reuse.streams import ExitAnswer
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, pack
 
 MAX_READ = 10_000

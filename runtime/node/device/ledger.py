@@ -36,19 +36,20 @@ class Ledger:
         """Whether the ledger has changes that should be saved soon."""
         self._at_s: float | None = None
         """The time to which the accounts were last advanced, on the node's clock."""
-        self._goals: Goals | None = None
+        self.goals: Goals | None = None
+        self.has_prices = False
+        """Whether the goals need accounts."""
         self._charged_bytes = 0.0
         """The bytes charged since the process began."""
 
     def advance(self, goals: Goals, at_s: float) -> None:
-        """Pay off the debts up to this time, and then take over `goals` if they are new. Goals without prices need no accounts."""
-        if goals is self._goals and not goals.has_prices:
-            return
+        """Pay off the debts up to this time, and then take over `goals` if they are new."""
         if self._at_s is not None:
             accounts.advance(self.balance, max(0.0, at_s - self._at_s))
         self._at_s = at_s
-        if goals is not self._goals:
-            self._goals = goals
+        if goals is not self.goals:
+            self.goals = goals
+            self.has_prices = goals.has_prices
             self.has_news = True
             accounts.set_goals(self.balance, goals)
 

@@ -75,4 +75,6 @@ class Breakers:
 
     def list_avoided(self, at_s: float) -> list[Tier]:
         """Tiers that the next request should not use."""
+        if not self._breakers:
+            return []
         return [tier for tier, breaker in self._breakers.items() if not breaker.allows(at_s)]

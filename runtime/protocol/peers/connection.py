@@ -3,8 +3,9 @@
     this node sends    the peer answers    this node learns
     Ping               Pong                the round-trip time, and the telemetry of the peer and of the nodes above it
     Ping with PROBE    Pong                the rate up, while no other payload measures it
-    Work               Ack                 the rate up, and the peer's backlog
-                       Result              the rate down, if the answer is large
+    Work               Result or Failure   the peer's backlog and pace, and the rate down if the response is large
+
+Each of these answers has a Receipt, which tells when earlier Work has arrived. That gives the rate up without a message of its own.
 
 The methods call the peer "the node". A transfer is a payload whose acknowledgement has not come yet.
 Each Peer (table.py) has one Connection. The arithmetic is in heartbeat.py and link_estimate.py.
@@ -16,28 +17,26 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Literal
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.messages import (
-    TIERS,
     Leaving,
     LinkView,
     Message,
     NodeTelemetry,
     Ping,
     Pong,
-    Result,
+    Receipt,
     Tier,
     extract_client,
-    make_local_id,
 )
 from drlctl.runtime.protocol.events import ConnectionChanged, Note, Send
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES, LinkEstimate, Transfer
 from drlctl.runtime.transport.codecs.payload import Payload, pack
-from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_frame_bytes, count_sealed_bytes
+from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
 PROBE_WIRE_BYTES = count_sealed_bytes(Ping(sequence=0), PROBE)
@@ -78,25 +77,26 @@ class Connection:
         self._notes: list[Note] = []
         self._sequence = 0
         self._was_lost = False
-        self._nodes: tuple[NodeTelemetry, ...] = ()
-        """The telemetry in the last Pong: that of the node first, then that of the nodes above it."""
-        self._links: tuple[LinkView, ...] = ()
-        self._pong_at_s = 0.0
-        self._queue_at_last_ack: tuple[float, int, float] | None = None
-        """Backlog, number of waiting jobs and time of the last acknowledgement, if that is newer than the last Pong."""
+        self.servers: dict[Tier, NodeTelemetry] = {}
+        """The latest telemetry: that of the node first, then that of its cloud. Receipts update the first."""
+        self.last_telemetry: tuple[NodeTelemetry, ...] = ()
+        """The same, unchanged from the last Pong."""
+        self.links: tuple[LinkView, ...] = ()
+        """The link from the node to its cloud, from the last Pong."""
+        self.leads_to_cloud = False
+        """Whether the node has reported that it is the cloud."""
+        self.pong_at_s = self.reported_at_s = 0.0
+        """When the last Pong has arrived, and the last Pong or receipt."""
         self._leaving: Literal["no", "yes", "released"] = "no"
         """Whether the node will stop; "released" once it has been told that it has no more work from this node."""
         self._pinged: dict[int, tuple[float, bool]] = {}
         """Sequence number -> when the ping was sent, and whether no payload was on the way then."""
         self._on_the_way: dict[int, Transfer] = {}
         """The payloads without an acknowledgement, by transfer id. A probe has a negative id."""
-        self.acknowledged_at_s: dict[int, float] = {}
-        """Local id of a request without a result -> when its acknowledgement came."""
         self.on_same_link: Sequence[Connection] = ()
         """A device's connections to other edges over the same uplink. They have its queue and its rate in common."""
 
-    @property
-    def _transfers(self) -> Collection[Transfer]:
+    def list_transfers(self) -> Collection[Transfer]:
         """The payloads on the link, the oldest first."""
         if not self.on_same_link:
             return self._on_the_way.values()
@@ -131,10 +131,12 @@ class Connection:
 
     # ------------------------------------------------------------ sending
 
-    def send_payload(self, request_id: int, message: Message, payload: Payload, at_s: float) -> Send:
-        """Send a payload."""
+    def send_payload(
+        self, request_id: int, message: Message, payload: Payload, at_s: float, due_at_s: float = 0.0, reply_at_s: float = 0.0
+    ) -> Send:
+        """Send a payload. The last two arguments are those of `expect_ack`."""
         size = self._bytes_of(message, payload)
-        self.expect_ack(request_id, size, at_s)
+        self.expect_ack(request_id, size, at_s, due_at_s, reply_at_s)
         return Send(
             target="up",
             peer=self.name,
@@ -149,35 +151,18 @@ class Connection:
         """Send a message without a payload."""
         return Send(target="up", peer=self.name, message=message)
 
-    def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float) -> None:
-        """A payload is on the link."""
-        due_at_s = at_s + link_estimate.estimate_until_ack_s(self.estimate, self._transfers, size_bytes, at_s)
-        self.acknowledged_at_s.pop(transfer_id, None)
-        self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, due_at_s)
+    def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float, due_at_s: float = 0.0, reply_at_s: float = 0.0) -> None:
+        """A payload is on the link. The last two arguments are those of its Transfer, if it is Work."""
+        due_at_s = due_at_s or at_s + link_estimate.estimate_until_ack_s(self.estimate, self.list_transfers(), size_bytes, at_s)
+        self._on_the_way.pop(transfer_id, None)
+        self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, due_at_s, reply_at_s)
         if len(self._on_the_way) > MAX_TRANSFERS:
             del self._on_the_way[next(iter(self._on_the_way))]
 
-    def estimate_sending_s(self, num_bytes: int, at_s: float) -> float:
-        """Least seconds to send a payload, without waiting; 0 if the rate was not measured lately."""
-        return link_estimate.estimate_sending_s(self.estimate, num_bytes, at_s)
-
-    def wait_s(self, at_s: float) -> float:
-        """Least seconds until earlier payloads have left."""
-        return link_estimate.estimate_until_sent_s(self.estimate, self._transfers, at_s)
-
-    def compute_overdue_s(self, at_s: float) -> float:
-        """How late the acknowledgement of the oldest payload is."""
-        return link_estimate.compute_overdue_s(self.estimate, self._transfers, at_s)
-
-    def count_job(self, payload: Payload, at_s: float) -> None:
+    def count_job(self, num_bytes: int, at_s: float) -> None:
         """A request wants to use a link that several devices share."""
-        sending_s = (count_frame_bytes(payload.frames) + HEADER_BYTES) / self.estimate.rate_bytes_per_s
-        contention.add_job(self._jobs, self.wait_s(at_s) + sending_s, at_s)
-
-    def compute_budget_s(self, payload: Payload, expires_at_s: float, at_s: float) -> float:
-        """Time that the node has for a payload that is sent now, from its arrival until the answer must leave."""
-        size = count_frame_bytes(payload.frames) + HEADER_BYTES
-        return link_estimate.compute_budget_s(self.estimate, self._transfers, size, expires_at_s, at_s)
+        wait_s = link_estimate.estimate_until_sent_s(self.estimate, self.list_transfers(), at_s)
+        contention.add_job(self._jobs, wait_s + num_bytes / self.estimate.rate_bytes_per_s, at_s)
 
     # ------------------------------------------------------------ time
 
@@ -192,7 +177,7 @@ class Connection:
             return []
         heartbeat.on_ping(beat, self.estimate, at_s)
         sends = [self._ping(at_s)]
-        if not self._transfers and heartbeat.take_probe(beat, self.estimate, at_s):
+        if not self.list_transfers() and heartbeat.take_probe(beat, self.estimate, at_s):
             sends.append(self.probe(at_s))
         return sends
 
@@ -204,15 +189,16 @@ class Connection:
     def set_rest(self, rest_s: float, at_s: float) -> None:
         """Change the time between two pings. After an idle time the last report counts as current, because there is no better guess."""
         if heartbeat.set_rest(self.heartbeat, self.estimate, rest_s, at_s) and self.is_reachable:
-            self._pong_at_s = at_s
-            self._queue_at_last_ack = None
+            self.pong_at_s = self.reported_at_s = at_s
 
     def _ping(self, at_s: float) -> Send:
         # Forget lost pings. The dictionary has the oldest first.
         while self._pinged and at_s - next(iter(self._pinged.values()))[0] > LONGEST_ROUND_TRIP_S:
             del self._pinged[next(iter(self._pinged))]
         self._sequence += 1
-        self._pinged[self._sequence] = (at_s, not self._transfers)
+        self._pinged[self._sequence] = (at_s, not self.list_transfers())
+        for transfer in self._on_the_way.values():  # the Pong will acknowledge it
+            transfer.reply_at_s = min(transfer.reply_at_s, at_s + 2 * self.estimate.delay_s)
         return self.send_control(Ping(sequence=self._sequence, sender=self._sender))
 
     def probe(self, at_s: float) -> Send:
@@ -225,9 +211,9 @@ class Connection:
 
     def note_message(self, at_s: float) -> None:
         """A message from the node arrived, so it is reachable."""
-        if not self.is_reachable:
+        if not self.heartbeat.is_reachable:
             self._notes.append(Note(text="a node is reachable", details={"node": self._shown_name}))
-            if self._pong_at_s > 0:  # after a silence, whose pings are answered late
+            if self.pong_at_s > 0:  # after a silence, whose pings are answered late
                 self._pinged.clear()
         self.heartbeat.is_unconfirmed = False
         heartbeat.on_progress(self.heartbeat, self.estimate, at_s)
@@ -237,6 +223,7 @@ class Connection:
         match event.change:
             case "opened":
                 self.heartbeat.next_ping_at_s = event.at_s
+                self.estimate.clock_offset_s = math.inf
                 self._leaving = "no"
             case "closed":
                 self.mark_lost("its connection closed")
@@ -296,32 +283,33 @@ class Connection:
             del self._on_the_way[next(iter(self._on_the_way))]
 
     def _store(self, pong: Pong, at_s: float) -> None:
-        self._nodes = pong.nodes
-        self._links = pong.links
-        self._pong_at_s = at_s
+        self.last_telemetry = pong.nodes
+        self.servers = {node.tier: node for node in pong.nodes}
+        self.leads_to_cloud = bool(pong.nodes) and pong.nodes[0].tier == "cloud"
+        self.links = pong.links
+        self.pong_at_s = self.reported_at_s = at_s
         self.others_load = pong.others_load
         self.others_shares = pong.others_shares
         self.num_others = pong.num_others
-        self._queue_at_last_ack = None
 
-    def on_ack(self, transfer_id: int, at_s: float, queue: tuple[float, int] | None = None) -> None:
-        """The node received the payload. `queue`: its backlog in seconds and its number of waiting jobs, if it reported them."""
-        if queue is not None:
-            self._queue_at_last_ack = (*queue, at_s)
-            self.acknowledged_at_s[transfer_id] = at_s
-            if len(self.acknowledged_at_s) > MAX_TRANSFERS:
-                del self.acknowledged_at_s[next(iter(self.acknowledged_at_s))]
+    def on_receipt(self, receipt: Receipt, num_bytes: int, at_s: float) -> float:
+        """Take in the receipt in a message of this size. Returns when the message would have arrived if it were empty."""
+        empty_at_s = link_estimate.date_receipt(self.estimate, receipt.at_s, num_bytes, at_s)
+        for transfer_id, age_s in receipt.arrivals:
+            self.on_ack(transfer_id, empty_at_s - age_s)
+        if self.last_telemetry and empty_at_s >= self.reported_at_s:
+            node = self.last_telemetry[0]
+            self.servers[node.tier] = replace(node, backlog_s=receipt.backlog_s, num_waiting=receipt.num_waiting, pace=receipt.pace)
+            self.reported_at_s = empty_at_s
+        return empty_at_s
+
+    def on_ack(self, transfer_id: int, at_s: float) -> None:
+        """The node has received the payload. `at_s`: when an immediate acknowledgement came, or would have come."""
         transfer = self._on_the_way.pop(transfer_id, None)
-        if transfer is not None:
+        if transfer is not None and at_s >= transfer.sent_at_s:
             link_estimate.on_ack(self.estimate, transfer, at_s)
             for other in self.on_same_link:
                 link_estimate.share_rate(self.estimate, other.estimate)
-
-    def on_result(self, result: Result, size_bytes: int, at_s: float) -> None:
-        """Measure the way down, also with a result that comes too late."""
-        acknowledged_at_s = self.acknowledged_at_s.pop(make_local_id(result.client, result.request_id), None)
-        if acknowledged_at_s is not None and result.spans:
-            link_estimate.on_answer(self.estimate, size_bytes, acknowledged_at_s + result.spans[0].dwell_s, at_s)
 
     def forget(self, transfer_id: int) -> None:
         """Stop waiting for the payload's acknowledgement."""
@@ -332,11 +320,6 @@ class Connection:
         for transfer_id in list(self._on_the_way):
             if client is None or extract_client(transfer_id) == client:
                 self.forget(transfer_id)
-
-    @property
-    def outstanding_bytes(self) -> int:
-        """Bytes on the link that are not yet acknowledged."""
-        return sum(transfer.num_bytes for transfer in self._transfers)
 
     def unacknowledged_bytes(self, transfer_id: int) -> int:
         """Size of the payload; 0 after its acknowledgement."""
@@ -361,69 +344,42 @@ class Connection:
         """Latest telemetry of the node and of those above it, with its current age; empty if the node takes no work."""
         if not self.takes_work:
             return ()
-        extra_s = at_s - self._pong_at_s + self.estimate.delay_s
-        nodes = [msgspec.structs.replace(node, age_s=node.age_s + extra_s) for node in self._nodes]
-        if nodes and self._queue_at_last_ack is not None:
-            backlog_s, num_waiting, acknowledged_at_s = self._queue_at_last_ack
-            age_s = max(0.0, at_s - acknowledged_at_s) + self.estimate.delay_s
-            nodes[0] = msgspec.structs.replace(nodes[0], backlog_s=backlog_s, num_waiting=num_waiting, age_s=age_s)
-        return tuple(nodes)
+        return tuple([replace(node, age_s=at_s - self.date_report(node) + self.estimate.delay_s) for node in self.servers.values()])
+
+    def date_report(self, node: NodeTelemetry) -> float:
+        """The time of a report in `servers`. It includes the attempts that were acknowledged until then."""
+        if node.tier == self.last_telemetry[0].tier:
+            return self.reported_at_s
+        return self.pong_at_s - node.age_s
 
     def find_other_version(self, model: str, version: str, *, with_cloud: bool) -> NodeTelemetry | None:
         """The first node on this way that has reported another version of the model. `with_cloud`: whether the cloud counts."""
-        for node in self._nodes:
-            if node.lacks(model, version) and (with_cloud or node.tier != "cloud"):
+        for node in self.last_telemetry:
+            if node.versions.get(model) != version and node.lacks(model, version) and (with_cloud or node.tier != "cloud"):
                 return node
         return None
 
-    @property
-    def last_telemetry(self) -> tuple[NodeTelemetry, ...]:
-        """Telemetry of the node and of those above it, unchanged from the last Pong."""
-        return self._nodes
-
-    @property
-    def delays_s(self) -> tuple[float, ...]:
-        """Estimated one-way delays of the link to the node and of the reported links above it."""
-        return (self.estimate.delay_s, *(link.delay_s for link in self._links))
-
-    @property
-    def leads_to_cloud(self) -> bool:
-        """Whether the node has reported that it is the cloud."""
-        return bool(self._nodes) and self._nodes[0].tier == "cloud"
-
-    def list_backlogs(self, at_s: float) -> list[tuple[float, float]]:
-        """A pair for the edge and one for the cloud: (backlog in seconds, time of the report).
-
-        A backlog contains the requests that were acknowledged until that time. The peer's own backlog is reduced by its work since then.
-        A tier without a report has (0, inf).
-        """
-        reports = {node.tier: (node.backlog_s, self._pong_at_s - node.age_s) for node in self._nodes}
-        if reports:
-            # For the peer itself, an acknowledgement may be newer than the last Pong.
-            backlog_s, _, reported_at_s = self._queue_at_last_ack or (self._nodes[0].backlog_s, 0, self._pong_at_s)
-            reports[self._nodes[0].tier] = contention.drain_backlog(backlog_s, at_s - reported_at_s, self.others_load), reported_at_s
-        return [reports.get(tier, (0.0, math.inf)) for tier in TIERS[1:]]
-
-    @property
-    def paces(self) -> dict[Tier, float]:
-        """Tier -> how many times as long its node has lately taken to compute as the tier's usual machine would; 0 if unknown."""
-        return {node.tier: node.pace * node.time_factor for node in self._nodes}
-
-    def memory_bytes(self) -> dict[str, int]:
-        """Tier -> latest reported peak resident set size."""
-        return {node.tier: node.memory_bytes for node in self._nodes}
-
-    def list_link_views(self, at_s: float, outstanding_bytes: float = 0.0) -> tuple[LinkView, ...]:
-        """The link to the node, then the reported links above it, with the current age of their estimates."""
-        own = LinkView(
-            rate_bytes_per_s=self.estimate.rate_bytes_per_s,
-            delay_s=self.estimate.delay_s,
+    def view_link(self, at_s: float) -> LinkView:
+        """The link to the node."""
+        link = self.estimate
+        outstanding_bytes = overdue_s = 0.0
+        if self._on_the_way or self.on_same_link:
+            outstanding_bytes, overdue_s = link_estimate.expect_queue(link, self.list_transfers(), at_s)
+        return LinkView(
+            rate_bytes_per_s=link.rate_bytes_per_s,
+            delay_s=link.delay_s,
             outstanding_bytes=outstanding_bytes,
-            age_s=link_estimate.compute_age_s(self.estimate, at_s),
-            overdue_s=self.compute_overdue_s(at_s),
-            mean_jobs=contention.compute_mean_jobs(self._jobs, at_s),
-            answer_bytes=self.estimate.answer_bytes,
-            answer_s=link_estimate.get_recent_answer_s(self.estimate, at_s),
+            age_s=link_estimate.compute_age_s(link, at_s),
+            overdue_s=overdue_s,
+            mean_jobs=self._jobs.number and contention.compute_mean_jobs(self._jobs, at_s),
+            answer_bytes=link.answer_bytes,
+            answer_s=link.answer_s and link_estimate.get_recent_answer_s(link, at_s),
         )
-        extra_s = at_s - self._pong_at_s + self.estimate.delay_s
-        return (own, *(msgspec.structs.replace(link, age_s=link.age_s + extra_s, overdue_s=0.0) for link in self._links))
+
+    def list_link_views(self, at_s: float) -> list[LinkView]:
+        """The link to the node, then the reported link to its cloud, with the current age of their estimates."""
+        views = [self.view_link(at_s)]
+        for link in self.links[:1]:
+            age_s = link.age_s + at_s - self.pong_at_s + self.estimate.delay_s
+            views.append(replace(link, age_s=age_s, overdue_s=0.0, outstanding_bytes=0.0))
+        return views

@@ -91,9 +91,9 @@ def compute_contention(
     )
 
 
-def drain_backlog(backlog_s: float, age_s: float, others_load: float) -> float:
-    """Estimate the backlog `age_s` after its report. The server has worked since, while others added `others_load` seconds per second."""
-    return max(0.0, backlog_s - age_s * max(0.0, 1 - others_load))
+def expect_free_at_s(backlog_s: float, reported_at_s: float, others_load: float, at_s: float) -> float:
+    """When a server will have done its reported backlog, and the `others_load` seconds per second that others have added since."""
+    return reported_at_s + backlog_s + (at_s - reported_at_s) * min(1.0, others_load)
 
 
 def _compute_decay(jobs: RecentJobs, at_s: float) -> float:

@@ -13,7 +13,7 @@ Clients send no pings, so they have no entry here. Downstream also builds the Se
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from drlctl.runtime.messages import Leaving, Message
 from drlctl.runtime.protocol.events import Send
@@ -23,7 +23,9 @@ from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 PRESENT_S = 1.0
-"""A node that will stop waits this long after the last ping of a node below."""
+"""A node that will stop waits this long for the next ping of a node below, from when that is due."""
+MAX_ARRIVALS = 256
+"""Most acknowledgements that wait for a receipt."""
 SHORTEST_COUNT_S = 0.004
 """Heartbeats that are closer than this were held up together. The time between them is too short to measure a load."""
 FORGOTTEN_AFTER_S = 300.0
@@ -37,6 +39,8 @@ class _Node:
     counted_s: float
     """All work that was offered up to `counted_at_s`, plus this peer's own since.  What `_offered_s` has beyond that came from others."""
     jobs: RecentJobs
+    arrivals: list[tuple[int, float]] = field(default_factory=list)
+    """Its local ids of the Work that is not acknowledged yet, with the times of arrival."""
     others_load: float = 0.0
     window: int = -1
     """The number of the time window in which it was last counted, so that it counts once in each."""
@@ -50,6 +54,7 @@ class Downstream:
     def __init__(self, bytes_of: BytesOf = count_sealed_bytes, period_s: float = 0.1) -> None:
         """`period_s`: the time between two heartbeats."""
         self.bytes_of = bytes_of
+        self._period_s = period_s
         self._nodes: dict[bytes, _Node] = {}
         self._offered_s = 0.0
         """Expected seconds of all work so far."""
@@ -66,6 +71,19 @@ class Downstream:
         # nodes that reconnect have new ids, so old ones would accumulate
         self._nodes = {name: node for name, node in self._nodes.items() if at_s - node.pinged_at_s < FORGOTTEN_AFTER_S}
         self._nodes[peer] = _Node(pinged_at_s=at_s, counted_at_s=at_s, counted_s=self._offered_s, jobs=RecentJobs(self.jobs.memory_s))
+
+    def note_arrival(self, peer: bytes, transfer_id: int, at_s: float) -> None:
+        """Keep the acknowledgement of a Work for the next receipt."""
+        if (node := self._nodes.get(peer)) is not None and len(node.arrivals) < MAX_ARRIVALS:
+            node.arrivals.append((transfer_id, at_s))
+
+    def take_arrivals(self, peer: bytes, at_s: float) -> tuple[tuple[int, float], ...] | None:
+        """`Receipt.arrivals` for a peer; None if it is no registered node."""
+        if (node := self._nodes.get(peer)) is None:
+            return None
+        arrivals = tuple([(transfer_id, max(0.0, at_s - arrived_at_s)) for transfer_id, arrived_at_s in node.arrivals])
+        node.arrivals.clear()
+        return arrivals
 
     def count_work(self, peer: bytes, work_s: float, backlog_s: float, at_s: float) -> None:
         """A node or a client has offered work of this expected duration, which finds this backlog."""
@@ -120,7 +138,7 @@ class Downstream:
 
     def is_needed(self, at_s: float) -> bool:
         """Whether a node below may still send work: it has pinged lately, and has not confirmed that this node may stop."""
-        return any(not node.is_released and at_s - node.pinged_at_s < PRESENT_S for node in self._nodes.values())
+        return any(not node.is_released and at_s - node.pinged_at_s < self._period_s + PRESENT_S for node in self._nodes.values())
 
     @property
     def below(self) -> list[bytes]:

@@ -253,7 +253,7 @@ class EdgeChoice:
 
     def _release_former(self) -> list[Instruction]:
         """Stop the heartbeats to former edges that hold no more requests, and tell them that the device has left."""
-        done = [edge for edge in self._peers.active if edge not in self._peers.routes and not edge.held]
+        done = [edge for edge in self._peers.active if edge not in self._peers.routes and not edge.attempts]
         for edge in done:
             self._peers.active.remove(edge)
         return [Send(target="up", peer=edge.name, message=Leaving()) for edge in done if edge.is_open]

@@ -2,7 +2,8 @@
 
 The peer is lost when nothing arrives from it for `timeout_s` and four times the deviation of its round trips. Time in which this process
 itself did not run does not count. A device with few requests, or with a small budget, lets the connection rest: it sends few pings,
-and silence counts only after a ping. The longest rest is that of an idle device, which has had no client for `idle_after_s`.
+and silence counts only after a ping. The same holds if `period_s` is not shorter than `timeout_s`.
+The longest rest is that of an idle device, which has had no client for `idle_after_s`.
 
 connection.py keeps a Heartbeat and calls most of these functions. The device chooses its rest with `extend_busy` and `choose_rest_s`.
 The compiled simulator compiles this module.
@@ -87,7 +88,7 @@ def on_progress(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
     """A message has arrived, or a large one moves."""
     beat.is_reachable = True
     beat.heard_at_s = at_s
-    beat.lost_at_s = math.inf if beat.rest_s else at_s + beat.timeout_s + 4 * link.deviation_s
+    beat.lost_at_s = math.inf if beat.rest_s or beat.period_s >= beat.timeout_s else at_s + beat.timeout_s + 4 * link.deviation_s
 
 
 def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
@@ -150,7 +151,7 @@ def _wake(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
         beat.lost_at_s = at_s + compute_patience_s(beat, link) + RADIO_START_S
 
 
-def confirm_within(beat: Heartbeat, link: LinkEstimate, limit_s: float, at_s: float) -> None:
-    """Declare an unconfirmed peer lost if it stays silent for `limit_s`, a request's longest wait, but not before `compute_patience_s`."""
-    if beat.is_unconfirmed:
-        beat.lost_at_s = min(beat.lost_at_s, at_s + max(limit_s, compute_patience_s(beat, link)))
+def hurry(beat: Heartbeat, at_s: float) -> None:
+    """A reply is overdue, so ping now, unless the peer's silence is being timed already."""
+    if beat.is_reachable and beat.lost_at_s == math.inf:
+        beat.next_ping_at_s = min(beat.next_ping_at_s, at_s)

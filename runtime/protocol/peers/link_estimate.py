@@ -35,6 +35,8 @@ LARGE_LASTS_S = 10.0
 """A payload that is smaller than a probe counts only if there was no larger one for this long."""
 ANSWER_LASTS = 20.0
 """A downlink measurement is valid for LARGE_LASTS_S plus this many of its sending times. Then a request may try a slow link again."""
+CLOCK_DRIFT = 5e-4
+"""Largest relative difference between the speeds of two clocks: 500 ppm, the frequency limit of NTP (RFC 5905)."""
 MEAN_SMOOTHING, DEVIATION_SMOOTHING = 1 / 8, 1 / 4
 """Weights of a new time. Source: RFC 6298, 2011, section 2."""
 
@@ -46,7 +48,9 @@ class Transfer:
     num_bytes: int = 0
     sent_at_s: float = 0.0
     due_at_s: float = 0.0
-    """When its acknowledgement is expected."""
+    """When an immediate acknowledgement is expected."""
+    reply_at_s: float = 0.0
+    """For Work, whose acknowledgement is delayed: when the next message with a receipt is expected. 0 for other payloads."""
 
 
 @dataclass(slots=True)
@@ -81,24 +85,37 @@ class LinkEstimate:
     """When the last byte of the acknowledged payloads left this node."""
     late_s: float = 0.0
     """Mean time by which acknowledgements come later than expected."""
-    late_deviation_s: float = 0.0
     answer_bytes: float = 0.0
     """Mean size of the large answers on the way down."""
     answer_s: float = 0.0
     """Mean sending time of the large answers."""
     answered_at_s: float = -math.inf
+    clock_offset_s: float = math.inf
+    """The least recent difference between the arrival of a receipt and the peer's clock in it."""
+    clock_read_at_s: float = 0.0
 
 
 # ---------------------------------------------------------------- measurements
+
+
+def date_receipt(link: LinkEstimate, clock_s: float, num_bytes: float, at_s: float) -> float:
+    """When a message of this size would have arrived if it were empty. `clock_s`: the peer's clock when it sent the message."""
+    link.clock_offset_s = min(at_s - clock_s, link.clock_offset_s + CLOCK_DRIFT * (at_s - link.clock_read_at_s))
+    link.clock_read_at_s = at_s
+    if num_bytes < PROBE_BYTES:
+        return at_s
+    return min(at_s, max(0.0, clock_s + link.clock_offset_s))
 
 
 def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     """Measure the rate with the acknowledgement of a payload.
 
     The payload's last byte left one round trip ago. Its first byte left at `sent_at_s`, or after the payloads before it.
+    For a delayed acknowledgement, `at_s` is when an immediate one would have come. It is useless if a later payload was measured first.
     """
+    if at_s < link.acknowledged_at_s:
+        return
     late_s = max(0.0, at_s - transfer.due_at_s)
-    link.late_deviation_s += DEVIATION_SMOOTHING * (abs(late_s - link.late_s) - link.late_deviation_s)
     link.late_s += MEAN_SMOOTHING * (late_s - link.late_s)
 
     left_at_s = at_s - link.filter.round_trip_s
@@ -129,7 +146,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
 def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
     """Measure the way down with a large answer. One of under half the recent size is ignored, and one of twice that size starts anew.
 
-    An empty answer would have come at `empty_at_s`: with the acknowledgement, plus the time on the nodes above. The rest is sending time.
+    An empty answer would have come at `empty_at_s`. The rest is sending time.
     """
     is_known = get_recent_answer_s(link, at_s) > 0
     if num_bytes < PROBE_BYTES or (is_known and 2 * num_bytes < link.answer_bytes):
@@ -160,7 +177,7 @@ def forget_rate(link: LinkEstimate) -> None:
     """The link has other rates from now on, so the next sample alone counts."""
     link.is_current = link.has_dropped = False
     link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
-    link.late_s = link.late_deviation_s = link.last_s = link.answer_s = 0.0
+    link.late_s = link.last_s = link.answer_s = 0.0
 
 
 def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
@@ -179,7 +196,6 @@ def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
     target.large_at_s = source.large_at_s
     target.busy_until_s = source.busy_until_s
     target.late_s = source.late_s
-    target.late_deviation_s = source.late_deviation_s
 
 
 def needs_probe(link: LinkEstimate, at_s: float) -> bool:
@@ -234,29 +250,27 @@ def estimate_until_ack_s(link: LinkEstimate, transfers: Iterable[Transfer], num_
     return estimate_until_sent_s(link, transfers, at_s) + estimate_sending_s(link, num_bytes, at_s) + 2 * link.delay_s
 
 
-def estimate_lag_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
-    """Further seconds for messages there and back, because of jitter and busy hosts: the mean and two mean deviations.
-
-    It is at most half of `left_s`, so that requests are tried. Source: Jacobson, Congestion avoidance and control, SIGCOMM 1988.
-    """
-    if at_s - link.acknowledged_at_s <= CURRENT_S:
-        return min(link.late_s + 2 * link.late_deviation_s, left_s / 2)
-    return 0.0
-
-
-def compute_budget_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, expires_at_s: float, at_s: float) -> float:
-    """Time that the receiver has for a payload that is sent now, from its arrival until the answer must leave.
+def compute_budget_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
+    """Time that the receiver has for a payload, if its request has `left_s` beside the round trip.
 
     The reserve for lag is small, because a receiver that gives up too early wastes the transfer.
     It is the mean lateness, at most a fifth of the time left, and 0 without a recent acknowledgement.
     """
-    left_s = max(0.0, expires_at_s - at_s - estimate_until_ack_s(link, transfers, num_bytes, at_s))
-    return left_s - min(estimate_lag_s(link, left_s, at_s), link.late_s, left_s / 5)
+    lag_s = link.late_s if at_s - link.acknowledged_at_s <= CURRENT_S else 0.0
+    return max(0.0, left_s - lag_s, 0.8 * left_s)
 
 
-def compute_overdue_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
-    """How late the acknowledgement of the oldest payload is; 0 without payloads."""
-    for oldest in transfers:  # only the first is read
-        from_s = max(oldest.sent_at_s + 2 * link.delay_s, link.acknowledged_at_s)
-        return max(0.0, at_s - from_s - oldest.num_bytes / link.rate_bytes_per_s)
-    return 0.0
+def expect_queue(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> tuple[float, float]:
+    """The bytes of these payloads that have not left yet, and how late the next acknowledgement is.
+
+    Work is assumed to leave at the estimated rate. Other payloads count in full, because they are acknowledged at once.
+    """
+    free_at_s = link.busy_until_s
+    reply_at_s = math.inf
+    other_bytes = 0.0
+    for transfer in transfers:
+        free_at_s = max(free_at_s, transfer.sent_at_s) + transfer.num_bytes / link.rate_bytes_per_s
+        reply_at_s = min(reply_at_s, max(free_at_s + 2 * link.delay_s, transfer.reply_at_s))
+        if not transfer.reply_at_s:
+            other_bytes += transfer.num_bytes
+    return max(other_bytes, (free_at_s - at_s) * link.rate_bytes_per_s), max(0.0, at_s - reply_at_s)

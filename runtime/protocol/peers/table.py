@@ -7,17 +7,45 @@ An edge's only peer is the cloud. The cloud has none.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
-from drlctl.runtime.messages import Ack, Decision, Failure, Offer, Pong, Result, Work, extract_client, extract_request_id, make_local_id
+import msgspec
+
+from drlctl.runtime.messages import (
+    Cancel,
+    Failure,
+    Offer,
+    Pong,
+    Receipt,
+    Result,
+    Work,
+    extract_client,
+    extract_request_id,
+    make_local_id,
+)
 from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.identity import CLOUD, EDGE
+from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.breaker import Breakers
 from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.task import Task
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+from drlctl.runtime.protocol.request import Attempt
+from drlctl.runtime.transport.codecs.payload import Payload
 
 MAX_ABANDONED = 4096
 """Most abandoned request ids that are remembered: four times the largest `max_in_flight`."""
+
+
+class RouteLoad(msgspec.Struct):
+    """The expected backlogs of a route's servers, and what this node's unfinished attempts need of them."""
+
+    edge_s: float = 0.0
+    cloud_s: float = 0.0
+    own_edge_s: float = 0.0
+    own_cloud_s: float = 0.0
+    num_on_edge: int = 0
+    num_in_cloud: int = 0
+    wan_bytes: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -26,8 +54,8 @@ class Peer:
 
     connection: Connection
     """Whether it is reachable, the speed of its link, and its latest reports: backlog, pace and versions of models."""
-    held: dict[int, Task] = field(default_factory=dict)
-    """The requests that it has now, by local id. A message about another id belongs to a request that has ended."""
+    attempts: dict[int, Attempt] = field(default_factory=dict)
+    """The unfinished attempts that it has, or will get after this node's own stages, by local id. Each holds a share of its credits."""
     abandoned: dict[int, int] = field(default_factory=dict)
     """Local id -> how often this node has stopped waiting for a request with it.
 
@@ -58,7 +86,7 @@ class Peer:
 
     @property
     def name(self) -> bytes:
-        """Its address, which identifies it in `Peers.by_name` and `Task.route`. The name for people is `label`."""
+        """Its address, which identifies it in `Peers.by_name` and `Attempt.route`. The name for people is `label`."""
         return self.connection.name
 
     @property
@@ -75,55 +103,100 @@ class Peer:
             return b""
         return (self.offer.moved_to or "").encode()
 
-    def send(self, task: Task, decision: Decision, stage: int, payload: Payload, at_s: float) -> Send:
-        """Send the peer the rest of a request, from `stage` on."""
+    def expect_load(self, at_s: float) -> RouteLoad:
+        """The servers' last reports, plus the attempts that those cannot contain, minus the work done since."""
+        up = self.connection
+        load = RouteLoad()
+        edge = up.servers.get("edge")
+        cloud = up.servers.get("cloud")
+        edge_free_at_s = cloud_free_at_s = cloud_at_s = 0.0
+        if edge is not None:
+            edge_free_at_s = contention.expect_free_at_s(edge.backlog_s, up.reported_at_s, up.others_load, at_s)
+        if cloud is not None:
+            cloud_at_s = up.date_report(cloud)
+            cloud_free_at_s = contention.expect_free_at_s(cloud.backlog_s, cloud_at_s, up.others_load * up.leads_to_cloud, at_s)
+        for attempt in self.attempts.values():
+            if attempt.request.is_late:
+                continue
+            estimate = attempt.estimate
+            there_at_s = min(estimate.arrives_at_s, at_s)
+            if attempt.plan.has_stages[EDGE]:
+                load.num_on_edge += 1
+                load.own_edge_s += estimate.edge_load_s
+                if attempt.acknowledged_at_s > up.reported_at_s:
+                    edge_free_at_s = max(edge_free_at_s, there_at_s) + estimate.edge_load_s
+            if attempt.plan.has_stages[CLOUD]:
+                load.num_in_cloud += 1
+                load.own_cloud_s += estimate.cloud_load_s
+                load.wan_bytes += estimate.wan_bytes
+                if attempt.acknowledged_at_s > cloud_at_s:
+                    cloud_free_at_s = max(cloud_free_at_s, there_at_s) + estimate.cloud_load_s
+        load.edge_s = max(0.0, edge_free_at_s - at_s)
+        load.cloud_s = max(0.0, cloud_free_at_s - at_s)
+        return load
+
+    def send(self, attempt: Attempt, stage: int, payload: Payload, round_trip_s: float, at_s: float) -> Send:
+        """Send the peer the rest of an attempt, from `stage` on. `round_trip_s`: its least time on the link, there and back."""
+        request = attempt.request
         work = Work(
-            request_id=extract_request_id(task.request_id),
-            client=extract_client(task.request_id),
-            decision=decision,
+            request_id=extract_request_id(request.request_id),
+            client=extract_client(request.request_id),
+            decision=attempt.plan.decision,
             stage=stage,
-            budget_s=self.connection.compute_budget_s(payload, task.expires_at_s, at_s),
-            tenant=task.tenant,
-            fresh=task.fresh,
-            wants_objects=task.wants_objects,
-            version=task.hosted.version,
-            attempt=self.abandoned.get(task.request_id, 0),
+            budget_s=link_estimate.compute_budget_s(self.connection.estimate, request.due_at_s - at_s - round_trip_s, at_s),
+            grace_s=request.expires_at_s - request.due_at_s,
+            is_late=request.is_late,
+            keeps_place=request.keeps_place,
+            tenant=request.tenant,
+            fresh=request.fresh,
+            wants_objects=request.wants_objects,
+            version=request.hosted.version,
+            attempt=self.abandoned.get(request.request_id, 0),
         )
-        send = self.connection.send_payload(task.request_id, work, payload, at_s)
-        self.held[task.request_id] = task
+        reply_at_s = math.inf if request.is_late else attempt.estimate.expected_at_s
+        send = self.connection.send_payload(request.request_id, work, payload, at_s, at_s + round_trip_s, reply_at_s)
+        self.attempts[request.request_id] = attempt
         self.num_sent += 1
-        task.state = "above"
-        task.handed_at_s = at_s
-        task.sent_bytes = send.num_bytes
-        task.payload = NO_PAYLOAD
+        attempt.state = "upstream"
+        attempt.sent_at_s = at_s
+        attempt.sent_to = self.label
+        attempt.sent_bytes = send.num_bytes
         return send
 
-    def match_answer(self, answer: Result | Failure) -> Task | None:
-        """The request to which an answer belongs; None if that has ended."""
-        request_id = make_local_id(answer.client, answer.request_id)
-        if answer.attempt == self.abandoned.get(request_id, 0):
-            return self.release(request_id)
-        return None
+    def match_reply(self, reply: Result | Failure, num_bytes: int, at_s: float) -> Attempt | None:
+        """Take in a reply's receipt, and return its attempt's credit. Returns the attempt; None if that has ended."""
+        if reply.receipt is not None:
+            link_estimate.on_answer(self.connection.estimate, num_bytes, self._on_receipt(reply.receipt, num_bytes, at_s), at_s)
+        request_id = make_local_id(reply.client, reply.request_id)
+        attempt = self.attempts.get(request_id)
+        if attempt is None or attempt.state != "upstream" or reply.attempt != self.abandoned.get(request_id, 0):
+            return None
+        if attempt.acknowledged_at_s == math.inf:  # a server that has had no ping yet sends no receipts
+            self.connection.forget(request_id)
+        attempt.answered_at_s = at_s
+        return self.attempts.pop(request_id)
 
-    def abandon(self, request_id: int) -> None:
-        """Stop waiting for an answer that may still come."""
-        if self.release(request_id) is not None:
-            self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
-            if len(self.abandoned) > MAX_ABANDONED:
-                del self.abandoned[next(iter(self.abandoned))]
-
-    def release(self, request_id: int) -> Task | None:
-        """Stop waiting for a request's answer. Returns the request; None if the peer does not have it."""
-        return self.held.pop(request_id, None)
-
-    def on_ack(self, ack: Ack, at_s: float) -> None:
-        """The peer has acknowledged a payload."""
-        self.connection.on_ack(make_local_id(ack.client, ack.request_id), at_s, ack.queue)
+    def abandon(self, request_id: int, at_s: float) -> Send:
+        """Stop waiting for a reply that may still come, and tell the peer."""
+        self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
+        if len(self.abandoned) > MAX_ABANDONED:
+            del self.abandoned[next(iter(self.abandoned))]
+        heartbeat.hurry(self.connection.heartbeat, at_s)  # only a Pong will now acknowledge the Work, and correct the backlog
+        return self.connection.send_control(Cancel(request_id=extract_request_id(request_id), client=extract_client(request_id)))
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
         """A report arrived. True if it answers a probe."""
         self.breakers.note_reports(pong.nodes, at_s)
+        if pong.receipt is not None:
+            self._on_receipt(pong.receipt, 0, at_s)
         return self.connection.on_pong(pong, at_s)
+
+    def _on_receipt(self, receipt: Receipt, num_bytes: int, at_s: float) -> float:
+        empty_at_s = self.connection.on_receipt(receipt, num_bytes, at_s)
+        for request_id, age_s in receipt.arrivals:
+            if request_id in self.attempts:
+                self.attempts[request_id].acknowledged_at_s = empty_at_s - age_s
+        return empty_at_s
 
 
 class Peers:
@@ -148,19 +221,12 @@ class Peers:
             return []
         return [self.above, *self.further]
 
-    def find_peer(self, task: Task) -> Peer | None:
-        """The peer that gets a task's stages of the next tier; None if there is none. If its route is given up, it is the node above."""
+    def find(self, route: bytes | None) -> Peer | None:
+        """The first server of a route. That is `above` for None, and for a route that was given up."""
         for peer in self.further:
-            if peer.name == task.route:
+            if peer.connection.name == route:
                 return peer
         return self.above
-
-    def find_connection(self, task: Task) -> Connection | None:
-        """The connection to the peer that gets a task's stages of the next tier; None if there is no such peer."""
-        peer = self.find_peer(task)
-        if peer is None:
-            return None
-        return peer.connection
 
     def use(self, peer: Peer) -> None:
         """Make this peer the node above."""

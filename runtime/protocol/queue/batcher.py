@@ -4,7 +4,7 @@ Each tenant's jobs wait in its own lane. The lane's tag is a virtual time that g
 tag is served first. That tenant is the lead of the batch. A job's key is the segment that it computes; None means that it runs alone.
 
 A job joins the batch of the lead's first job if it has the same key, if all jobs before it in its own lane have joined (so that
-each tenant's jobs start in order of arrival), if no job in the batch misses its deadline because of it, and if the batch delays
+each tenant's jobs start in the order of their deadlines), if no job in the batch misses its deadline because of it, and if the batch delays
 no other tenant's job by more than `max_stretch_s`. Tenants join in the order of their tags.
 
 Sources: Crankshaw et al., Clipper, NSDI 2017, section 4.3 (batches as large as the latency bound allows; delayed batching under

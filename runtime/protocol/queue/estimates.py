@@ -7,7 +7,7 @@ import numpy as np
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Decision, Result, Span
 from drlctl.runtime.messages.common import WantsObjects
-from drlctl.runtime.protocol.identity import HostedModel
+from drlctl.runtime.protocol.request import Request
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
@@ -25,30 +25,39 @@ def expect_result_bytes(manifest: Manifest, wants_objects: WantsObjects, bytes_o
 
 
 class PayloadSizes:
-    """Expected size of a Work message by version of the model, variant, cut and codec."""
+    """Expected sizes of Work messages, by version of the model, variant, cut and codec; and of Result messages."""
 
-    def __init__(self) -> None:
+    def __init__(self, bytes_of: BytesOf = count_sealed_bytes) -> None:
+        self._bytes_of = bytes_of
         self._known: dict[tuple[str, str, int, str], float] = {}
+        """Sizes of the tensors for a typical input."""
+        self._answers: dict[tuple[str, WantsObjects], int] = {}
 
-    def estimate_bytes(self, hosted: HostedModel, decision: Decision, cut: int, file_bytes: int = 0) -> int:
-        """Expected size of the message at this cut: an average of earlier ones, at first the codec's estimate.
-
-        `file_bytes`: size of the input if it is a picture file, which is sent as it is unless the codec is one for pictures.
-        """
-        if file_bytes and hosted.manifest.is_input(cut) and not is_for_pictures(decision.codec):
-            return file_bytes + HEADER_BYTES
-        key = (hosted.key, decision.variant, cut, decision.codec)
+    def estimate_bytes(self, request: Request, decision: Decision, cut: int) -> int:
+        """Expected size of the message at this cut: an average of earlier ones, at first the codec's estimate."""
+        manifest = request.hosted.manifest
+        # An image file is sent as it is, unless the codec is one for images.
+        if request.is_file and (cut == 0 or manifest.is_input(cut)) and (decision.codec == IDENTITY or not is_for_pictures(decision.codec)):
+            return request.input_bytes + HEADER_BYTES
+        key = (request.hosted.key, decision.variant, cut, decision.codec)
         if key not in self._known:
-            specs = hosted.manifest.variants[decision.variant].cuts[cut]
-            codec = find_codec(decision.codec)
-            self._known[key] = sum(codec.bytes_estimate(spec) for spec in specs) + HEADER_BYTES
-        return round(self._known[key])
+            self._known[key] = sum(map(find_codec(decision.codec).bytes_estimate, manifest.variants[decision.variant].cuts[cut]))
+        return round(self._known[key] * request.scale) + HEADER_BYTES
 
-    def record(self, hosted: HostedModel, decision: Decision, uplink_bytes: int, wan_bytes: int) -> None:
-        """Record the sizes of a request's messages (0: none was sent). Sizes without compression are known already."""
-        if decision.codec == IDENTITY:
-            return
+    def record(self, request: Request, decision: Decision, uplink_bytes: int, wan_bytes: int) -> None:
+        """Record the sizes of an attempt's compressed messages; 0 if none was sent."""
         for cut, sent_bytes in zip(decision.cuts, (uplink_bytes, wan_bytes), strict=True):
-            key = (hosted.key, decision.variant, cut, decision.codec)
-            if sent_bytes and key in self._known:
-                self._known[key] += SMOOTHING * (sent_bytes - self._known[key])
+            key = (request.hosted.key, decision.variant, cut, decision.codec)
+            if sent_bytes > 0 and key in self._known:
+                self._known[key] += SMOOTHING * (max(0, sent_bytes - HEADER_BYTES) / request.scale - self._known[key])
+
+    def forget(self) -> None:
+        """Forget the recorded sizes."""
+        self._known.clear()
+
+    def estimate_answer_bytes(self, request: Request) -> int:
+        """Expected size of a server's Result."""
+        key = request.hosted.key, request.wants_objects
+        if key not in self._answers:
+            self._answers[key] = expect_result_bytes(request.hosted.manifest, request.wants_objects, self._bytes_of)
+        return self._answers[key]

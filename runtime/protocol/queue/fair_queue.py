@@ -1,6 +1,6 @@
 """Start-time fair queueing over tenants, with a bounded credit for tenants that have used less than their share.
 
-Jobs of one tenant start in order of arrival. Each tenant has a tag, the virtual time at which its next job may start:
+Within a tenant, the earliest deadline is first. Each tenant has a tag, the virtual time at which its next job may start:
 
     a job starts              virtual time <- max(virtual time, its tenant's tag);  tag <- tag + expected_s / weight
     a tenant has work again   tag <- max(tag, virtual time - credit_s / weight)
@@ -43,6 +43,7 @@ threshold). Shreedhar and Varghese, Efficient Fair Queuing using Deficit Round R
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -68,6 +69,8 @@ class Waiting(msgspec.Struct, frozen=True, kw_only=True):
     """Jobs with the same key may run as a batch; None: runs alone."""
     order: int
     """Rank by arrival."""
+    keeps_place: bool = False
+    """Whether no job may overtake it."""
 
 
 @dataclass(slots=True)
@@ -82,6 +85,17 @@ class Lane:
     tag_s: float = 0.0
     """Virtual time at which its next job may start, in seconds of service per unit of weight."""
 
+    def find_place(self, deadline_at_s: float) -> tuple[int, float]:
+        """The index at which a job with this deadline would wait, and the expected seconds of the jobs before it."""
+        index = len(self.jobs)
+        ahead_s = self.waiting_s
+        for item in reversed(self.jobs):
+            if item.expires_at_s <= deadline_at_s or item.keeps_place:
+                return index, max(0.0, ahead_s)
+            index -= 1
+            ahead_s -= item.expected_s
+        return 0, 0.0
+
 
 class FairQueue:
     """The lanes of all tenants, and virtual time. The owner decides about expiry and batches."""
@@ -94,11 +108,11 @@ class FairQueue:
         """Virtual time, in seconds of service per unit of weight. Only `clear` decreases it."""
 
     def push(self, tenant: str, item: Waiting) -> None:
-        """Append a job to the tenant's lane."""
+        """Insert a job into the tenant's lane, by its deadline."""
         lane = self.lanes[tenant]
         if not lane.jobs:
             lane.tag_s = self._compute_return_tag_s(lane)
-        lane.jobs.append(item)
+        lane.jobs.insert(lane.find_place(item.expires_at_s)[0], item)
         lane.waiting_s += item.expected_s
         self.num_waiting += 1
 
@@ -148,7 +162,7 @@ class FairQueue:
         """Expected seconds of all waiting jobs."""
         return sum(lane.waiting_s for lane in self.lanes.values())
 
-    def estimate_ahead_s(self, tenant: str) -> float:
+    def estimate_ahead_s(self, tenant: str, deadline_at_s: float = math.inf) -> float:
         """Expected seconds of the waiting jobs that would start before a job that the tenant offered now.
 
         Exact for a single tenant whose jobs run alone and do not expire. With several tenants, jobs that others offer later with a
@@ -156,8 +170,9 @@ class FairQueue:
         make the estimate too high.
         """
         own = self.lanes[tenant]
-        start_s = (own.tag_s if own.jobs else self._compute_return_tag_s(own)) + own.waiting_s / own.weight
-        return own.waiting_s + sum(_sum_before_s(lane, start_s) for lane in self.lanes.values() if lane is not own)
+        _, own_s = own.find_place(deadline_at_s)
+        start_s = (own.tag_s if own.jobs else self._compute_return_tag_s(own)) + own_s / own.weight
+        return own_s + sum(_sum_before_s(lane, start_s) for lane in self.lanes.values() if lane is not own)
 
     def _compute_return_tag_s(self, lane: Lane) -> float:
         """New tag of an empty lane that gets a job."""

@@ -3,10 +3,9 @@
     offer --> known tenant? space? rate? deadline feasible? --> the tenant's lane        else a Refusal
     start_next --> drop jobs that are too late --> next tenant --> form a batch --> start it, or wait briefly for more jobs
 
-With one tenant and no batches it is a bounded first-come, first-served queue.
-It serves one or more workers, whose jobs cannot be interrupted.
+With one tenant and no batches it is a bounded queue that serves the earliest deadline first.
 
-A job is one request's computation on this node. Each tenant has a lane, in which its jobs wait in the order of their arrival.
+A job is one request's computation on this node. Each tenant has a lane. Late work waits apart, and starts only if all lanes are empty.
 A job expires at its request's deadline. It is due earlier, by the time that the request needs afterwards.
 The pace is the measured duration of this node's jobs divided by their expected duration.
 """
@@ -14,7 +13,7 @@ The pace is the measured duration of this node's jobs divided by their expected 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections import deque
 from itertools import count, groupby
 
 from drlctl.runtime.artifacts.segments import Segment
@@ -61,6 +60,8 @@ class TenantQueue:
         self.num_workers = num_workers
         self.running: dict[int, tuple[float, float]] = {}
         """Worker -> start and expected duration of its batch."""
+        self.late: deque[tuple[Run, float]] = deque()
+        """The waiting jobs of late requests, with their expected durations. No load figure includes them."""
         self._hold_until_s = math.inf
 
     def offer(
@@ -73,19 +74,24 @@ class TenantQueue:
         tenant: str = "",
         remainder_s: float = 0.0,
         key: Segment | None = None,
+        is_late: bool = False,
+        keeps_place: bool = False,
     ) -> Refusal | None:
-        """Append a job that is expected to take `expected_s` alone. Returns None if it is accepted.
+        """Queue a job that is expected to take `expected_s` alone. Returns None if it is accepted.
 
         `tenant`: "" is the first one. `remainder_s`: time that the request needs after this job. Jobs with the same `key` may run as a
         batch.
         """
         tenant = tenant or self._first
-        refusal = self._check_room(tenant)
+        refusal = self._check_room(tenant, len(self.late) if is_late else 0)
         if refusal is None:
-            refusal = self._check_quota_and_time(tenant, expected_s, expires_at_s - remainder_s, at_s)
+            refusal = self._check_quota_and_time(tenant, expected_s, expires_at_s, remainder_s, at_s)
         if refusal is not None:
             return refusal
         self._quotas[tenant].take(expected_s, at_s)
+        if is_late:
+            self.late.append((job, expected_s))
+            return None
         if len(self.running) < self.num_workers and not self._fair.num_waiting:
             self._fair.rest()  # the queue was idle, so no tenant is held back for its earlier use
         item = Waiting(
@@ -96,6 +102,7 @@ class TenantQueue:
             due_at_s=expires_at_s - remainder_s,
             key=key,
             order=next(self._order),
+            keeps_place=keeps_place,
         )
         self._fair.push(tenant, item)
         return None
@@ -111,11 +118,6 @@ class TenantQueue:
         quota.take(0.0, at_s)
         return None
 
-    def make_room(self, tenant: str, at_s: float) -> None:
-        """Remove expired jobs if the queue has no space for the tenant."""
-        if self._check_room(tenant) is not None:
-            self._fair.keep(lambda item: at_s < item.expires_at_s)
-
     def start_next(self, at_s: float) -> tuple[list[Run], list[Run]]:
         """If a worker is idle: (the jobs that start now, as one batch; the jobs that were dropped, because they would end too late).
 
@@ -126,6 +128,10 @@ class TenantQueue:
             return [], []
         late = self._drop_late(at_s)
         lead = self._fair.choose_tenant()
+        if lead is None and self.late:
+            job, expected_s = self.late.popleft()
+            self.running[self.idle_worker] = (at_s, expected_s)
+            return [job], late
         if lead is None:
             return [], late
         batch = gather(self._fair, lead, self._batching, self._batch_s, at_s)
@@ -137,18 +143,13 @@ class TenantQueue:
         return self._take(lead, batch), late
 
     @property
-    def may_start(self) -> bool:
-        """Whether a worker is idle and a job waits; else `start_next` starts nothing."""
-        return len(self.running) < self.num_workers and self._fair.num_waiting > 0
-
-    @property
     def next_start_at_s(self) -> float:
         """When a batch that waits for more jobs starts at the latest; infinite if none waits."""
         return self._hold_until_s
 
     @property
     def idle_worker(self) -> int:
-        """The worker that gets the next batch, if `may_start`. It is the first idle one, whose caches are warm."""
+        """The worker that gets the next batch. It is the first idle one, whose caches are warm."""
         worker = 0
         while worker in self.running:
             worker += 1
@@ -158,10 +159,10 @@ class TenantQueue:
         """The worker's batch is done."""
         self.running.pop(worker, None)
 
-    def drop(self, is_unwanted: Callable[[int], bool]) -> None:
-        """Remove waiting jobs by the ids of their requests."""
-        self._fair.keep(lambda item: not is_unwanted(item.job.request_id))
-        self._hold_until_s = math.inf  # until the next `start_next`
+    def drop(self, request_id: int) -> None:
+        """Remove the waiting job of a request."""
+        self._fair.keep(lambda item: item.job.request_id != request_id)
+        self.late = deque(each for each in self.late if each[0].request_id != request_id)
 
     def clear_waiting(self) -> None:
         """Remove all waiting jobs, and reset rate limits and shares. Running jobs continue."""
@@ -178,6 +179,8 @@ class TenantQueue:
 
     def backlog_s(self, at_s: float) -> float:
         """Expected seconds until a job behind all others would start."""
+        if not (self.running or self._fair.num_waiting):
+            return 0.0
         return self._estimate_wait_s(self._fair.waiting_s, at_s)
 
     def list_backlogs(self) -> tuple[TenantBacklog, ...]:
@@ -185,36 +188,41 @@ class TenantQueue:
         lanes = self._fair.lanes.items()
         return tuple(TenantBacklog(tenant=name, num_waiting=len(lane.jobs), backlog_s=lane.waiting_s) for name, lane in lanes)
 
-    def estimate_wait_s(self, tenant: str, at_s: float) -> float:
+    def estimate_wait_s(self, tenant: str, at_s: float, deadline_at_s: float = math.inf) -> float:
         """Expected seconds that a job of the tenant ("": the first) would wait if offered now.
 
         Expiry shortens the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
         offer later may add to it (`FairQueue.estimate_ahead_s`). Takes time proportional to the number of waiting jobs.
         """
-        return self._estimate_wait_s(self._fair.estimate_ahead_s(tenant or self._first), at_s)
+        ahead_s = (
+            self._fair.estimate_ahead_s(tenant if tenant in self._tenants else self._first, deadline_at_s)
+            if self._fair.num_waiting
+            else 0.0
+        )
+        return self._estimate_wait_s(ahead_s, at_s)
 
     # ------------------------------------------------------------ details
 
-    def _check_room(self, tenant: str) -> Refusal | None:
+    def _check_room(self, tenant: str, num_late: int) -> Refusal | None:
         if tenant not in self._tenants:
             return Refusal(reason="unknown_tenant", message=f"tenant {tenant!r} does not exist; this node has {sorted(self._tenants)}")
         lane = self._fair.lanes[tenant]
-        if self._fair.num_waiting >= self._max_waiting:
+        if self._fair.num_waiting + num_late >= self._max_waiting:
             return Refusal(reason="queue_full", message=f"the queue is full with {self._max_waiting} jobs")
         if len(lane.jobs) >= lane.max_waiting:
             return Refusal(reason="tenant_full", message=f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
         return None
 
-    def _check_quota_and_time(self, tenant: str, expected_s: float, due_at_s: float, at_s: float) -> Refusal | None:
+    def _check_quota_and_time(self, tenant: str, expected_s: float, expires_at_s: float, remainder_s: float, at_s: float) -> Refusal | None:
         """Apply the tenant's rate limit, and then admission control (runtime/protocol/admission.py)."""
         retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
         if retry_after_s > 0:
             return _refuse_over_quota(tenant, retry_after_s)
         objective_s = self._tenants[tenant].deadline_s
-        left_s = min(due_at_s - at_s, math.inf if objective_s is None else objective_s)
+        left_s = min(expires_at_s - remainder_s - at_s, math.inf if objective_s is None else objective_s)
         if left_s == math.inf or not self._admission:
             return None
-        wait_s = self.estimate_wait_s(tenant, at_s)
+        wait_s = self.estimate_wait_s(tenant, at_s, expires_at_s)
         pace = self._pace.estimate_least(at_s)
         # Without a recent measurement the pace may be 0. Only a job that need not wait profits, and shows if the node has become faster.
         if wait_s and not pace:

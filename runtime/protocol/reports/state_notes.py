@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Mapping
 from pathlib import Path
 
+from drlctl.runtime.messages import Message
 from drlctl.runtime.protocol.events import Event, Note, Received
 
 FAILURES_S = 10.0
@@ -84,7 +85,7 @@ class StateNotes:
         return []
 
 
-def make_fault_note(event: Event, exc: Exception) -> Note:
+def make_fault_note(event: Event | Message, exc: Exception) -> Note:
     """The note about a programming error that an event revealed."""
     where = traceback.extract_tb(exc.__traceback__)[-1]
     named = type(event.message if isinstance(event, Received) else event).__name__

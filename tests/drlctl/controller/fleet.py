@@ -12,7 +12,7 @@ import msgspec
 from drlctl.controller.trial import Trial, TrialState, Verdict
 from drlctl.runtime.messages import TrialTurn
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
-from drlctl.runtime.protocol.reports.feedback import ROLLOUT_PERIOD_S
+from drlctl.runtime.node.features.reports import ROLLOUT_PERIOD_S
 
 USUAL_COST, MISS_COST = 0.3, 4.0
 

@@ -19,7 +19,7 @@ from drlctl.controller.supervisor import MAX_LAG_S, SILENT_S, Supervisor
 from drlctl.operate.status import build_status
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import ControllerReport, DeviceReport, NodeReport, NodeTelemetry, Outcome, ReleaseView
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport import guard
 from drlctl.runtime.transport.tcp import Traffic
 from tests.drlctl.world import device_of, released, rule_bundle, supervised

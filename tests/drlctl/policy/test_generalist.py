@@ -21,9 +21,9 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Breakdown, DecisionOrigin, DeviceReport, NodeTelemetry, Outcome, Pong, Speed, Tier, Work
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.events import Tick
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from tests.drlctl.world import released
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import decision, make_device, received, runs, sent, submit, tiny_manifest

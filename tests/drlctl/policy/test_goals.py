@@ -20,7 +20,7 @@ from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.tally import Tally
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import GoalView
-from drlctl.runtime.node.device.auditor import _summarise
+from drlctl.runtime.node.features.audits import _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.events import CancelRun, Instruction
 from drlctl.runtime.protocol.policy import RequestLimits

@@ -26,8 +26,8 @@ from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, read_allowed
 from drlctl.runtime.messages import DeviceReport, JoinQuery, Message, NodeReport, StatusQuery, Tier
 from drlctl.runtime.messages.health import Condition, Problem
+from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.release_record import ReleaseRecord
-from drlctl.runtime.node.releases import HeldRelease, Releases
 from drlctl.runtime.protocol.events import Instruction, KeepRelease, LoadRelease, ReleaseLoaded
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.site.description import parse_description

@@ -18,6 +18,7 @@ from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.protocol.events import (
+    CancelRun,
     Computed,
     ComputedBatch,
     Connect,
@@ -35,7 +36,6 @@ from drlctl.runtime.protocol.events import (
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.routes import Routing
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps
@@ -89,7 +89,7 @@ def device(
         radio_power=RadioPower(slope_watts_per_byte_per_s=1e-6, base_watts=1.0),
         controller=CONTROLLER.decode(),
         cache=CacheConfig() if reuses else None,
-        streams=Streams(FilterConfig()) if reuses else None,
+        filter=FilterConfig() if reuses else None,
     )
 
 
@@ -118,7 +118,7 @@ class Worker:
         match instruction:
             case Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {dict(instruction.details)}")
-            case Send() | Connect() | RestartLinks() | CutOff() | Note():
+            case Send() | Connect() | RestartLinks() | CutOff() | Note() | CancelRun():
                 return None
             case Run():
                 return self._computed(instruction, at_s)

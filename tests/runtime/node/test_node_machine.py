@@ -311,7 +311,7 @@ def test_images_are_not_needed_twice() -> None:
     """A relaying node does not keep the input."""
     edge = make_node()
     edge.handle(work(1, 1.0, (0, 0), 0))
-    assert edge.node.pipeline.tasks[1].payload.frames == ()
+    assert edge.node.pipeline.requests[1].payload.frames == ()
     assert image().shape == (1, 1, 2, 2)
 
 

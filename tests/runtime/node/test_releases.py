@@ -21,8 +21,8 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.features.releases import HANDOVER_S
 from drlctl.runtime.node.machine import LINGER_S
-from drlctl.runtime.node.releases import HANDOVER_S
 from drlctl.runtime.protocol.events import (
     CancelLoad,
     ConnectionChanged,

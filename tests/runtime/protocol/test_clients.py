@@ -136,7 +136,7 @@ def test_a_resumed_episode_moves_the_links_of_all_tiers_and_drops_nothing() -> N
     (restart,) = [item for item in out if isinstance(item, RestartLinks)]
     assert (restart.seed, restart.zero_s, restart.below) == (4, 7.0, B)
     assert sent(out, "up") == [ResumeEpisode(seed=4, elapsed_s=2.0, client=restart.client)]
-    assert len(edge.node.pipeline.tasks) == 1
+    assert len(edge.node.pipeline.requests) == 1
 
 
 def test_episodes_can_start_side_by_side() -> None:

@@ -99,7 +99,7 @@ from drlctl.runtime.messages import (
     WeightsQuery,
     Work,
 )
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, pack, unpack
 from drlctl.runtime.transport.compatibility import MAGIC

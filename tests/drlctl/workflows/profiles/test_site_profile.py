@@ -18,10 +18,10 @@ from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import PictureInput, load_manifest
 from drlctl.runtime.messages import Breakdown, Outcome, Speed
 from drlctl.runtime.models.building.measure import write_manifest
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.profiling.profiler import complete_reference
 from drlctl.runtime.profiling.reference import USUAL_OVERHEADS, build_manifest_profile, build_reference_profile
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.site_profile import fit_to_requests
 from tests.envs.profiles import make_observation

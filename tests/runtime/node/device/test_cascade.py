@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import Decision, Failure, Result, Span
-from drlctl.runtime.node.device.hedging import ANSWERING_S
+from drlctl.runtime.node.device.failover import ANSWERING_S
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import ConnectionChanged, Event
 from drlctl.runtime.transport.codecs.payload import pack
@@ -61,7 +61,7 @@ def test_the_small_model_answers_just_before_the_deadline_without_computing_agai
     assert not runs(out)
     assert not sent(device.handle(result(LOGITS, 1.4995)), "down")
     assert not device.requests
-    assert not device.node.pipeline.tasks
+    assert not device.node.pipeline.requests
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import Failure, Outcome, Result, Span, Status, Work
-from drlctl.runtime.node.device.hedging import choose_backup, choose_hedge_at_s, list_backup_decisions
+from drlctl.runtime.node.device.failover import choose_backup, choose_hedge_at_s, list_backup_decisions
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import CancelRun, ConnectionChanged, Instruction, Run
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest

@@ -17,7 +17,7 @@ from drlctl.runtime.messages import (
     StartEpisode,
 )
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.releases import HeldRelease
+from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.policy import OwnDecision

@@ -28,11 +28,10 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.features.cache import RequestCache
 from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.protocol.events import Inspect, Inspected, Instruction, Run
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.reuse.result_cache import RequestCache
-from drlctl.runtime.protocol.task import Task
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from tests.runtime.protocol_helpers import LOGITS, decision, features, received, runs, sent, tick, tiny_manifest

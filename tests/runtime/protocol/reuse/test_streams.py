@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.protocol.reuse.streams import ExitAnswer, StreamName, Streams
+from drlctl.runtime.node.features.frame_filter import ExitAnswer, StreamName, Streams
 from drlctl.runtime.transport.codecs.payload import pack
 
 CONFIG = FilterConfig(threshold=4.0, max_age_s=10.0)
@@ -49,7 +49,7 @@ def test_a_stream_whose_time_goes_back_begins_again() -> None:
 
 
 def test_only_the_outputs_that_are_kept_count_for_their_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drlctl.runtime.protocol.reuse.streams.MAX_OUTPUT_BYTES", 2 * FRAME.nbytes)
+    monkeypatch.setattr("drlctl.runtime.node.features.frame_filter.MAX_OUTPUT_BYTES", 2 * FRAME.nbytes)
     streams = Streams(CONFIG)
     for name in "xy":
         streams.record_answer(
@@ -63,7 +63,7 @@ def test_only_the_outputs_that_are_kept_count_for_their_limit(monkeypatch: pytes
 
 def test_the_stream_that_was_silent_for_longest_is_forgotten_first(monkeypatch: pytest.MonkeyPatch) -> None:
     """Above the maximum number of streams, the one with the oldest frame is removed."""
-    monkeypatch.setattr("drlctl.runtime.protocol.reuse.streams.MAX_STREAMS", 2)
+    monkeypatch.setattr("drlctl.runtime.node.features.frame_filter.MAX_STREAMS", 2)
     streams = Streams(CONFIG)
     for name in ("a", "b"):
         streams.record_answer(named(name), streams.check(named(name), FRAME, 0.0), ANSWER)

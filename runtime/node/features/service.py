@@ -6,36 +6,68 @@ A release names the move. The old edge's offers then name the new edge, but the 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
     MAX_NAME_CHARS,
     DevicesQuery,
     DevicesReport,
+    Leaving,
     Offer,
     OfferQuery,
+    Refused,
+    Rollout,
     ServiceQuery,
+    StatusReport,
 )
+from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.events import Instruction, Note, Send
+from drlctl.runtime.node.plugins import Extension, Notice
+from drlctl.runtime.protocol.events import Instruction, Note, Received, ReleaseLoaded, Send
 from drlctl.runtime.protocol.peers.edge_choice import OFFER_LASTS_S
 
 MAX_NAMED = 20
 """Largest number of devices that a DevicesReport names."""
 
 
-class Service:
-    """Answers the questions of runtime/messages/edges.py."""
+class Service(Extension):
+    """Answers the questions of runtime/messages/edges.py. A cloud only makes offers, which devices need for the direct route."""
 
-    def __init__(self, node: NodeMachine) -> None:
+    handles = (OfferQuery, DevicesQuery, Leaving, Rollout, ReleaseLoaded)
+
+    def __init__(self, node: NodeMachine, releases: Releases) -> None:
         self._node = node
+        self._releases = releases
         self._devices: dict[bytes, tuple[str, float]] = {}
         """Peer -> name of a device that uses this edge, and until when that holds without another question; the oldest first."""
-        self.moved_to = node.releases.present.moved_to
+        self.moved_to = releases.present.moved_to
         """The address to which this edge sends its devices, if its service has moved."""
+
+    def handle(self, event: Notice) -> Sequence[Instruction]:
+        """Process an event, and return the instructions that follow from it."""
+        tier = self._node.identity.tier
+        match event:
+            case Received(source="down", message=Leaving()):
+                self.release(event.peer, event.at_s)
+            case Received(source="down", message=OfferQuery() | DevicesQuery() as query):
+                if tier == "edge" or (tier == "cloud" and isinstance(query, OfferQuery)):
+                    return self.on_query(event.peer, query, event.at_s)
+                refused = Refused(request_id=query.request_id, message=f"expected an edge, but this node is a {tier}")
+                return [Send(target="down", peer=event.peer, message=refused)]
+            case Received() | ReleaseLoaded() if tier != "device":
+                return self.follow_release(event.at_s)
+        return ()
+
+    def describe(self, status: StatusReport, at_s: float) -> StatusReport:
+        """Add the move to the node's status."""
+        return replace(status, moved_to=self.moved_to)
 
     def follow_release(self, at_s: float) -> list[Instruction]:
         """Begin or end a move of the service, as the release in use says, and tell the devices."""
-        target = self._node.releases.present.moved_to
+        target = self._releases.present.moved_to
         if target == self.moved_to:
             return []
         self.moved_to = target

@@ -1,7 +1,7 @@
 """The auditor of a device: it computes a random sample of the requests a second time, to see which answers lossy choices change.
 
 A lossy answer is computed again without loss.  An exact answer is computed again with a lossy choice that is not allowed yet, to collect
-evidence for that choice.  The device's state machine (machine.py) calls these steps:
+evidence for that choice.  These are the steps:
 
     sample            keeps some answered requests
     take_next         makes one of them an audit: a request of the device itself, with the privacy limit of the original
@@ -11,19 +11,20 @@ evidence for that choice.  The device's state machine (machine.py) calls these s
 A choice is named by its lossy techniques.  The ledger keeps the tallies, and the accounts of the traffic and energy goals.
 An account's debt, from 0 to 1, rises while the device overspends its budget.  An `Allowance` tells which choices a policy may take.
 
-An audit waits until the machines are idle, and gives way to the next request.  After changed answers, or after many unchecked ones,
-the audit of a lossy answer is urgent, and queues like any request.
+An audit waits until the machines are idle, and runs as late work, which gives way to requests.  After changed answers, or after many
+unchecked ones, the audit of a lossy answer is urgent, and no request overtakes it.
 
 Source: Dai et al., "Apparate", SOSP 2024, which watches early exits in this way.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import math
 import random
 from collections import Counter, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -37,12 +38,12 @@ from drlctl.runtime.inference.quality import KINDS, find_classes, make_answer_ki
 from drlctl.runtime.inference.tally import ALARM, Tally
 from drlctl.runtime.messages import Decision, make_local_id
 from drlctl.runtime.messages.goals import MAX_NOTE_CHARS, GoalView
-from drlctl.runtime.node.device.ledger import Ledger
+from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.identity import HostedModel
-from drlctl.runtime.protocol.queue.estimates import PayloadSizes
-from drlctl.runtime.protocol.task import Task
+from drlctl.runtime.node.plugins import Extension, Notice, RequestHook
+from drlctl.runtime.protocol.events import Inspect, Instruction, Tick
+from drlctl.runtime.protocol.identity import DEVICE, HostedModel
+from drlctl.runtime.protocol.request import Attempt
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 SAMPLED_SHARE, SUSPICIOUS = 0.2, ALARM / 10
@@ -65,6 +66,7 @@ EXACT = ""
 
 class _Sample(NamedTuple):
     request: DeviceRequest
+    """A copy of the request, with its input."""
     summary: np.ndarray
     """Summary of the answer that the request's client got."""
     served: str
@@ -72,13 +74,15 @@ class _Sample(NamedTuple):
     """The choice with which the audit is computed.  Either it or `served`, the choice of the client's answer, is EXACT."""
 
 
-class Auditor:
-    """Audits the answers to applications, if the owner limits the share of changed answers.  `requests`: the unfinished requests."""
+class Auditor(Extension, RequestHook[DeviceRequest]):
+    """Audits the answers to applications, if the owner limits the share of changed answers."""
 
-    def __init__(self, node: NodeMachine, requests: Mapping[int, DeviceRequest], ledger: Ledger) -> None:
-        self._node = node
-        self._requests = requests
-        self._ledger = ledger
+    handles = (Tick,)
+
+    def __init__(self, device: DeviceMachine) -> None:
+        self._device = device
+        self._node = device.node
+        self._ledger = device.ledger
         self._random = random.Random()
         self._ids = itertools.count()
         self._waiting: deque[_Sample] = deque(maxlen=MAX_WAITING)
@@ -89,7 +93,7 @@ class Auditor:
         """Model version -> the number of its lossy answers since the last audit of one."""
         self._num_answers = self._alarmed_until = 0
         """The answers that could be sampled so far, and the value of that count until which a served choice's failure is a risk."""
-        self._running_id = -1
+        self.running: DeviceRequest | None = None
         self.is_urgent = False
         """Whether the running audit may delay requests."""
 
@@ -98,10 +102,28 @@ class Auditor:
         """The limit on the share of changed answers; 0 if there is none to watch."""
         return self._node.limits.allowance.watched_share
 
-    @property
-    def running(self) -> DeviceRequest | None:
-        """The unfinished audit."""
-        return self._requests.get(self._running_id)
+    def prepare(self, request: DeviceRequest, inspection: Inspect) -> Inspect:
+        """Give a request's model the allowance that the audits support."""
+        if self._ledger.tallies:
+            request.hosted.allowance = self.find_allowance(request.hosted)
+        return inspection
+
+    def on_end(self, request: DeviceRequest, computed: Attempt | None, at_s: float) -> None:
+        """Sample a request, or evaluate an audit, and begin the next audit if there is room."""
+        if request is self.running:
+            self.running = None
+            if request.response is not None:
+                self.compare(request.hosted, request.response.outputs)
+        elif self._node.limits.allowance.share and request.response is not None and request.response.reused == "no":
+            self.sample(request, (computed or request.attempts[-1]).plan.decision, request.response.outputs)
+        if self._waiting:
+            self.take_next(at_s)
+
+    def handle(self, event: Notice) -> Sequence[Instruction]:
+        """Begin an audit that has waited."""
+        if self._waiting and isinstance(event, Tick):
+            self.take_next(event.at_s)
+        return ()
 
     def _needs_urgent_audit(self, hosted: HostedModel, served: str) -> bool:
         """Whether an answer is of a lossy choice that has just changed answers, or of a model with many unchecked ones."""
@@ -131,27 +153,25 @@ class Auditor:
         )
         return replace(allowance, trusted=trusted, withdrawn=failed - trusted)
 
-    def sample(self, request: DeviceRequest, outputs: Payload) -> None:
+    def sample(self, request: DeviceRequest, decision: Decision, outputs: Payload) -> None:
         """Keep an answered request for an audit, if it is sampled.  `outputs` is the answer that its client got."""
-        task = request.task
-        # An audit needs a policy's decisions to choose from, the input, and an answer that was computed and not reused.
-        if not (self._limit and request.is_of_application and request.policy and request.input.frames and task.reused == "no"):
+        # An audit needs a policy's decisions to choose from.  The inputs of an experiment tell nothing about the application's.
+        if not (self._limit and request.policy) or request.caller.has_episode or request.submit.decision is not None:
             return
-        assert task.decision is not None, "it was computed"
-        served = _name_decision(task.hosted, task.decision)
+        served = _name_decision(request.hosted, decision)
         self._num_answers += 1
         if served != EXACT:
             # With a share of 0 and nothing trusted, this asks whether the owner allows the choice's techniques by name.
-            if Allowance(0.0, task.hosted.allowance.techniques).allows(task.hosted.manifest, task.decision):
+            if Allowance(0.0, request.hosted.allowance.techniques).allows(request.hosted.manifest, decision):
                 return  # the owner accepts whatever it changes
-            self._unchecked[task.hosted.version] += 1
-            self._find_tally(task.hosted, served).was_served = True
-        is_chosen = self._needs_urgent_audit(task.hosted, served) or self._random.random() < SAMPLED_SHARE
+            self._unchecked[request.hosted.version] += 1
+            self._find_tally(request.hosted, served).was_served = True
+        is_chosen = self._needs_urgent_audit(request.hosted, served) or self._random.random() < SAMPLED_SHARE
         if not is_chosen or (summary := _summarise(request, outputs)) is None:
             return
         wanted = EXACT if served != EXACT else self._choose_unproven(request, summary)
         if wanted != served:
-            self._waiting.append(_Sample(request, summary, served, wanted))
+            self._waiting.append(_Sample(dataclasses.replace(request), summary, served, wanted))
 
     def _choose_unproven(self, request: DeviceRequest, summary: np.ndarray) -> str:
         """Choose a lossy choice that lacks evidence for the classes of this exact answer.
@@ -159,7 +179,7 @@ class Auditor:
         Returns EXACT if there is none, or if some class has not occurred yet, because no choice can be proven before then.
         """
         assert request.policy is not None
-        hosted = request.task.hosted
+        hosted = request.hosted
         classes = find_classes(hosted.manifest, summary)
         seen = self._seen_classes[hosted.version]
         seen.update(classes)
@@ -169,59 +189,61 @@ class Auditor:
         due = [choice for choice in not_allowed if self._paused_until[hosted.version, choice] <= self._num_answers]
         return self._random.choice([one for one in due if not self._find_tally(hosted, one).proves(classes, self._limit)] or [EXACT])
 
-    def take_next(self, sizes: PayloadSizes, at_s: float) -> DeviceRequest | None:
-        """The audit that should begin now.  Its Submit has the decision, and its task is in the pipeline."""
-        if not self._waiting or self.running is not None or self._node.is_stopping:
-            return None
+    def take_next(self, at_s: float) -> None:
+        """Begin the next audit, if that is due."""
+        if self.running is not None or self._node.is_stopping:
+            return
         energy = self._ledger.balance.energy
         # The newest sample is next.  Unless it is urgent, it waits until the device has no requests and little energy debt.
-        self.is_urgent = self._needs_urgent_audit(self._waiting[-1].request.task.hosted, self._waiting[-1].served)
-        if is_used_up(energy) or (not self.is_urgent and (self._requests or measure_debt(energy) > LOW_DEBT)):
-            return None
+        self.is_urgent = self._needs_urgent_audit(self._waiting[-1].request.hosted, self._waiting[-1].served)
+        if is_used_up(energy) or (not self.is_urgent and (self._device.requests or measure_debt(energy) > LOW_DEBT)):
+            return
         self._sample = self._waiting.pop()  # `compare` needs it when the audit has ended
         original = self._sample.request
         assert original.policy is not None
-        hosted = original.task.hosted
+        hosted = original.hosted
         decisions = [one for one in original.policy.decisions if _name_decision(hosted, one) == self._sample.wanted]
-        times_s = {one: self._expect_s(original, one, sizes, at_s) for one in decisions}
+        times_s = {one: self._expect_s(original, one, at_s) for one in decisions}
         if min(times_s.values(), default=math.inf) > DEADLINE_S or hosted not in self._node.models.held.values():
-            return None
-        self._running_id = make_local_id(self._node.clients.find(b"auditor", 0).number, next(self._ids))
-        task = Task(
-            request_id=self._running_id,
+            return
+        caller = self._node.clients.find(b"auditor", 0)
+        self.running = DeviceRequest(
+            request_id=make_local_id(caller.number, next(self._ids)),
             hosted=hosted,
+            payload=original.payload,
+            input_bytes=original.input_bytes,
+            is_file=original.is_file,
+            scale=original.scale,
+            tenant=original.tenant,
+            fresh=True,
+            wants_objects=original.wants_objects,
             sender=b"",
             arrived_at_s=at_s,
+            due_at_s=at_s + DEADLINE_S,
             expires_at_s=at_s + DEADLINE_S,
-            payload=original.input,
-            tenant=original.task.tenant,
-            fresh=True,
-            wants_objects=original.task.wants_objects,
+            is_late=not self.is_urgent,
+            keeps_place=True,
+            submit=replace(original.submit, decision=min(decisions, key=times_s.__getitem__)),
+            caller=caller,
         )
-        self._node.pipeline.accept(task)
-        submit = replace(original.submit, decision=min(decisions, key=times_s.__getitem__))
-        return DeviceRequest(task=task, submit=submit, file_bytes=original.file_bytes)
+        self._device.own_requests.append(self.running)
 
-    def _expect_s(self, original: DeviceRequest, decision: Decision, sizes: PayloadSizes, at_s: float) -> float:
+    def _expect_s(self, original: DeviceRequest, decision: Decision, at_s: float) -> float:
         """The duration of an audit with this decision; infinite if it may not use the servers."""
-        scheduler = self._node.scheduler
-        hosted = original.task.hosted
-        own_s = scheduler.pace.usual * scheduler.estimate_s(hosted, decision)
-        if decision.cuts[0] >= hosted.manifest.end(decision):
-            return own_s
-        up = self._node.peers.up
-        servers = self._node.collect_telemetry(at_s)[1:]  # the first entry is the device's own
-        num_needed = 1 + (decision.cuts[1] < hosted.manifest.end(decision))  # the edge, and the cloud if it computes
-        is_private = hosted.manifest.get_similarity(decision) > min(original.max_similarity, self._node.limits.max_similarity)
-        if up is None or len(servers) < num_needed or is_private or measure_debt(self._ledger.balance.traffic) > LOW_DEBT:
-            return math.inf
-        sending_s = sizes.estimate_bytes(hosted, decision, decision.cuts[0], original.file_bytes) / up.estimate.rate_bytes_per_s
-        is_in_the_way = sending_s > original.submit.deadline_s / 4 or any(server.num_waiting for server in servers)
-        if is_in_the_way and not self.is_urgent:
-            return math.inf
-        return own_s + sending_s + scheduler.estimate_time_above_s(hosted, decision, up)
+        attempt = Attempt(original, original.hosted.plan(decision))
+        estimate = self._node.pipeline.estimator.update(attempt, self._node.peers.above, at_s)
+        if attempt.plan.top > DEVICE:
+            up = self._node.peers.up
+            servers = self._node.collect_telemetry(at_s)[1:]  # the first entry is the device's own
+            is_private = original.hosted.manifest.get_similarity(decision) > min(original.max_similarity, self._node.limits.max_similarity)
+            if up is None or len(servers) < attempt.plan.top or is_private or measure_debt(self._ledger.balance.traffic) > LOW_DEBT:
+                return math.inf
+            sending_s = estimate.uplink_bytes / up.estimate.rate_bytes_per_s
+            if not self.is_urgent and (sending_s > original.submit.deadline_s / 4 or any(server.num_waiting for server in servers)):
+                return math.inf
+        return estimate.expected_at_s - at_s
 
-    def compare(self, task: Task, outputs: Payload) -> None:
+    def compare(self, hosted: HostedModel, outputs: Payload) -> None:
         """Compare the audit's answer, `outputs`, with the answer that the client got, and record whether the lossy choice changed it."""
         sample = self._sample
         if (summary := _summarise(sample.request, outputs)) is None or not self._limit:
@@ -230,15 +252,15 @@ class Auditor:
         lossy, exact = summary, sample.summary
         if sample.wanted == EXACT:
             lossy, exact = exact, lossy
-            del self._unchecked[task.hosted.version]
-        manifest = task.hosted.manifest
+            del self._unchecked[hosted.version]
+        manifest = hosted.manifest
         kind = make_answer_kind(manifest)
         choice = sample.served or sample.wanted  # the lossy one, because EXACT is empty
         classes = find_classes(manifest, exact) or find_classes(manifest, lossy)
-        tally = self._find_tally(task.hosted, choice)
+        tally = self._find_tally(hosted, choice)
         # `add` counts whether the answer has changed, and returns whether the choice fails.
         if classes and tally.add(classes, bool(kind.compare(lossy, exact) < kind.right_from), self._limit):
-            self._paused_until[task.hosted.version, choice] = self._num_answers + PAUSE_ANSWERS
+            self._paused_until[hosted.version, choice] = self._num_answers + PAUSE_ANSWERS
             self._ledger.has_news = True
             if sample.served != EXACT:
                 self._alarmed_until = self._num_answers + PAUSE_ANSWERS
@@ -272,16 +294,15 @@ def _name_decision(hosted: HostedModel, decision: Decision) -> str:
 
 def _summarise(request: DeviceRequest, outputs: Payload) -> np.ndarray | None:
     """The part of an answer that is compared; None if it is not of the model's kind.  Of a batch, one example is compared."""
-    task = request.task
-    manifest = task.hosted.manifest
-    kind = KINDS[manifest.answer] if task.wants_objects else make_answer_kind(manifest)
+    manifest = request.hosted.manifest
+    kind = KINDS[manifest.answer] if request.wants_objects else make_answer_kind(manifest)
     try:
         tensors = unpack(outputs).tensors
-        if task.wants_objects == "all" and are_objects(tensors):
+        if request.wants_objects == "all" and are_objects(tensors):
             tensors = [drop_duplicates(tensors[0], manifest.reading.max_overlap)]
-        batch = request.input.specs[0].shape[:1]  # (number of rows,), or () for a scalar
-        if manifest.input.shape[:1] == (1,) and batch > (1,) and not manifest.is_file(request.input.specs):
-            row = task.request_id % batch[0]
+        batch = request.payload.specs[0].shape[:1]  # (number of rows,), or () for a scalar
+        if manifest.input.shape[:1] == (1,) and batch > (1,) and not manifest.is_file(request.payload.specs):
+            row = request.request_id % batch[0]
             tensors = [tensor[[row]] if tensor.shape[:1] == batch else tensor for tensor in tensors]
         return kind.summarise(tensors)
     except (InvalidInput, MalformedMessage):

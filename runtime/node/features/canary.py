@@ -10,22 +10,12 @@ tells the client if the next request should have another. So clients follow the 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
 
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
-from drlctl.runtime.node.releases import HeldRelease, Releases
+from drlctl.runtime.node.device.intake import Assigned
+from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.protocol.policy import DevicePolicy
-
-
-class Assigned(NamedTuple):
-    """The model and the policy for one request."""
-
-    hosted: HostedModel
-    policy: DevicePolicy | None
-    """The release's policy for this model; None if it has none."""
-    turn: int | None
-    """The number of the turn, if the request belongs to a trial."""
 
 
 class Policies:

@@ -1,7 +1,7 @@
 """The releases that a node holds: the one in use, and a candidate beside it.
 
     Rollout --> LoadRelease --> ReleaseLoaded --> in use --> KeepRelease
-                                                  no longer named or needed --> DropModel (machine.py)
+                                                  no longer named or needed --> DropModel
 
 A release is a numbered set of models, policies and settings. A candidate is a release that a trial compares with the one in use.
 The controller sends a `Rollout`, which names the release that the node should use (`present`), and perhaps a candidate.
@@ -12,17 +12,35 @@ If a release changes the node's configuration, the node starts again, and only t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout
+from msgspec.structs import replace
+
+from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout, StatusReport
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
-from drlctl.runtime.protocol.events import CancelLoad, Instruction, KeepRelease, LoadRelease, Note, ReleaseLoaded
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.plugins import Extension, Notice
+from drlctl.runtime.protocol.events import (
+    CancelLoad,
+    ConnectionChanged,
+    DropModel,
+    Instruction,
+    KeepRelease,
+    LoadRelease,
+    ModelCopied,
+    Note,
+    Received,
+    ReleaseLoaded,
+    Tick,
+)
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 
 RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
 """First and longest pause before a release that failed to load is tried again. The pause doubles. The disk may have room by then."""
+LINGER_S = 10.0
+"""Time for which a model version that no release names is kept after its last use, so that a late device is still served."""
 HANDOVER_S = 2.0
 """Time for which a replaced release stays available, so that busy clients hear of the next version before theirs is refused."""
 
@@ -54,10 +72,14 @@ class _Wanted:
     pause_s: float = RETRY_S
 
 
-class Releases:
-    """Follows the rollouts of a node's controller. `present`: the release with which it starts. `use` makes models the node's defaults."""
+class Releases(Extension):
+    """Follows the rollouts of a node's controller, and gives the node its models and limits. `present`: the release at the start."""
 
-    def __init__(self, present: HeldRelease, use: Callable[[Collection[HostedModel]], None]) -> None:
+    handles = (Rollout, ReleaseLoaded, ConnectionChanged, Tick)
+
+    def __init__(self, node: NodeMachine, present: HeldRelease) -> None:
+        node.limits = present.limits
+        node.is_on_site = present.ref is not None
         self.present = present
         """The release in use. It lags behind `rollout.present` until that one is ready."""
         self.rollout = Rollout(present=present.ref)
@@ -65,7 +87,7 @@ class Releases:
         """Whether the controller has answered on the present connection."""
         self.loading: ReleaseRef | None = None
         """The release that is being loaded. Only one is loaded at a time, whatever the controller sends."""
-        self._use = use
+        self._node = node
         self._wanted = {present.ref: _Wanted(present)} if present.ref is not None else {}
         self._is_cancelled = False
         """Whether the node has asked to cancel the load of `loading`."""
@@ -97,6 +119,25 @@ class Releases:
         )
 
     # ------------------------------------------------------------ events
+
+    def handle(self, event: Notice) -> Sequence[Instruction]:
+        """Process an event, and return the instructions that follow from it."""
+        match event:
+            case Received(source="controller", message=Rollout() as rollout):
+                return self.on_rollout(rollout, event.at_s)
+            case ReleaseLoaded():
+                # A node with models of its own copies none, and keeps those that it has.
+                copied = {one.manifest.model: self._host(one, event.at_s) for one in event.models}
+                return self.on_loaded(event, copied or self.present.models)
+            case ConnectionChanged(source="controller", change="opened" | "closed"):
+                self.is_connected = False  # also for a new connection, until the controller answers a report
+            case Tick():
+                return [*self.advance(event.at_s), *self._drop_unused(event.at_s)]
+        return ()
+
+    def describe(self, status: StatusReport, at_s: float) -> StatusReport:
+        """Add the releases to the node's status."""
+        return replace(status, release=self.view)
 
     def on_rollout(self, rollout: Rollout, at_s: float) -> list[Instruction]:
         """Follow the releases that the controller names in a rollout. It sends one after each report."""
@@ -157,11 +198,37 @@ class Releases:
             return [KeepRelease(ref=ref, restarts=True)]
         self._retire(self.present, at_s)
         if release.models != self.present.models:
-            self._use(release.models.values())
+            self._node.models.use(release.models.values())
         self.present = release
+        self._node.limits = release.limits
+        self._node.is_on_site = True
         versions = ",".join(f"{name}@{hosted.version}" for name, hosted in release.models.items())
         return [KeepRelease(ref=ref), Note(text="the node uses a release", details={"release": ref.number, "models": versions})]
 
     def _retire(self, release: HeldRelease, at_s: float) -> None:
         self._former = release
         self._former_until_s = at_s + HANDOVER_S
+
+    def _host(self, copied: ModelCopied, at_s: float) -> HostedModel:
+        """Hold a version of a model that a release has brought, unless the node has it."""
+        manifest = copied.manifest
+        hosted = self._node.models.held.get((manifest.model, manifest.version))
+        if hosted is None:
+            hosted = HostedModel(copied.key, manifest, manifest.version, at_s)
+            self._node.models.hold(hosted)
+            self._node.identity.fixed_fractions[hosted.key] = copied.fixed_fractions
+        elif manifest.variants[manifest.full_variant].reconstruction_ssim:
+            hosted.manifest = manifest  # measurements of privacy do not change the version
+        return hosted
+
+    def _drop_unused(self, at_s: float) -> list[Instruction]:
+        """Drop model versions that were unused for LINGER_S. None is dropped while a release loads, because that may need any version."""
+        if not self._node.models.other_versions:
+            return []
+        released = (hosted for release in self.held for hosted in release.models.values())
+        for hosted in (*self._node.models.in_use.values(), *released, *(each.hosted for each in self._node.pipeline.requests.values())):
+            hosted.used_at_s = at_s
+        unused = [hosted for hosted in self._node.models.held.values() if at_s - hosted.used_at_s > LINGER_S and self.loading is None]
+        for hosted in unused:
+            self._node.models.drop(hosted)
+        return [DropModel(key=hosted.key) for hosted in unused]

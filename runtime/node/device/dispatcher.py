@@ -1,0 +1,270 @@
+"""The dispatcher of a device. It decides when a request is decided and when an attempt starts, but never where the first attempt runs.
+
+1. Late binding. Requests wait here, earliest deadline first within a tenant. The policy is asked when a machine has a credit.
+   It may still choose a machine without one, and the attempt then waits for that machine.
+2. Credits. A server gets only enough attempts to stay busy, and each reply returns a credit. The device has one for each idle worker.
+3. Deadlines. A credit goes to the oldest attempt that is safe, or else to the newest that might be on time. The others are shed.
+4. Late work comes last, and does not count against the credits of other work.
+
+Sources: Ousterhout et al., Sparrow, SOSP 2013 (1); Cho et al., Breakwater, OSDI 2020 (2); Gujarati et al., Clockwork, OSDI 2020 (3).
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
+
+from drlctl.runtime.accounts import is_used_up
+from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_safe
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.node.device.failover import Failover
+from drlctl.runtime.node.device.ledger import Ledger
+from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.estimator import WorkAhead
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.pipeline import TOO_LATE
+from drlctl.runtime.protocol.admission import refuse_if_late
+from drlctl.runtime.protocol.identity import DEVICE
+from drlctl.runtime.protocol.peers.table import Peer
+from drlctl.runtime.protocol.request import Attempt, Failed
+
+LAST_SHARE = 0.1
+"""With this share of its deadline left, a request is decided even without a credit."""
+LONG_OUTAGE_S = 30.0
+"""No request waits for a server that has been silent for longer."""
+PATIENT_FACTOR = 2.0
+"""Attempts that had this many times as much time as a request do not count against its credits, because it overtakes them."""
+NUM_SCANNED = 16
+"""Only this many requests at each end of a long queue are considered, which bounds the work for an event."""
+ANSWERING_S = 0.01
+"""Time before the deadline at which a cascade stops waiting. Timers are late, and the response must still reach the client."""
+QUIET_LINK_S = 5.0
+"""An upload cannot be preempted. So late work uses a slow link only if no other work has used it for this long."""
+
+_PRIORITY = attrgetter("is_late", "due_at_s")
+
+
+class Dispatcher:
+    """Holds a device's waiting requests, and their timers."""
+
+    def __init__(self, node: NodeMachine, failover: Failover, ledger: Ledger) -> None:
+        self.queues: dict[str, list[DeviceRequest]] = {}
+        """Tenant -> its requests that wait for a credit, in the order of their priority. No queue is empty."""
+        self.timers: dict[DeviceRequest, float] = {}
+        """When the flow of each request gets the signal `timer`."""
+        self.link_free_at_s = math.inf
+        """When a link will have room for a waiting attempt."""
+        self._node = node
+        self._pipeline = node.pipeline
+        self._failover = failover
+        self._ledger = ledger
+        self._offloaded_at_s = -math.inf
+
+    # ------------------------------------------------------------ one request
+
+    def hold_undecided(self, request: DeviceRequest, at_s: float) -> bool:
+        """Let a request wait for its decision, unless it can be decided now. Returns whether it waits."""
+        if not (request.tenant in self.queues or request.caller.questions) and self._may_decide(request, {}, at_s):
+            return False
+        self._enqueue(request, request.due_at_s - LAST_SHARE * request.submit.deadline_s)
+        return True
+
+    def submit(self, request: DeviceRequest, attempt: Attempt, at_s: float) -> None:
+        """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse it."""
+        plan = attempt.plan
+        peer = self._node.peers.find(attempt.route)
+        estimate = self._pipeline.estimator.update(attempt, peer, at_s)
+        left_s = request.due_at_s - at_s
+        if plan.top == DEVICE or plan.has_own_answer:  # the device's queue has its own admission control
+            self._start(request, attempt, peer, at_s)
+        elif peer is None or not peer.connection.takes_work:
+            self._pipeline.end(attempt, Failed("peer_lost", "the device reaches no upstream node"), at_s)
+        elif estimate.least_s > left_s and self._node.identity.tenancy.admission:
+            self._pipeline.refuse(attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s)
+        elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, {}, at_s)):
+            self._start(request, attempt, peer, at_s)
+        else:
+            self._pipeline.estimator.update(attempt, peer, at_s, self.sum_waiting(request, peer))
+            request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
+            self._await_credit(request, [attempt], at_s)
+
+    def offer(self, request: DeviceRequest, options: Sequence[Attempt], at_s: float) -> None:
+        """Start the fastest of a request's further options that is on time and has a credit, or else let those for servers wait."""
+        self.forget(request)
+        for option in options:
+            self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
+        for option in sorted(options, key=lambda each: each.estimate.expected_at_s):
+            is_on_time = option.estimate.expected_at_s <= request.due_at_s
+            if is_on_time and (option.plan.top == DEVICE or self._may_start(request, option, {}, at_s)):
+                self._start(request, option, self._node.peers.find(option.route), at_s)
+                return
+        waiting = [each for each in options if each.plan.top > DEVICE and may_return(self._node.peers.find(each.route), at_s)]
+        self._await_credit(request, [*request.options, *waiting], at_s)
+
+    def forget(self, request: DeviceRequest) -> None:
+        """Take a request out of its queue, and stop its timer."""
+        self.timers.pop(request, None)
+        queue = self.queues.get(request.tenant)
+        if queue is not None and request in queue:
+            queue.remove(request)
+            if not queue:
+                del self.queues[request.tenant]
+
+    def _await_credit(self, request: DeviceRequest, options: list[Attempt], at_s: float) -> None:
+        """Queue a request until the first of its options passes its last moment."""
+        request.options = [each for each in options if at_s < self._find_latest_s(each)]
+        if request.options:
+            self._enqueue(request, min(request.hedge_at_s, *map(self._find_latest_s, request.options)))
+        else:
+            self.timers[request] = request.hedge_at_s
+
+    def _find_latest_s(self, attempt: Attempt) -> float:
+        return attempt.request.due_at_s - attempt.estimate.least_s * self._node.identity.tenancy.admission
+
+    def _enqueue(self, request: DeviceRequest, until_s: float) -> None:
+        insort(self.queues.setdefault(request.tenant, []), request, key=_PRIORITY)
+        self.timers[request] = until_s
+
+    def _start(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float) -> None:
+        request.options = []
+        request.hedge_at_s = math.inf
+        if attempt.plan.top > DEVICE and peer is not None:
+            traffic = self._ledger.balance.traffic
+            if traffic.limit and is_used_up(traffic):
+                request.attempts.append(attempt)
+                self._pipeline.end(attempt, Failed("overload", "the device has used up goals.traffic_bytes for now"), at_s)
+                return
+            self.timers[request] = request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
+            if not request.is_late:
+                self._offloaded_at_s = at_s
+        self._pipeline.start(attempt, peer, at_s)
+
+    def _choose_hedge_at_s(self, request: DeviceRequest, attempt: Attempt, peer: Peer, at_s: float) -> float:
+        if attempt.plan.has_own_answer:
+            return request.due_at_s - ANSWERING_S
+        backup_s = self._failover.estimate_backup_s(request, at_s)
+        return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, peer.connection.heartbeat.is_unconfirmed, at_s)
+
+    # ------------------------------------------------------------ all waiting requests
+
+    def advance(self, at_s: float) -> DeviceRequest | None:
+        """Start the attempts that have credits, until a request should be decided. Returns that request; call again after that."""
+        self.link_free_at_s = math.inf
+        for queue in list(self.queues.values()):
+            while queue and (picked := self._pick(queue, at_s)) is not None:
+                request, option = picked
+                self.forget(request)
+                if option is None:
+                    return request
+                self._start(request, option, self._node.peers.find(option.route), at_s)
+        return None
+
+    def _pick(self, queue: list[DeviceRequest], at_s: float) -> tuple[DeviceRequest, Attempt | None] | None:
+        """The request that gets the next credit, with the option that starts; with None if it is undecided."""
+        known: dict[object, bool] = {}
+        risky = None
+        end = bisect_left(queue, (True, -math.inf), key=_PRIORITY)  # the late requests begin here
+        for request in queue[: min(NUM_SCANNED, end)] + queue[max(min(NUM_SCANNED, end), end - NUM_SCANNED) : end + NUM_SCANNED]:
+            if request.is_late and risky is not None:
+                break
+            if request.caller.questions:  # the client's decision may take the credit
+                continue
+            if request.first is None and self._may_decide(request, known, at_s):
+                return request, None
+            for option in request.options:
+                if self._may_start(request, option, known, at_s):
+                    estimate = self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
+                    if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.submit.deadline_s):
+                        return request, option
+                    risky = request, option
+        return risky
+
+    def sum_waiting(self, request: DeviceRequest, peer: Peer) -> WorkAhead:
+        """The attempts that wait for a route and will be sent before a request. Those that will probably be shed do not count."""
+        ahead = WorkAhead()
+        for other in self.queues.get(request.tenant, ()):
+            if _PRIORITY(other) > _PRIORITY(request):
+                break
+            for option in other.options[:1]:
+                estimate = option.estimate
+                is_kept = estimate.expected_at_s + SAFETY_SHARE * other.submit.deadline_s <= other.due_at_s
+                if is_kept and option.route in (None, peer.connection.name):
+                    ahead.uplink_bytes += estimate.uplink_bytes
+                    ahead.edge_s += estimate.edge_load_s
+                    ahead.cloud_s += estimate.cloud_load_s
+        return ahead
+
+    def count_waiting(self, peer: Peer) -> int:
+        """The number of requests that wait for a route."""
+        return sum(option.route == peer.name for queue in self.queues.values() for each in queue for option in each.options[:1])
+
+    # ------------------------------------------------------------ credits
+
+    def _may_decide(self, request: DeviceRequest, known: dict[object, bool], at_s: float) -> bool:
+        """Whether a machine has a credit for a request. The device's counts only if it is fast enough, or if no server may return.
+
+        `known` keeps the answers for further requests of the tenant, while no attempt starts.
+        """
+        routes = self._node.peers.routes
+        for peer in routes:
+            for tier in peer.connection.servers:
+                if self._has_credit(request, peer, TIERS.index(tier), known, at_s):
+                    return True
+        if not self._has_credit(request, None, DEVICE, known, at_s):
+            return False
+        if not any(may_return(peer, at_s) for peer in routes):
+            return True
+        return is_safe(self._failover.estimate_backup_s(request, at_s), request.due_at_s - at_s, request.submit.deadline_s)
+
+    def _may_start(self, request: DeviceRequest, attempt: Attempt, known: dict[object, bool], at_s: float) -> bool:
+        peer = self._node.peers.find(attempt.route)
+        if peer is None:
+            return False
+        is_in_the_way = request.is_late and attempt.estimate.uplink_bytes > LEAD_S * peer.connection.estimate.rate_bytes_per_s
+        if is_in_the_way and at_s - self._offloaded_at_s < QUIET_LINK_S:
+            return False
+        return self._has_credit(request, peer, attempt.plan.top, known, at_s)
+
+    def _has_credit(self, request: DeviceRequest, peer: Peer | None, tier: int, known: dict[object, bool], at_s: float) -> bool:
+        key = peer, tier, request.is_late, request.submit.deadline_s
+        if key not in known:
+            known[key] = self._has_idle_worker(request, at_s) if peer is None else self._has_open_window(request, peer, tier, at_s)
+        return known[key]
+
+    def _has_idle_worker(self, request: DeviceRequest, at_s: float) -> bool:
+        scheduler = self._pipeline.scheduler
+        attempts = [*scheduler.queued.values(), *(each for job in scheduler.running.values() for each in job.attempts.values())]
+        return len(_select_ahead(attempts, request, at_s)) < scheduler.queue.num_workers * self._node.identity.batching.max_batch
+
+    def _has_open_window(self, request: DeviceRequest, peer: Peer, tier: int, at_s: float) -> bool:
+        if not peer.connection.takes_work:
+            return False
+        if not peer.attempts or not (ahead := _select_ahead(peer.attempts.values(), request, at_s)):
+            return True
+        if sum([each.estimate.window_share for each in ahead if each.plan.top == tier]) >= 1:
+            return False
+        link = peer.connection.view_link(at_s)
+        wait_s = link.outstanding_bytes / link.rate_bytes_per_s
+        if wait_s > LEAD_S:
+            self.link_free_at_s = min(self.link_free_at_s, at_s + wait_s - LEAD_S / 2)
+        return wait_s <= LEAD_S and link.overdue_s < STALL_S
+
+
+def may_return(peer: Peer | None, at_s: float) -> bool:
+    """Whether a server takes work, or was heard so recently that it is worth waiting for."""
+    if peer is None or not peer.connection.servers:
+        return False
+    return peer.connection.takes_work or at_s - peer.connection.heartbeat.heard_at_s < LONG_OUTAGE_S
+
+
+def _select_ahead(attempts: Iterable[Attempt], request: DeviceRequest, at_s: float) -> list[Attempt]:
+    """The attempts behind which a request would queue on their machine."""
+    ahead = []
+    for attempt in attempts:
+        other = attempt.request
+        is_as_urgent = at_s < other.due_at_s <= other.arrived_at_s + PATIENT_FACTOR * request.submit.deadline_s
+        if request.is_late or (other.tenant == request.tenant and is_as_urgent and not other.is_late):
+            ahead.append(attempt)
+    return ahead

@@ -1,0 +1,152 @@
+"""The further attempts of a request whose attempt on a server has failed or is at risk. The dispatcher starts the fastest of them.
+
+    backup          the device computes the request itself, with a faster variant or exit if the owner allows that loss
+    other server    the same decision on another route, or on the same one when its lost server is back
+    other tier      the cloud in place of an edge that has had an error, and the edge in place of a cloud that is broken or lost
+
+A request is on at most one route at a time, and a backup may run beside that (a hedged request). The first response cancels the other.
+A request that the policy keeps on the device never leaves it, and one that comes with its client's decision gets no further attempt.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.latency import choose_backup
+from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, HostedModel, Plan
+from drlctl.runtime.protocol.peers import heartbeat
+from drlctl.runtime.protocol.request import Attempt, Failed, Response
+
+LEAST_ACCURACY_SHARE = 0.8
+"""A backup is at least this accurate, relative to the best variant."""
+REFUSALS = ("overload", "deadline")
+MAX_SENDS = 2
+"""Most attempts of a request on servers. More would add load just when fewer servers are left."""
+
+
+def decide_device_only(manifest: Manifest) -> Decision:
+    """The decision for the full variant on the device, with the last exit that it has."""
+    return decide_on_device(manifest, manifest.full_variant, manifest.find_largest_segment("device")[2])
+
+
+def list_backup_decisions(manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE) -> tuple[Decision, ...]:
+    """The allowed variants and exits on the device, from the most accurate to the fastest. Without accuracies: the whole network."""
+    accuracies = {
+        decide_on_device(manifest, name, exit): accuracy
+        for name, info in sorted(manifest.variants.items())
+        for exit, accuracy in enumerate(info.accuracy.get("validation", ()))
+        if exit <= decide_device_only(manifest).exit and allowance.allows(manifest, decide_on_device(manifest, name, exit))
+    }
+    times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
+    backups: list[Decision] = []
+    for each in sorted(times_s, key=lambda each: (-accuracies[each], times_s[each])):
+        # Each further backup must be faster than the one before it, and nearly as accurate as the first.
+        if not backups or (times_s[each] < times_s[backups[-1]] and accuracies[each] >= LEAST_ACCURACY_SHARE * accuracies[backups[0]]):
+            backups.append(each)
+    return tuple(backups) or (decide_device_only(manifest),)
+
+
+def decide_on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
+    """The decision for a variant and an exit on the device."""
+    end = manifest.exit_ends[exit]
+    return Decision(model=manifest.model, variant=variant, cuts=(end, end), exit=exit)
+
+
+class Failover:
+    """Lists the further attempts of a device's requests. If `hedges` is false, they get one only after an error or a lost server."""
+
+    def __init__(self, node: NodeMachine, *, hedges: bool) -> None:
+        self._hedges = hedges
+        self._node = node
+        self._backups: dict[tuple[str, Allowance], list[Plan]] = {}
+
+    def list_options(self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float) -> list[Attempt]:
+        """The attempts that a request may add to its waiting ones. `tried`: its attempts so far, first the one that was decided."""
+        first = tried[0]
+        failures = [each.end for each in tried if isinstance(each.end, Failed)]
+        has_bad_input = any(each.status == "bad_input" and not each.outputs.frames for each in failures)
+        is_broken = any(each.status not in REFUSALS for each in failures)
+        if request.submit.decision is not None or first.plan.top == DEVICE or has_bad_input or not (self._hedges or is_broken):
+            return []
+        options = []
+        if all(each.plan.top > DEVICE and each.state not in ("queued", "computing") for each in tried):
+            options.append(self._make_backup(request, at_s))
+        num_sent = sum(each.plan.top > DEVICE and each in request.attempts for each in tried)
+        if num_sent < MAX_SENDS and all(each.state in ("new", "ended") for each in tried):
+            options += self._list_servers(request, tried)
+        return options
+
+    def _make_backup(self, request: DeviceRequest, at_s: float) -> Attempt:
+        scheduler = self._node.scheduler
+        backups = self._get_backups(request.hosted)
+        times_s = [scheduler.pace.estimate(at_s) * scheduler.estimate_s(request, plan) for plan in backups]
+        return Attempt(request, backups[choose_backup(times_s, scheduler.estimate_wait_s(request, at_s), request.due_at_s - at_s)])
+
+    def _list_servers(self, request: DeviceRequest, tried: Sequence[Attempt]) -> Iterator[Attempt]:
+        peers = self._node.peers
+        first = tried[0].plan
+        cut = first.decision.cuts[0]
+        waiting = [peers.find(each.route) for each in request.options]
+        for peer in peers.routes:
+            up = peer.connection
+            # The tiers of this route that have refused or failed the request. The loss of the whole route does not count.
+            failed = {
+                each.plan.top: each.end.status
+                for each in tried
+                if isinstance(each.end, Failed) and each.plan.top > DEVICE and peers.find(each.route) is peer
+                if each.end.status != "peer_lost" or each.answered_at_s
+            }
+            if peer in waiting or any(status in REFUSALS for status in failed.values()) or not (self._hedges or up.takes_work):
+                continue
+            tiers = [tier for tier in (EDGE, CLOUD) if TIERS[tier] in up.servers and tier not in failed]
+            if first.top in tiers and not up.leads_to_cloud:
+                cuts = first.decision.cuts
+            elif tiers:
+                cuts = (cut, cut if tiers[0] == CLOUD else request.hosted.manifest.end(first.decision))
+            else:
+                continue
+            yield Attempt(request, request.hosted.plan(replace(first.decision, cuts=cuts)), peer.name)
+
+    def estimate_backup_s(self, request: DeviceRequest, at_s: float) -> float:
+        """The time of a request's fastest backup, without waiting."""
+        scheduler = self._node.scheduler
+        return scheduler.pace.estimate(at_s) * scheduler.estimate_s(request, self._get_backups(request.hosted)[-1])
+
+    def _get_backups(self, hosted: HostedModel) -> list[Plan]:
+        key = hosted.key, hosted.allowance
+        if key not in self._backups:
+            self._backups[key] = list(map(hosted.plan, list_backup_decisions(hosted.manifest, hosted.allowance)))
+        return self._backups[key]
+
+    # ------------------------------------------------------------ the health of servers
+
+    def suspect(self, request: DeviceRequest, at_s: float) -> None:
+        """Ping the server of a request that is at risk, so that its loss is noticed soon."""
+        for peer in self._node.peers.active:
+            if request.request_id in peer.attempts:
+                heartbeat.hurry(peer.connection.heartbeat, at_s)
+
+    def judge(self, request: DeviceRequest, attempt: Attempt, at_s: float) -> None:
+        """Tell the circuit breakers whether the outputs of an attempt were valid.
+
+        If the device's own outputs are invalid too, the input was to blame, so the breakers of the request's servers close again.
+        """
+        is_valid = isinstance(attempt.end, Response)
+        for judged in [attempt] if attempt.answered_at_s or is_valid else request.attempts:
+            if not judged.answered_at_s or (peer := self._node.peers.find(judged.route)) is None:
+                continue
+            if is_valid:
+                # Each server on the way has added a span. An edge that has only forwarded the request has proven nothing.
+                peer.breakers.note_answer(TIERS[2 - judged.plan.has_stages[EDGE] : 1 + len(judged.upstream_spans)])
+            elif judged is not attempt:
+                peer.breakers.note_answer([TIERS[judged.plan.top]])
+            elif request.submit.decision is None:  # a client's own decision does not count against a server
+                peer.breakers.note_failure(TIERS[judged.plan.top], at_s)

@@ -1,0 +1,157 @@
+"""The life of a request on the device, written as one sequence.
+
+`serve` is a generator. Each `yield` waits for a Signal, with which the device's state machine resumes it, so it does no I/O either.
+If the request times out or its client cancels it, the state machine drops the generator and cancels the attempts.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.node.device.decider import Decider
+from drlctl.runtime.node.device.dispatcher import Dispatcher
+from drlctl.runtime.node.device.failover import Failover, decide_on_device
+from drlctl.runtime.node.device.intake import Intake
+from drlctl.runtime.node.device.observer import Observer
+from drlctl.runtime.node.device.outcomes import ReadAnswer, is_well_formed, read_objects
+from drlctl.runtime.node.device.request import DeviceRequest, Flow
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.request import Attempt, Failed, Response
+from drlctl.runtime.transport.codecs.payload import Payload
+
+NO_ROOM = Failed("overload", "no machine had room for the request in time")
+MAY_BE_LATE = ("deadline", "overload", "peer_lost")
+"""The failures that more time may avoid."""
+
+
+@dataclass(slots=True)
+class RequestFlow:
+    """Serves the requests of a device with these parts."""
+
+    node: NodeMachine
+    intake: Intake
+    dispatcher: Dispatcher
+    observer: Observer
+    decider: Decider
+    failover: Failover
+    read: ReadAnswer
+    now_s: float = 0.0
+    """The time of the present event, which the state machine sets."""
+
+    def serve(self, request: DeviceRequest) -> Flow[Response | Failed]:
+        """Take a request from its arrival to its response."""
+        pipeline = self.node.pipeline
+        if pipeline.accept(request):
+            yield
+        if request.inspected is not None and request.inspected.error:
+            return Failed("bad_input", request.inspected.error)
+        if (reused := pipeline.recall(request, None, self.now_s)) is not None:
+            return self._read(request, request.hosted.manifest.full_variant, reused)
+        while True:
+            first = request.first = yield from self._decide(request)
+            if (reused := pipeline.recall(request, first.plan.decision, self.now_s)) is not None:
+                return self._read(request, first.plan.decision.variant, reused)
+            end = yield from self._attempt(request, first)
+            if isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:
+                return end
+            # An SLO is not a timeout. The request begins again, behind all work that can still be on time.
+            self.dispatcher.forget(request)
+            request.is_late = True
+            request.due_at_s = request.expires_at_s
+            request.first = None
+
+    def _decide(self, request: DeviceRequest) -> Flow[Attempt]:
+        """Wait until a machine has a credit, and get a decision: from the client of an episode, the policy, or the fallback."""
+        routes = self.observer.routes
+        decision = request.submit.decision
+        if decision is not None:
+            request.decided_by = "client"
+            route = routes.choose_unseen(request, self.now_s)
+        else:
+            may_be_cached = request.inspected is not None and request.inspected.fingerprint is not None  # a hit needs no credit
+            if not may_be_cached and self.dispatcher.hold_undecided(request, self.now_s):
+                yield
+                self.dispatcher.forget(request)
+            request.max_similarity = self.intake.find_max_similarity(request.submit, with_budget=True)
+            route, observation = self.observer.observe(request, self.now_s)
+            request.observation = observation
+            self.observer.trends = observation.trends
+            if request.caller.decides:
+                decision = self.decider.accept(request, (yield from self._ask_client(request, observation)))
+            else:
+                decision = self.decider.decide(request, observation)
+        if decision.tau is not None and self.observer.job is not None:
+            self.node.out += self.observer.job.set_tau(decision.tau, self.now_s)
+        return routes.make_attempt(request, decision, route)
+
+    def _ask_client(self, request: DeviceRequest, observation: Observation) -> Flow[Decision | None]:
+        asked_at_s = self.now_s
+        self.node.out.append(Send(target="down", peer=request.sender, message=observation))
+        self.dispatcher.timers[request] = asked_at_s + self.decider.budget_s
+        request.caller.questions.add(request.request_id)
+        signal = yield
+        request.caller.questions.remove(request.request_id)
+        self.dispatcher.forget(request)
+        request.deciding_s = self.now_s - asked_at_s
+        return signal if isinstance(signal, Decision) else None
+
+    def _attempt(self, request: DeviceRequest, first: Attempt) -> Flow[Response | Failed]:
+        """Carry out the decision, and add attempts while it fails or is at risk. The first valid response wins."""
+        failure = NO_ROOM
+        num_before = len(request.attempts)
+        if isinstance(first.end, Failed):  # its decision names an unknown route
+            self.node.pipeline.end(first, first.end, self.now_s)
+        else:
+            self.dispatcher.submit(request, first, self.now_s)
+        while True:
+            signal = yield
+            is_at_risk = self.now_s >= request.hedge_at_s
+            if isinstance(signal, Attempt):
+                end = self._judge(request, signal)
+                if isinstance(end, Response):
+                    return end
+                failure = end
+            elif is_at_risk:
+                request.hedge_at_s = math.inf
+                self.failover.suspect(request, self.now_s)
+            if first.unsure is not None:  # a cascade falls back on the response of its first model
+                return self._use_unsure(request, first, first.unsure)
+            tried = [first, *(each for each in request.attempts[num_before:] if each is not first)]
+            wants_more = is_at_risk or isinstance(signal, Attempt)
+            self.dispatcher.offer(request, self.failover.list_options(request, tried, self.now_s) if wants_more else (), self.now_s)
+            if not request.options and all(each.state == "ended" and each not in self.node.pipeline.ended for each in request.attempts):
+                self.node.counters["refused_wait"] += failure is NO_ROOM
+                return failure
+
+    def _judge(self, request: DeviceRequest, attempt: Attempt) -> Response | Failed:
+        """The end of an attempt. Outputs that the model cannot have computed count as a failure of its machine."""
+        end = attempt.end
+        assert end is not None, "cancelled attempts signal nothing"
+        if isinstance(end, Response):
+            end = attempt.end = self._read(request, attempt.plan.decision.variant, end)
+            self.failover.judge(request, attempt, self.now_s)
+        if isinstance(end, Response):
+            request.computed = attempt
+        return end
+
+    def _use_unsure(self, request: DeviceRequest, first: Attempt, logits: Payload) -> Response | Failed:
+        """End a cascade with a second attempt that needs no computing. Caches do not keep its response."""
+        decision = decide_on_device(request.hosted.manifest, first.plan.decision.variant, 0)
+        request.attempts.append(Attempt(request, request.hosted.plan(decision), state="ended"))
+        return self._read(request, decision.variant, Response(logits, 0))
+
+    def _read(self, request: DeviceRequest, variant: str, response: Response) -> Response | Failed:
+        manifest = request.hosted.manifest
+        read = read_objects if request.wants_objects else self.read
+        request.answer = read(manifest, variant, response.exit, response.outputs)
+        if request.answer is not None:
+            request.response = response
+            return response
+        # Floats for a user's network are not checked on arrival, because NaN may stand for a missing value.
+        has_own_floats = manifest.own_inputs and any(spec.dtype.startswith("float") for spec in request.payload.specs)
+        if has_own_floats and is_well_formed(manifest, variant, response.exit, response.outputs):
+            return Failed("bad_input", "the model has no finite answer to these values", response.outputs)
+        return Failed("internal", "the exit's answer has the wrong type or shape, or is not finite")

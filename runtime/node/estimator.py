@@ -1,0 +1,103 @@
+"""The one estimate of an attempt's latency. Credits, hedging, load shedding, time budgets and the backlogs that a policy sees all use it.
+
+    this node's queue --> its stages --> link --> edge's queue --> its stages --> wan --> cloud's queue --> its stages --> back
+
+A server's report is one link delay old when it arrives, so both directions of a link are counted before the queue behind it.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from drlctl.runtime.latency import Estimate, compute_window_share, estimate_done_s
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.protocol.identity import CLOUD, EDGE, Identity
+from drlctl.runtime.protocol.peers import link_estimate
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.table import Peer
+from drlctl.runtime.protocol.queue.estimates import PayloadSizes
+from drlctl.runtime.protocol.queue.scheduler import Scheduler
+from drlctl.runtime.protocol.request import Attempt
+from drlctl.runtime.transport.frames import BytesOf
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
+
+
+class WorkAhead(msgspec.Struct):
+    """Work for a route that has not been sent yet, but will be before a given request."""
+
+    uplink_bytes: int = 0
+    edge_s: float = 0.0
+    cloud_s: float = 0.0
+
+
+NOTHING_AHEAD = WorkAhead()
+
+
+class Estimator:
+    """Estimates attempts from a node's own queue, its measurements of links, and the reports of its peers."""
+
+    def __init__(self, identity: Identity, scheduler: Scheduler, bytes_of: BytesOf) -> None:
+        self.sizes = PayloadSizes(bytes_of)
+        self._scheduler = scheduler
+        self._tier = TIERS.index(identity.tier)
+        self._slowdowns = dict(zip(TIERS[self._tier + 1 :], identity.slowdowns_above, strict=False))
+
+    def update(self, attempt: Attempt, peer: Peer | None, at_s: float, ahead: WorkAhead = NOTHING_AHEAD) -> Estimate:
+        """Estimate an attempt that starts now, and store the result in it. `peer`: its next server, if it has one."""
+        request = attempt.request
+        plan = attempt.plan
+        estimate = attempt.estimate
+        ready_s = estimate.least_s = 0.0
+        if plan.has_stages[self._tier]:
+            ready_s, estimate.least_s = self._scheduler.estimate_job(attempt, at_s)
+        estimate.expected_at_s = at_s + ready_s
+        if peer is None or plan.top == self._tier:
+            return estimate
+
+        up = peer.connection
+        link = up.estimate
+        has_wan = plan.top > self._tier + 1 and not up.leads_to_cloud
+        estimate.uplink_bytes = self.sizes.estimate_bytes(request, plan.decision, plan.decision.cuts[self._tier])
+        estimate.wan_bytes = self.sizes.estimate_bytes(request, plan.decision, plan.decision.cuts[1]) if has_wan else 0
+        wan_delays_s = wan_s = 0.0
+        if has_wan and up.links:
+            wan_delays_s = 2 * up.links[0].delay_s
+            wan_s = wan_delays_s + estimate.wan_bytes / max(up.links[0].rate_bytes_per_s, FLOOR_BYTES_PER_S)
+        edge_s, least_edge_s, estimate.edge_load_s = self._estimate_server(attempt, up, EDGE)
+        cloud_s, least_cloud_s, estimate.cloud_load_s = self._estimate_server(attempt, up, CLOUD)
+        load = peer.expect_load(at_s)
+        uplink = up.view_link(at_s)
+        answer_s = uplink.answer_s and uplink.expect_answer_s(self.sizes.estimate_answer_bytes(request))
+
+        sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
+        link_backlog_s = (uplink.outstanding_bytes + ahead.uplink_bytes) / link.rate_bytes_per_s
+        arrives_s = estimate_done_s(ready_s, link_backlog_s, sending_s) + 2 * link.delay_s
+        at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead.edge_s, edge_s) + wan_s
+        estimate.arrives_at_s = at_s + arrives_s
+        estimate.expected_at_s = at_s + estimate_done_s(at_cloud_s, load.cloud_s + ahead.cloud_s, cloud_s) + answer_s
+
+        estimate.upstream_s = least_edge_s + wan_delays_s + least_cloud_s
+        estimate.remainder_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, at_s) + 2 * link.delay_s + estimate.upstream_s
+        estimate.least_s += estimate.remainder_s
+
+        if plan.top == EDGE:
+            last_server = estimate.edge_load_s, edge_s, arrives_s + answer_s, max(0.0, load.edge_s - load.own_edge_s)
+        else:
+            last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + answer_s, max(0.0, load.cloud_s - load.own_cloud_s)
+        estimate.window_share = compute_window_share(*last_server, up.num_others)
+        if (server := up.servers.get(TIERS[plan.top])) is not None:
+            estimate.window_share *= server.batch_gain / server.max_batch  # enough credits to fill its batches
+        return estimate
+
+    def _estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> tuple[float, float, float]:
+        """An attempt's expected and least compute time on an upstream tier, and what it adds to the backlog there."""
+        server = up.servers.get(TIERS[tier])
+        if server is None or not attempt.plan.reference_s[tier]:
+            return 0.0, 0.0, 0.0
+        request = attempt.request
+        reference_s = attempt.plan.reference_s[tier] * request.scale * server.time_factor
+        recent_s = reference_s * self._slowdowns.get(server.tier, 1.0) * server.pace
+        work_s = recent_s or reference_s * (server.get_slowdown(request.hosted.version) or 1.0)
+        # A request with an SLO need not gamble on a stale measurement, because it is also computed if it is late.
+        least_s = work_s if request.due_at_s < request.expires_at_s else recent_s
+        return work_s, least_s, work_s / (server.cores * server.batch_gain)

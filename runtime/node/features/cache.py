@@ -1,0 +1,121 @@
+"""The result cache of a node: it has a request's input fingerprinted, looks its answer up, and stores the computed one.
+
+An entry's key has two parts. The question is all that determines an answer besides the input, such as model, variant and exit.
+The fingerprint is a digest of the input, and perhaps a sketch: a few bits that are alike for similar inputs.
+
+Raw inputs may be answered with results of similar inputs, within the configured distance. The tensors of a cut are answered only with
+results of equal tensors, because that distance is calibrated on pictures.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from weakref import WeakKeyDictionary
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.inference.answers import is_answer
+from drlctl.runtime.inference.boxes import are_objects
+from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, make_question
+from drlctl.runtime.inference.cache.key import Question
+from drlctl.runtime.messages import Decision, StatusReport, extract_client
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Notice, RequestHook
+from drlctl.runtime.protocol.events import Inspect, Instruction
+from drlctl.runtime.protocol.identity import HostedModel
+from drlctl.runtime.protocol.request import Attempt, Request, Response
+from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
+
+
+class RequestCache(Extension, RequestHook[Request]):
+    """Cached answers by question and input. The tensors of an entry are those of the answer, and the index of their exit."""
+
+    handles = (EpisodeBegan,)
+
+    def __init__(self, config: CacheConfig, node: NodeMachine) -> None:
+        self._cache = ResultCache(config)
+        self._tier = node.identity.tier
+        self._by_similarity = config.max_distance is not None
+        self._sketchers = WeakKeyDictionary[HostedModel, Sketcher]()
+        for hosted in node.models.held.values():  # so that the first request does not wait for it
+            self._get_sketcher(hosted)
+
+    def _get_sketcher(self, hosted: HostedModel) -> Sketcher | None:
+        manifest = hosted.manifest
+        # Sketches ignore scale and offset, so a user's own network gets them only for pictures.
+        if hosted not in self._sketchers and self._by_similarity and (manifest.pictures is not None or not manifest.own_inputs):
+            self._sketchers[hosted] = Sketcher(manifest.inputs)
+        return self._sketchers.get(hosted)
+
+    def prepare(self, request: Request, inspection: Inspect) -> Inspect:
+        """Ask for the fingerprint of the input, unless the request is `fresh`."""
+        if request.fresh:
+            return inspection
+        return replace(inspection, digest=True, sketcher=self._get_sketcher(request.hosted) if request.has_typical_input else None)
+
+    def answer(self, request: Request, decision: Decision | None, at_s: float) -> Response | None:
+        """The cached response. The decision is part of the key."""
+        if decision is None or request.inspected is None or request.inspected.fingerprint is None:
+            return None
+        hit = self._cache.lookup(_make_question(request, decision), request.inspected.fingerprint, at_s)
+        if hit is None:
+            return None
+        *answer, exit = hit.tensors
+        return Response(pack(answer), int(exit), "cache-exact" if hit.kind == "exact" else "cache-similar", self._tier)
+
+    def on_end(self, request: Request, computed: Attempt | None, at_s: float) -> None:
+        """Store a response that was computed here or upstream. One from a cache is not stored again, so that errors do not spread.
+
+        Responses of a wrong exit, of a wrong size, or with values that are not finite are not stored either.
+        """
+        fingerprint = request.inspected.fingerprint if request.inspected is not None else None
+        if fingerprint is None or computed is None or not isinstance(response := computed.end, Response) or response.reused != "no":
+            return
+        question = _make_question(request, computed.plan.decision)
+        answer = _unpack_answer(request.hosted.manifest, question, response.outputs)
+        if answer and _may_answer(question, response.exit):
+            self._cache.store(question, fingerprint, [*answer, np.array(response.exit)], at_s, owner=extract_client(request.request_id))
+
+    def handle(self, event: Notice) -> Sequence[Instruction]:
+        """Remove the responses of a client that starts an episode, or all of them."""
+        if isinstance(event, EpisodeBegan):
+            self._cache.clear(None if event.is_reset else event.client)
+        return ()
+
+    def describe(self, status: StatusReport, at_s: float) -> StatusReport:
+        """Add the totals since the start to the counters, as `cache_*`."""
+        return replace(status, counters=status.counters | {f"cache_{name}": value for name, value in self._cache.counters.items()})
+
+
+def _make_question(request: Request, decision: Decision) -> Question:
+    return make_question(request.hosted.manifest, decision, tenant=request.tenant, stage=request.stage, wants_objects=request.wants_objects)
+
+
+def _unpack_answer(manifest: Manifest, question: Question, logits: Payload) -> list[np.ndarray]:
+    """The tensors of an answer; none if they are not finite, or are no logits of the model's classes."""
+    try:
+        tensors = unpack(logits).tensors
+    except MalformedMessage:
+        return []
+    if _fits(manifest, question, tensors):
+        return tensors
+    return []
+
+
+def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> bool:
+    if question.wants_objects:
+        return are_objects(tensors)
+    if manifest.own_outputs:
+        return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors)
+    num_classes = len(manifest.classes)
+    fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
+    return fits and all(np.isfinite(tensor).all() for tensor in tensors)
+
+
+def _may_answer(question: Question, exit: int) -> bool:
+    if question.early_exit:
+        return 0 <= exit <= question.exit
+    return exit == question.exit

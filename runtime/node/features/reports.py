@@ -1,0 +1,364 @@
+"""The reports of a node to its controller. A device's policies read them too, to notice drift.
+
+A request that ends is only appended to a list. DeviceReports turns a batch of them into a report, with these parts:
+
+    summarise_outcome    shortens a request's Outcome to an `Ended`
+    take_records         takes the requests of one report, each with its origin: the observation and the reason behind its decision
+    Outbox               holds the reports while the controller does not answer, and sends them later
+
+The fallback, a rule on the device, compares the reported times with its predictions.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from drlctl.runtime import accounts
+from drlctl.runtime.host.software import SOFTWARE_VERSION
+from drlctl.runtime.messages import (
+    IDLE_PERIOD_S,
+    MAX_NAME_CHARS,
+    DecisionOrigin,
+    DeviceReport,
+    Drift,
+    Ended,
+    NodeReport,
+    Outcome,
+    PolicyView,
+    Rollout,
+    StatusReport,
+    make_local_id,
+)
+from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_DRIFTS, MAX_ENDED
+from drlctl.runtime.messages.goals import GoalViews
+from drlctl.runtime.messages.route_map import RouteReport
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.features.audits import Auditor
+from drlctl.runtime.node.features.canary import Policies
+from drlctl.runtime.node.features.releases import Releases
+from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.plugins import Extension, Notice, RequestHook, RestChanged
+from drlctl.runtime.protocol.clients import KnownClient
+from drlctl.runtime.protocol.events import ConnectionChanged, Instruction, Received, ReleaseLoaded, Send, Tick
+from drlctl.runtime.protocol.peers.heartbeat import find_next_multiple
+
+REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 1.0, 0.25
+"""Time between two reports: usually, and during a rollout if requests have ended. Each report costs a device as much as a decision."""
+PINGS_PER_REPORT = 3
+"""Pings per report on a device whose connection rests."""
+MAX_ORIGINS_BYTES = 32 * 1024
+"""Half of the largest header of a message. A usual origin has 800 bytes."""
+MAX_HELD, MAX_AT_ONCE = 256, 4
+"""Reports that a device holds while its controller is away, and how many of those it then sends at once."""
+FREE_DEBT = 0.05
+"""While the traffic's debt is below this limit, reports include all requests. The debt, 0..1, grows while traffic exceeds its goal."""
+ANSWER_S = 0.9
+"""The controller is away if it has not answered a report for this time."""
+
+
+class Record(msgspec.Struct):
+    """An ended request that waits for the next report."""
+
+    request_id: int
+    outcome: Outcome
+    origin: DecisionOrigin | None = None
+    """None if the request had no observation."""
+    arrived_at_s: float = 0.0
+    is_decided_once: bool = False
+
+
+def take_records(records: list[Record], at_s: float) -> tuple[tuple[Ended, ...], tuple[DecisionOrigin, ...]]:
+    """Remove as many records as fit into a report, and return their requests and origins."""
+    ended: list[Ended] = []
+    origins: list[DecisionOrigin] = []
+    num_bytes = 0
+    for one in records[:MAX_ENDED]:
+        num_bytes += len(msgspec.msgpack.encode(one.origin))
+        if ended and num_bytes > MAX_ORIGINS_BYTES:
+            break
+        ended.append(summarise_outcome(one.request_id, one.outcome, is_decided_once=one.is_decided_once))
+        if one.origin is not None:
+            origins.append(replace(one.origin, age_s=min(at_s - one.arrived_at_s, MAX_AMOUNT)))
+    del records[: len(ended)]
+    return tuple(ended), tuple(origins)
+
+
+class Outbox:
+    """Keeps the reports of ended requests while the controller is away, so that its counts and records include the outage."""
+
+    def __init__(self) -> None:
+        self.held: deque[tuple[float, DeviceReport]] = deque(maxlen=MAX_HELD)
+        self._asked_at_s = math.inf
+        """When the first unanswered report was sent. inf: all are answered. -inf: the connection has ended, so the controller is away."""
+
+    def on_answer(self) -> None:
+        """The controller has answered."""
+        self._asked_at_s = math.inf
+
+    def on_closed(self) -> None:
+        """The connection has ended."""
+        self._asked_at_s = -math.inf
+
+    def pass_on(self, report: DeviceReport, at_s: float) -> list[DeviceReport]:
+        """The reports to send now. Each has the device's state from the new `report`, and no request is sent twice.
+
+        While the controller is away, the result is one report without requests. Its answer shows that the controller is back.
+        """
+        self._asked_at_s = min(self._asked_at_s, at_s)
+        if report.ended:
+            self.held.append((at_s, report))
+        reports: list[DeviceReport] = []
+        while self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < ANSWER_S:
+            made_at_s, held = self.held.popleft()
+            origins = tuple(replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT)) for one in held.origins)
+            reports.append(replace(report, ended=held.ended, origins=origins, num_omitted=held.num_omitted))
+        return reports or [replace(report, ended=(), origins=())]
+
+
+def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: bool = True) -> Ended:
+    """The short form of an outcome."""
+    parts = outcome.breakdown
+    busy_s = map(operator.add, parts.compute_s, parts.codec_s)
+    amounts = _clamp_amounts((outcome.latency_s, outcome.deadline_s, outcome.energy_joules, *parts.queue_s, *busy_s, *parts.transfer_s))
+    latency_s, deadline_s, energy_joules = amounts[:3]
+    is_special = outcome.reused != "no" or max(outcome.batch) > 1
+    return Ended(
+        request_id=request_id,
+        status=outcome.status,
+        decision=outcome.decision,
+        decided_by=outcome.decided_by,
+        exit=outcome.exit,
+        latency_s=latency_s,
+        deadline_s=deadline_s,
+        queue_s=amounts[3:6],
+        busy_s=amounts[6:9],
+        transfer_s=amounts[9:],
+        energy_joules=energy_joules,
+        link_bytes=(outcome.link_bytes[0], max(0, outcome.link_bytes[1])),
+        is_comparable=is_decided_once and not is_special,
+        correct=outcome.correct,
+        route=outcome.route[:MAX_NAME_CHARS],
+    )
+
+
+def _clamp_amounts(values: Iterable[float]) -> Any:
+    """The values as a tuple, within the range that a controller accepts. Some of them come from clients and other nodes."""
+    return tuple([min(max(0.0, value), MAX_AMOUNT) for value in values])
+
+
+class ServerReports(Extension):
+    """Reports a server's release and health to the controller at this address: once a second, and when its releases change."""
+
+    handles = (Rollout, ReleaseLoaded, ConnectionChanged, Tick)
+
+    def __init__(self, node: NodeMachine, releases: Releases, controller: str) -> None:
+        self._node = node
+        self._releases = releases
+        self._controller = controller.encode()
+        self._is_open = False
+        self._reported = releases.view
+
+    def handle(self, event: Notice) -> Sequence[Instruction]:
+        """Send a report if the event calls for one."""
+        view = self._releases.view
+        if isinstance(event, ConnectionChanged):
+            if event.source != "controller" or event.change == "moving":
+                return ()
+            self._is_open = event.change == "opened"
+        if not self._is_open or (isinstance(event, Received) and view == self._reported):
+            return ()
+        self._reported = view
+        identity = self._node.identity
+        report = NodeReport(name=identity.name, tier=identity.tier, release=view, condition=self._node.condition)
+        return [Send(target="controller", peer=self._controller, message=report)]
+
+
+class DeviceReports(Extension, RequestHook[DeviceRequest]):
+    """Reports a device's state and ended requests, but not those of episodes. `controller`: its address; empty for none."""
+
+    handles = (Rollout, ConnectionChanged, RestChanged, Tick)
+
+    def __init__(self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, controller: str) -> None:
+        self.outbox = Outbox()
+        self._node = device.node
+        self._ledger = device.ledger
+        self._edges = device.edges
+        self._releases = releases
+        self._policies = policies
+        self._auditor = auditor
+        self._controller = controller.encode()
+        self._has_reader = bool(controller or policies.present)
+        self.next_tick_at_s = 0.0 if self._has_reader else math.inf
+        self._records: list[Record] = []
+        self._candidate = releases.rollout.candidate
+        self._rest_s = self._reported_at_s = 0.0
+        self._reported: object = None
+        """The state in the last report. A resting device reports a change at once."""
+        self._num_omitted = 0
+        """Ended requests that were left out to save traffic. The next report with requests tells their number."""
+        self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
+        """When the budget next allows a report with requests, and one without; and when requests were last left out."""
+
+    def on_outcome(self, caller: KnownClient, outcome: Outcome, request: DeviceRequest | None) -> None:
+        """Keep an ended request for the next report."""
+        if not self._has_reader or caller.has_episode:
+            return
+        if outcome.status == "bad_input" and (request is None or request.observation is None or request.turn is None):
+            return  # only a canary counts it, because a broken model also fails on good inputs, or answers them with NaN
+        record = Record(make_local_id(caller.number, outcome.request_id), outcome)
+        if request is not None and request.observation is not None:
+            digest = request.policy.digest if request.policy is not None else ""
+            record.origin = DecisionOrigin(observation=request.observation, reason=request.reason, digest=digest, turn=request.turn)
+            record.arrived_at_s = request.arrived_at_s
+            record.is_decided_once = len(request.attempts) <= 1 and outcome.first_decision is None and not request.is_late
+        self._records.append(record)
+        if len(self._records) >= MAX_ENDED:
+            self.next_tick_at_s = 0.0
+        elif self._candidate:
+            self.report_at(self._reported_at_s + ROLLOUT_PERIOD_S)
+
+    def handle(self, event: Notice) -> Sequence[Instruction]:
+        """Send the reports that are due, or bring the next one forward."""
+        match event:
+            case Tick():
+                return self._tick(event.at_s)
+            case Received(source="controller", message=Rollout(candidate=candidate)):
+                self.outbox.on_answer()
+                if self.outbox.held or candidate != self._candidate:
+                    self.report_at(event.at_s + ROLLOUT_PERIOD_S)
+                self._candidate = candidate
+            case ConnectionChanged(source="controller", change="opened"):  # the controller answers a report with its releases
+                self._state_at_s = -math.inf
+                self.report_at(event.at_s)
+            case ConnectionChanged(source="controller", change="closed"):
+                self.outbox.on_closed()
+            case RestChanged():
+                if event.rest_s < self._rest_s:
+                    self.report_at(event.at_s + (REPORT_PERIOD_S if self._rest_s == math.inf else PINGS_PER_REPORT * event.rest_s))
+                self._rest_s = event.rest_s
+        return ()
+
+    def describe(self, status: StatusReport, at_s: float) -> StatusReport:
+        """Add policy, drift and goals to the device's status."""
+        return replace(status, drift=self.drift, goals=self.view_goals(at_s), policy=self.view)
+
+    def report_at(self, at_s: float) -> None:
+        """Make the next report due at `at_s` at the latest."""
+        if self._has_reader:
+            self.next_tick_at_s = min(self.next_tick_at_s, at_s)
+
+    def _tick(self, at_s: float) -> list[Send]:
+        if self._rest_s and self._reported != (state := self._summarise_state(at_s)):
+            self._reported = state
+            self._state_at_s = -math.inf
+            self.report_at(at_s)
+        out: list[Send] = []
+        while at_s >= self.next_tick_at_s or len(self._records) >= MAX_ENDED:
+            out += self._report(at_s)
+        return out
+
+    def _report(self, at_s: float) -> list[Send]:
+        node = self._node
+        period_s = max(REPORT_PERIOD_S, PINGS_PER_REPORT * self._rest_s)
+        self.next_tick_at_s = find_next_multiple(IDLE_PERIOD_S, at_s) if period_s >= IDLE_PERIOD_S else at_s + period_s
+        self._reported_at_s = at_s
+        ended, origins = take_records(self._records, at_s)
+        report = DeviceReport(
+            name=node.identity.name,
+            emulated=node.identity.slowdown > 1 or node.identity.has_emulated_link,
+            nodes=node.collect_telemetry(at_s)[:3],
+            links=tuple(node.peers.up.list_link_views(at_s)) if node.peers.up is not None else (),
+            ended=ended,
+            origins=origins,
+            policy=replace(self.view, digests={}),
+            is_idle=self._rest_s > 0,
+            goals=self.view_goals(at_s),
+            software=SOFTWARE_VERSION,
+            release=self._releases.view,
+            condition=node.condition,
+            routes=self._report_routes(at_s),
+        )
+        for policy in self._policies.held:
+            policy.read(report, at_s)
+        if not self._controller or (affordable := self._fit_budget(replace(report, drift=self.drift), at_s)) is None:
+            return []
+        return [Send(target="controller", peer=self._controller, message=each) for each in self.outbox.pass_on(affordable, at_s)]
+
+    @property
+    def view(self) -> PolicyView:
+        """How the device gets its decisions."""
+        present = self._policies.present
+        view = PolicyView(
+            digests={model: policy.digest for model, policy in present.items()},
+            failure=max((policy.failure for policy in present.values()), default=""),
+        )
+        if not self._controller:
+            return view
+        return replace(view, controller="connected" if self._releases.is_connected else "unreachable")
+
+    def view_goals(self, at_s: float) -> GoalViews:
+        """The state of each of the device's goals."""
+        views = [*accounts.view_goals(self._ledger.balance), *self._auditor.view_goal()]
+        if at_s - self._omitted_at_s < IDLE_PERIOD_S:
+            note = "reports have only a sample of the requests"
+        else:
+            note = ""
+        return tuple(replace(view, note=view.note or note) if view.name == "traffic_bytes" else view for view in views)
+
+    @property
+    def drift(self) -> tuple[Drift, ...]:
+        """The drift that the fallbacks of the policies in use have detected, the most severe first."""
+        parts = [part for policy in self._policies.present.values() for part in policy.fallback.drift]
+        return tuple(sorted(parts, key=lambda part: part.severity, reverse=True)[:MAX_DRIFTS])
+
+    def _report_routes(self, at_s: float) -> tuple[RouteReport, ...]:
+        """Reports on the routes to the edges. Empty without a controller, which is their only reader."""
+        if self._edges is not None and self._controller:
+            return self._edges.list_reports(at_s)
+        return ()
+
+    def _summarise_state(self, at_s: float) -> object:
+        """A value that differs whenever the state has changed in a way that the controller should hear of at once."""
+        node = self._node
+        routes = [(route.edge, route.state) for route in self._report_routes(at_s)]
+        return (
+            len(node.collect_telemetry(at_s)),
+            self.view,
+            self._releases.view,
+            routes,
+            node.condition.membership,
+            set(node.condition.faults),
+        )
+
+    def _fit_budget(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
+        """Trim a report to the traffic budget. The result is the whole report, or only the device's state, or None if both must wait.
+
+        While the budget has room, every report is whole. The trial of a candidate needs all reports, so it may run into more debt.
+        """
+        balance = self._ledger.balance
+        has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._releases.rollout.candidate else FREE_DEBT)
+        if has_room and not (report.ended and self._num_omitted):
+            return report
+        # A whole report also tells how many requests were left out before it.  Without room, one may go after each pause.
+        if report.ended and (has_room or at_s >= self._details_at_s):
+            self._details_at_s = at_s + accounts.compute_pause_s(balance, len(msgspec.msgpack.encode(report)))
+            report = replace(report, num_omitted=self._num_omitted)
+            self._num_omitted = 0
+            return report
+        # The requests are left out.  The state alone has a pause of its own.
+        if report.ended:
+            self._omitted_at_s = at_s
+            self._num_omitted += len(report.ended)
+        if at_s < self._state_at_s:
+            self.report_at(self._state_at_s)
+            return None
+        self._state_at_s = at_s + min(accounts.compute_pause_s(balance, accounts.HEARTBEAT_BYTES), IDLE_PERIOD_S)
+        return replace(report, ended=(), origins=())

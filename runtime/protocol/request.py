@@ -1,0 +1,124 @@
+"""A request on one node, and its attempts. Times are on the node's own clock, and 0 for steps that were not reached."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Literal
+
+import msgspec
+
+from drlctl.runtime.latency import Estimate
+from drlctl.runtime.messages import Span, Status, Tier
+from drlctl.runtime.messages.common import Reused, WantsObjects
+from drlctl.runtime.protocol.events import Inspected
+from drlctl.runtime.protocol.identity import HostedModel, Plan
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+
+LONGEST_S = 1e9
+"""Longer deadlines are cut to this, so that sums of times stay finite."""
+
+
+class Response(msgspec.Struct, frozen=True):
+    """The outputs of an exit: computed here or upstream, or reused."""
+
+    outputs: Payload
+    exit: int
+    reused: Reused = "no"
+    reused_at: Tier | None = None
+
+
+class Failed(msgspec.Struct, frozen=True):
+    """Why an attempt or a request has no response."""
+
+    status: Status
+    message: str
+    outputs: Payload = NO_PAYLOAD
+    """Outputs that are well-formed, but not finite."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Request:
+    """An unfinished request."""
+
+    request_id: int
+    """Its local id (runtime/messages/common.py)."""
+    hosted: HostedModel
+    payload: Payload
+    stage: int = 0
+    """The cut whose tensors are in `payload`."""
+    input_bytes: int = 0
+    is_file: bool = False
+    """Whether `payload` is an image file, which the node with the first stage decodes."""
+    scale: float = 1.0
+    """Size of the input relative to the model's typical one."""
+    tenant: str = ""
+    fresh: bool = False
+    """Whether caches and filters are skipped."""
+    wants_objects: WantsObjects = False
+    """Whether it wants a detector's objects in place of the output tensors."""
+
+    sender: bytes
+    """The client or node that gets the response; empty if the node itself has made the request."""
+
+    arrived_at_s: float
+    due_at_s: float
+    """The deadline by which it is scheduled. For late work, this is the timeout."""
+    expires_at_s: float
+    """The timeout. It equals `due_at_s` if the deadline is hard."""
+    is_late: bool = False
+    """Whether it cannot meet its SLO any more, and so gives way to all other work."""
+    keeps_place: bool = False
+    """Whether requests with earlier deadlines may not overtake it in a queue."""
+
+    inspected: Inspected | None = None
+    """The fingerprint and thumbnail of its input, if a hook has asked for them."""
+    attempts: list[Attempt] = field(default_factory=list)
+    """The attempts that have started. A server makes only one."""
+
+    @property
+    def has_typical_input(self) -> bool:
+        """Whether the input is an image file or has the model's usual shapes, for which sketches and thumbnails are calibrated."""
+        return self.is_file or (self.stage == 0 and self.payload.specs == self.hosted.manifest.inputs)
+
+    @property
+    def reuse_s(self) -> float:
+        """Time from its arrival until its input was inspected; 0 without an inspection."""
+        if self.inspected is None:
+            return 0.0
+        return self.inspected.at_s - self.arrived_at_s
+
+
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """One way to compute a request: a decision and a route."""
+
+    request: Request
+    plan: Plan
+    route: bytes | None = None
+    """Address of the first server. None stands for the home edge, or the cloud of an edge, whichever that is at the time."""
+    state: Literal["new", "queued", "computing", "upstream", "ended"] = "new"
+    end: Response | Failed | None = None
+    """None until it has ended, and if it was cancelled."""
+    estimate: Estimate = field(default_factory=Estimate)
+
+    queued_at_s: float = 0.0
+    started_at_s: float = 0.0
+    computed_at_s: float = 0.0
+    codec_s: float = 0.0
+    """Part of the computation that was spent on decoding and encoding."""
+    batch: int = 0
+    """Size of the batch that it was computed in here; 0 if nothing was computed."""
+    unsure: Payload | None = None
+    """The logits of a cascade's first model, which are the response if the next model gives none in time."""
+
+    sent_at_s: float = 0.0
+    sent_to: str = ""
+    sent_bytes: int = 0
+    sending_joules: float = 0.0
+    """On a device: the marginal radio energy of sending it (runtime/energy/radio.py)."""
+    acknowledged_at_s: float = math.inf
+    """When an immediate acknowledgement of its Work would have arrived. Later reports of the server include the attempt."""
+    answered_at_s: float = 0.0
+    returned_bytes: int = 0
+    upstream_spans: tuple[Span, ...] = ()

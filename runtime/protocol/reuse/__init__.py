@@ -1,1 +1,0 @@
-"""Answers without computation: the result cache and the frame filter."""
