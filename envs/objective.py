@@ -15,7 +15,7 @@ import msgspec
 
 from drlctl.runtime.config import check_ranges
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.messages import Breakdown, Outcome
+from drlctl.runtime.messages import ANSWERED, Breakdown, Outcome
 from drlctl.runtime.messages.common import NotNegative
 from drlctl.runtime.topology import require
 
@@ -194,7 +194,7 @@ class OutcomeQuantities:
         """`wrong`: probability that the answer is wrong; None compares it with the label, and counts it as right without one."""
         self._outcome = outcome
         self._wrong = float(outcome.correct is False) if wrong is None else wrong
-        self._failed = outcome.status != "ok"
+        self._failed = outcome.status not in ANSWERED
         self.latency_s = max(outcome.latency_s, outcome.deadline_s) if self._failed else outcome.latency_s
         self.energy_joules = outcome.energy_joules
         self.leakage = outcome.leakage
@@ -204,7 +204,7 @@ class OutcomeQuantities:
     def miss(self) -> float:
         """1 if the request failed or its answer came after the deadline, else 0."""
         late = self._outcome.latency_s > self._outcome.deadline_s + ROUNDING_S and self._outcome.deadline_s > 0
-        return float(self._failed or late)
+        return float(self._outcome.status != "ok" or late)
 
     @property
     def error(self) -> float:

@@ -39,7 +39,10 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     burst_s: Positive = 1.0
     """Mean length of a burst."""
     deadline_s: Positive = 0.3
-    """Time limit of every request, from its arrival."""
+    """Time limit of every request, from its arrival. It is hard in an episode. On a site it is the latency SLO: a later response is
+    delivered, and counts as a miss."""
+    timeout_s: Positive = 30.0
+    """On a site, the time after which a request without a deadline of its own fails. If `deadline_s` is longer, that applies."""
     max_similarity: Fraction = 1.0
     """Limit for what can be rebuilt of a picture from the data that leave the device, as a structural similarity (SSIM). 0 keeps everything
     on the device, 1 is no limit. A release or `drlctl profile --privacy` measures the cuts; until then they exceed every limit."""

@@ -15,7 +15,7 @@ from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, P
 from drlctl.runtime.inference.answers import read_class_probabilities
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
-from drlctl.runtime.messages import Outcome, Status
+from drlctl.runtime.messages import ANSWERED, Outcome, Status
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.placement import describe_placement
 
@@ -68,7 +68,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     emulated: bool
     """Whether the device's times are emulated."""
     outcome: Outcome
-    """Status, decision, latency, energy and bytes of the request."""
+    """Status, decision, latency, energy and bytes of the request.  The status is `late` if the response has missed the site's SLO."""
 
 
 class RequestFailed(DrlctlError):
@@ -86,7 +86,7 @@ class RequestFailed(DrlctlError):
 
 
 class DeadlineMissed(RequestFailed, TimeoutError):
-    """The answer was not there in time, or the nodes saw that it would not be."""
+    """There was no response by the caller's deadline or the site's timeout, or the nodes saw that there would be none."""
 
 
 class Overloaded(RequestFailed):
@@ -123,7 +123,7 @@ def read_answer(
 
     `has_objects`: whether the message has a detector's objects in place of its outputs.
     """
-    is_read = outcome.status == "ok" and bool(outputs)
+    is_read = outcome.status in ANSWERED and bool(outputs)
     try:
         answer = Answer(
             answer=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
@@ -141,7 +141,7 @@ def read_answer(
         )
     except (LookupError, ValueError) as exc:
         raise MalformedMessage(f"the device's answer does not fit the outputs of {manifest.model}: {exc}") from exc
-    if outcome.status != "ok":
+    if outcome.status not in ANSWERED:
         raise _ERRORS[outcome.status](answer)
     return answer
 

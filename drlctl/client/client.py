@@ -105,13 +105,13 @@ class Client:
     def repeat(self, data: Data, rate_per_s: float, count: int, **options: Unpack[RequestOptions]) -> Iterator[Outcome]:
         """Send the same input `count` times as a Poisson process, and yield the outcomes as they arrive, also those of failures.
 
-        No cache answers, and the default deadline is that of the running scenario.  Raises InvalidInput and PeerLost as `infer`.
+        No cache answers.  Raises InvalidInput and PeerLost as `infer`.
         """
         if not rate_per_s > 0:
             raise InvalidInput(f"the rate of requests must be positive, got {rate_per_s}")
         options = check_options(options)
         model = self._submitter.model(options).result()
-        options |= {"deadline_s": options.get("deadline_s") or model.deadline_s, "fresh": True}
+        options |= {"fresh": True}
         request = self._submitter.prepare(data, options, model, 0.0).omit_outputs()
         ended: queue.SimpleQueue[Future[Reply]] = queue.SimpleQueue()
         due_s = time.perf_counter()

@@ -52,7 +52,7 @@ class RequestOptions(TypedDict, total=False):
     version: str
     """Fail unless this version of the model answers; by default the client follows the device's releases."""
     deadline_s: Positive | None
-    """Time from the call until the device has the answer; by default the site's `workload.deadline_s`, at least 2 s with emulation."""
+    """A hard deadline, from the call until the device has the response.  By default the site's latency SLO and timeout apply."""
     stream: str
     """Name of the camera whose next frame this is.  A device with a frame filter repeats its answer to a frame that has not changed."""
     frame_at_s: NotNegative | None
@@ -85,16 +85,10 @@ class ServedModel(NamedTuple):
     manifest: Manifest
     emulated: bool
     deadline_s: float
-    """The deadline in the site's description.  Each outcome reports it, so the client notices when a release changes it."""
+    """The site's latency SLO.  Each outcome reports it and the timeout, so the client notices when a release changes them."""
+    timeout_s: float
     num_breaks: int
     """`Multiplexer.num_breaks` when the device described the model.  After a further break, the description may be out of date."""
-
-    @property
-    def default_deadline_s(self) -> float:
-        """The deadline of a request that names none.  An emulated scenario's is so tight that a single try would often miss it."""
-        if self.emulated:
-            return max(DEADLINE_S, self.deadline_s)
-        return self.deadline_s
 
 
 class PreparedRequest(NamedTuple):
@@ -139,7 +133,8 @@ def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s
             request_id=0,
             model=manifest.model,
             version=manifest.version,
-            deadline_s=options.get("deadline_s") or model.default_deadline_s,
+            deadline_s=options.get("deadline_s") or model.deadline_s,
+            grace_s=0.0 if options.get("deadline_s") else max(0.0, model.timeout_s - model.deadline_s),
             decision=decision,
             tenant=options.get("tenant", ""),
             stream=options.get("stream", ""),
@@ -230,7 +225,7 @@ class Submitter:
 
         Returns the description of that version, which may be on its way; None if the outcome names no version.
         """
-        self._follow_deadline(outcome.next_deadline_s or DEADLINE_S)
+        self._follow_deadline(outcome.next_deadline_s or DEADLINE_S, outcome.next_timeout_s)
         if not outcome.next_version or options.get("version"):
             return None
         name = options.get("model", "")
@@ -239,11 +234,11 @@ class Submitter:
         self._models[name] = known
         return _wrap_in_future(known)
 
-    def _follow_deadline(self, deadline_s: float) -> None:
+    def _follow_deadline(self, deadline_s: float, timeout_s: float) -> None:
         for known in (self._models, self._versions):
             for key, model in known.copy().items():
-                if model.deadline_s != deadline_s:
-                    known[key] = model._replace(deadline_s=deadline_s)
+                if model.deadline_s != deadline_s or model.timeout_s != timeout_s:
+                    known[key] = model._replace(deadline_s=deadline_s, timeout_s=timeout_s)
 
     def _ask_in_thread(self, name: str) -> Future[ServedModel]:
         """Ask the device for a model's description.  Callers share a query that is under way, so none of them can cancel it."""
@@ -300,7 +295,7 @@ class Submitter:
             if name and name not in status.models:
                 raise UnknownModel(f"{address}: {describe_unknown_name('model', name, status.models)}")
             manifest = fetch_manifest(session, name or first)
-        return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, num_breaks)
+        return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, status.timeout_s, num_breaks)
 
     def _connect(self) -> Multiplexer | LocalLink:
         with self._connecting:

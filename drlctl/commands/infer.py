@@ -55,9 +55,7 @@ def command(
     ] = "",
     deadline: Annotated[
         float | None,
-        typer.Option(
-            min=0.001, show_default=False, help="Deadline of the answer, in seconds [default: the site's; at least 2 if emulated]."
-        ),
+        typer.Option(min=0.001, show_default=False, help="Hard deadline in seconds [default: the site's latency SLO and timeout]."),
     ] = None,
     index: Annotated[int, typer.Option(min=0, help="Number of the example in a file of arrays, from 0.")] = 0,
     ink: Annotated[
@@ -72,7 +70,7 @@ def command(
     output: Annotated[Path | None, typer.Option(help="File for the answer's tensors, as numpy.savez writes it [default: none].")] = None,
     rate: Annotated[
         float | None,
-        typer.Option(min=0.001, help="Send the input so often per second, at random times, with the scenario's deadline [default: once]."),
+        typer.Option(min=0.001, help="Send the input so often per second, at random times [default: once]."),
     ] = None,
     count: Annotated[
         int | None,
@@ -98,6 +96,7 @@ def command(
     from drlctl.client.answers import RequestFailed
     from drlctl.client.client import Client
     from drlctl.client.submitter import RequestOptions
+    from drlctl.runtime.messages import ANSWERED
     from drlctl.runtime.video import is_video
 
     options = RequestOptions(
@@ -124,20 +123,21 @@ def command(
         print_json({**msgspec.structs.asdict(answer), "tensors": _describe(answer.tensors)})
     else:
         _show(answer)
-    raise typer.Exit(0 if answer.outcome.status == "ok" else 1)
+    raise typer.Exit(0 if answer.outcome.status in ANSWERED else 1)
 
 
 def _print_frames(client: Client, source: str, options: RequestOptions, count: int | None, is_live: bool | None) -> NoReturn:
     """Print a line for each frame until the end or Ctrl-C, and then the totals to stderr."""
     from drlctl.fronts.video import answer_frames
     from drlctl.runtime.host.logs import configure
+    from drlctl.runtime.messages import ANSWERED
 
     configure()
     totals = Counter[str]()
     with contextlib.suppress(KeyboardInterrupt), contextlib.closing(answer_frames(client, source, options, is_live)) as lines:
         for line in itertools.islice(lines, count):
             print_line(line)
-            totals["failed" if line["status"] != "ok" else "computed" if line["reused"] == "no" else "reused"] += 1
+            totals["failed" if line["status"] not in ANSWERED else "computed" if line["reused"] == "no" else "reused"] += 1
     note(f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused, {totals['failed']} without an answer")
     raise typer.Exit(1 if totals["failed"] else 0)
 
@@ -156,22 +156,25 @@ def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> NoRetu
     """Wait for the outcomes or for Ctrl-C, and print their figures."""
     import numpy as np
 
+    from drlctl.runtime.messages import ANSWERED
+
     latencies_s = []
-    number = 0
+    number = num_missed = 0
     with contextlib.suppress(KeyboardInterrupt), ProgressLine() as progress:
         for number, outcome in enumerate(outcomes, 1):
-            if outcome.status == "ok":
+            num_missed += outcome.status != "ok"
+            if outcome.status in ANSWERED:
                 latencies_s.append(outcome.latency_s)
             progress("sending requests", number / count)
     p50_s, p95_s = np.quantile(latencies_s or [np.nan], (0.5, 0.95)).tolist()
     if as_json:
-        print_json({"requests": number, "missed": number - len(latencies_s), "p50_s": p50_s, "p95_s": p95_s})
+        print_json({"requests": number, "missed": num_missed, "p50_s": p50_s, "p95_s": p95_s})
     else:
         if latencies_s:
             latency = f"; latency: median {p50_s * 1e3:.1f} ms, p95 {p95_s * 1e3:.1f} ms"
         else:
             latency = ""
-        print_text(f"{number} requests, {number - len(latencies_s)} missed{latency}")
+        print_text(f"{number} requests, {num_missed} missed{latency}")
     raise typer.Exit(0 if latencies_s else 1)
 
 
@@ -204,13 +207,14 @@ def _format_values(tensor: np.ndarray) -> str:
 
 def _show(answer: Answer) -> None:
     from drlctl.client.inference import list_latency_steps
+    from drlctl.runtime.messages import ANSWERED
 
     outcome = answer.outcome
     if answer.answer is not None and answer.confidence is not None:
         print_text(f"answer      {answer.answer}  (confidence {answer.confidence:.1%})")
         if others := [f"{one.name} {one.probability:.1%}" for one in answer.classes[1:] if one.probability >= SHOWN_FROM]:
             print_text(f"others      {', '.join(others)}")
-    elif outcome.status != "ok":
+    elif outcome.status not in ANSWERED:
         print_text(f"no answer   {outcome.status}: {outcome.message}")
     elif answer.classes:
         print_text(f"labels      {', '.join(f'{one.name} {one.probability:.1%}' for one in answer.classes)}")
@@ -230,7 +234,7 @@ def _show(answer: Answer) -> None:
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.decision is not None:
         print_text(f"decision    {outcome.decision.label()}  (by the {outcome.decided_by})")
-    print_text(f"latency     {outcome.latency_s * 1e3:.2f} ms of {outcome.deadline_s * 1e3:g} ms")
+    print_text(f"latency     {outcome.latency_s * 1e3:.2f} ms of {outcome.deadline_s * 1e3:g} ms{remark}")
     print_text(f"energy      {outcome.energy_joules * 1e3:.2f} mJ on the device (modelled)")
     print_text(f"sent        {outcome.link_bytes[0]} bytes over the uplink, {outcome.link_bytes[1]} over the wan")
     if answer.emulated:

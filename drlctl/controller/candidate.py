@@ -18,7 +18,7 @@ from drlctl.envs import objective
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.release import StoredRelease
-from drlctl.runtime.messages import DecisionOrigin, Ended, Outcome, ReleaseRef
+from drlctl.runtime.messages import ANSWERED, DecisionOrigin, Ended, Outcome, ReleaseRef
 from drlctl.site.description import parse_description
 from drlctl.site.releases import RolloutMode
 
@@ -127,10 +127,10 @@ class Candidate:
         else:
             comparer = self._tested[model]
         cost = comparer.compute_cost(ended)
-        if ended.status == "ok":
+        if ended.status in ANSWERED:
             cost -= comparer.cost_model.objective.error * min(comparer.cost_model.expected_error)
             _, per_byte, per_joule = origin.observation.prices
             budget_cost_in_misses = min(per_byte * ended.link_bytes[0] + per_joule * ended.energy_joules, 1.0)
             cost += budget_cost_in_misses * objective.price_miss(comparer.cost_model.objective, comparer.cost_model.deadline_s)
         is_decided = origin.reason not in FAILURES_OF_POLICY
-        self.trial.add(device, model, origin.turn, cost, has_failed=ended.status != "ok", is_decided=is_decided)
+        self.trial.add(device, model, origin.turn, cost, has_failed=ended.status not in ANSWERED, is_decided=is_decided)

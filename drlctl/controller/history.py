@@ -13,7 +13,7 @@ import numpy as np
 
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.messages import DecisionOrigin, Drift, Ended, Tier
+from drlctl.runtime.messages import ANSWERED, DecisionOrigin, Drift, Ended, Tier
 
 RECENT_S = 10.0
 STEP_S, SPAN_S = 2, 600
@@ -170,12 +170,12 @@ class History:
 
 def compute_point(requests: list[Request]) -> Point:
     """The figures of one or more requests."""
-    latencies_s = [request.ended.latency_s for request in requests if request.ended.status == "ok"]
+    latencies_s = [request.ended.latency_s for request in requests if request.ended.status in ANSWERED]
     p50_s, p95_s = np.quantile(latencies_s, (0.5, 0.95)).tolist() if latencies_s else (None, None)
     return Point(
         at_s=requests[0].at_s // STEP_S * STEP_S,
         num_requests=len(requests),
-        num_missed=len(requests) - len(latencies_s),
+        num_missed=sum(request.ended.status != "ok" for request in requests),
         num_labelled=sum(request.ended.correct is not None for request in requests),
         num_wrong=sum(request.ended.correct is False for request in requests),
         p50_s=p50_s,

@@ -29,6 +29,7 @@ def report_computation(answer: Answer) -> dict[str, str | float | bool]:
     outcome = answer.outcome
     decision = outcome.decision
     return {
+        "status": outcome.status,
         "answered_by": answer.answered_by,
         "computed_on": answer.computed_on,
         "variant": decision.variant if decision is not None else "",

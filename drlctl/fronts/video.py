@@ -17,7 +17,7 @@ from drlctl.runtime.video import VideoFrame, follow_frames
 def answer_frames(client: Client, source: str, options: RequestOptions, is_live: bool | None = None) -> Generator[dict[str, object]]:
     """Send the frames one after another, through the frame filter, and yield plain values for each.
 
-    Only the newest frames of a live source are sent.  A frame without an answer has a `status` other than ok, and the next one is tried.
+    Only the newest frames of a live source are sent.  A frame without an answer has a `status` other than ok or late.
     Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
     """
     manifest = client.describe(options.get("model", ""))
@@ -35,4 +35,4 @@ def _answer(client: Client, manifest: Manifest, frame: VideoFrame, options: Requ
         return {"status": exc.answer.outcome.status, "error": exc.answer.outcome.message}
     except PeerLost as exc:
         return {"status": "peer_lost", "error": str(exc)}
-    return {"status": "ok", **report_findings(answer, manifest), **report_computation(answer)}
+    return {**report_findings(answer, manifest), **report_computation(answer)}

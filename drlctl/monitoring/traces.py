@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.trace import SpanKind, StatusCode, Tracer, set_span_in_context
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.messages import TIERS, Breakdown, Outcome, Tier
+from drlctl.runtime.messages import ANSWERED, TIERS, Breakdown, Outcome, Tier
 
 PERIOD_S = 1.0
 MAX_WAITING = 20_000
@@ -151,7 +151,7 @@ class Traces:
         span = self._tracers[step.tier].start_span(step.name, parent, step.kind, start_time=start_ns)
         if outcome is not None:
             span.set_attributes({"drlctl.device": self._device, **_make_attributes(outcome)})
-            if outcome.status != "ok":
+            if outcome.status not in ANSWERED:
                 span.set_status(StatusCode.ERROR, outcome.message)
         at_ns = start_ns + (_count_ns(step) - sum(map(_count_ns, step.parts))) // 2
         for part in step.parts:

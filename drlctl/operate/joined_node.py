@@ -163,7 +163,9 @@ class SiteConfigurator:
     def read_limits(description: str) -> RequestLimits:
         """The limits in a description.  Raises InvalidConfig."""
         scenario = parse_description(description)
-        return RequestLimits(scenario.workload.deadline_s, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
+        workload = scenario.workload
+        timeout_s = max(workload.timeout_s, workload.deadline_s)
+        return RequestLimits(workload.deadline_s, workload.max_similarity, scenario.allowance, scenario.goals, timeout_s)
 
     def follow_membership(self) -> None:
         """Start again if an edge gets its first cloud or loses its last one, or if the listed servers of a device change."""

@@ -16,7 +16,16 @@ from drlctl.experiments.output.terminal import print_grid, print_lines
 from drlctl.monitoring.route_map import group_names, summarise_names
 from drlctl.operate.status import Silent, SystemStatus
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.messages import LATENCY_BOUNDS_S, TIERS, ControllerReport, DecisionCount, NodeTelemetry, RolloutView, StatusReport
+from drlctl.runtime.messages import (
+    ANSWERED,
+    LATENCY_BOUNDS_S,
+    TIERS,
+    ControllerReport,
+    DecisionCount,
+    NodeTelemetry,
+    RolloutView,
+    StatusReport,
+)
 from drlctl.runtime.messages.route_map import IN_USE, SILENT, RouteMap
 
 FEW_DEVICES = 4
@@ -165,14 +174,14 @@ def _format_group_row(label: str, nodes: Sequence[StatusReport]) -> tuple[str, .
 
 
 def _format_node_row(name: str, telemetry: NodeTelemetry, counters: dict[str, int] | None, stopping: bool) -> tuple[str, ...]:
-    failed = sum(number for counter, number in (counters or {}).items() if counter.startswith("failed_"))
+    failed = sum(number for counter, number in (counters or {}).items() if counter.startswith("failed_") and counter != "failed_late")
     return (
         name,
         "stopping" if stopping else "up",
         str(telemetry.num_waiting),
         _format_time(telemetry.backlog_s),
         f"{telemetry.memory_bytes / 1e6:.0f} MB",
-        str(counters.get("results", 0)) if counters is not None else "-",
+        str(counters.get("results", 0) + counters.get("failed_late", 0)) if counters is not None else "-",
         str(failed) if counters is not None else "-",
     )
 
@@ -203,14 +212,13 @@ def _describe_answers(devices: Sequence[StatusReport], since: str) -> list[str]:
     for device in devices:
         failed.update({name.removeprefix("failed_"): number for name, number in device.counters.items() if name.startswith("failed_")})
     numbers = [sum(column) for column in zip(*(device.latencies.numbers for device in devices if device.latencies), strict=True)]
-    num_answered = sum(numbers)
     num_failed = failed.total()
-    total = num_answered + num_failed
+    total = num_failed + sum(device.counters.get("results", 0) for device in devices)
     missed = f"{num_failed} missed ({num_failed / max(1, total):.1%})"
     lines = [f"{total} request{'s' if total != 1 else ''} {since}, {missed}"]
     if num_failed:
         lines.append(f"missed: {', '.join(f'{number} {reason}' for reason, number in failed.most_common() if number)}")
-    if num_answered:
+    if any(numbers):
         lines.append(f"latency: half {_format_quantile(numbers, 0.5)}, 95% {_format_quantile(numbers, 0.95)}")
     return lines
 
@@ -232,7 +240,7 @@ def _tabulate_decisions(decisions: Sequence[DecisionCount]) -> Grid:
         place = f"{one.model}: {one.place}" if has_models else one.place
         kind = (place, one.variant, str(one.exit), one.decided_by)
         total[kind] += one.num_requests
-        failed[kind] += one.num_requests if one.status != "ok" else 0
+        failed[kind] += one.num_requests if one.status not in ANSWERED else 0
     shown = total.most_common(SHOWN_DECISIONS)
     rows = [(*kind, f"{number / total.total():.1%}", str(failed[kind])) for kind, number in shown if number]
     if rest := total.total() - sum(number for _, number in shown):

@@ -200,7 +200,7 @@ class DriftWatch:
         compared: Iterable[Ended] = report.ended
         # A comparison takes half as long as a decision.  If the nodes report their speeds anyway, one request per decision is enough.
         if self._model.speeds is not None:
-            compared = {ended.decision: ended for ended in compared if ended.status in ("ok", "deadline")}.values()
+            compared = {ended.decision: ended for ended in compared if ended.status in ("ok", "late", "deadline")}.values()
         for ended in compared:
             fits_version = ended.request_id in origins and self._model.fits_version(origins[ended.request_id].observation.version)
             if fits_version and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss

@@ -66,7 +66,7 @@ class RequestComparer:
 
     def _compare_times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
         predictor = self._get_predictor(ended.decision)
-        if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
+        if predictor is None or not ended.is_comparable or ended.status not in ("ok", "late", "deadline"):
             return {}
         model = predictor.cost_model
         path = _find_exit_path(model, ended)

@@ -43,6 +43,7 @@ from drlctl.runtime.messages.artifacts import (
     NotHere,
 )
 from drlctl.runtime.messages.common import (
+    ANSWERED,
     MAX_NAME_CHARS,
     NOBODY,
     NUM_REQUEST_IDS,

@@ -19,6 +19,8 @@ TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
 
 Status = Literal["ok", "late", "deadline", "overload", "peer_lost", "bad_input", "internal"]
 """`ok`: answered on time. `late`: answered after its SLO, which counts as a miss. Otherwise the reason why the request failed."""
+ANSWERED: tuple[Status, ...] = ("ok", "late")
+"""The statuses of a request that has a response."""
 
 DecidedBy = Literal["policy", "controller", "fallback", "client", "nobody"]
 """`policy`: the release's policy. `controller`: the client of an episode, when asked. `client`: the decision came with the request."""

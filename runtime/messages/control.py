@@ -176,6 +176,8 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Of a device: `workload.deadline_s` of its site; 0 if it has none."""
     goals: GoalViews = ()
     condition: Condition = Condition()
+    timeout_s: NotNegative = 0.0
+    """Of a device: the timeout that goes with `deadline_s`."""
 
 
 class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -109,10 +109,15 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         check_request_id(self, self.request_id)
         check_tenant(self.tenant)
         # Here and below, the fast comparison runs for every message. The slower call only names the wrong field.
-        if not (0.0 <= self.deadline_s < INF and 0.0 <= self.waited_s < INF):
-            check_not_negative(self, "deadline_s", "waited_s")
+        if not (0.0 <= self.deadline_s < INF and 0.0 <= self.waited_s < INF and 0.0 <= self.grace_s < INF):
+            check_not_negative(self, "deadline_s", "waited_s", "grace_s")
         if len(self.stream) > MAX_NAME_CHARS:
             raise ValueError(f"Submit.stream must have at most {MAX_NAME_CHARS} characters, got {len(self.stream)}")
+
+    @property
+    def timeout_s(self) -> float:
+        """Time after which the request fails."""
+        return self.deadline_s + self.grace_s
 
 
 class Cancel(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -323,6 +328,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The edge to which `decision` sent the request; empty for none."""
     next_deadline_s: NotNegative = 0.0
     """The site's deadline for the client's next requests that name none; 0 if there is no site."""
+    next_timeout_s: NotNegative = 0.0
+    """The site's timeout for those requests."""
 
     def __post_init__(self) -> None:
         if not (0.0 <= self.latency_s < INF and 0.0 <= self.deadline_s < INF and 0.0 <= self.energy_joules < INF):

@@ -356,6 +356,7 @@ class NodeMachine:
             host=self.identity.host,
             processor=self.identity.processor,
             deadline_s=self.limits.deadline_s,
+            timeout_s=self.limits.timeout_s,
             emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
             telemetry=self.collect_telemetry(at_s),
             links=self.peers.up.list_link_views(at_s, self.peers.up.outstanding_bytes) if self.peers.up is not None else (),

@@ -23,12 +23,14 @@ class RequestLimits(NamedTuple):
     """The owner's limits for all requests of a device. A release changes them while the device runs."""
 
     deadline_s: float = 0.0
-    """Deadline of requests that name none; 0 leaves it to the clients."""
+    """Latency SLO of requests without a deadline of their own; 0 leaves it to the clients."""
     max_similarity: float = 1.0
     """The privacy limit. A tenant or a request may have a stricter one."""
     allowance: Allowance = DEFAULT_ALLOWANCE
     """Which lossy choices policies, the fallback and hedging may use."""
     goals: Goals = NO_GOALS
+    timeout_s: float = 0.0
+    """Time after which those requests fail that have `deadline_s` as their SLO."""
 
 
 DEFAULT_LIMITS = RequestLimits()

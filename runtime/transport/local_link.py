@@ -29,7 +29,7 @@ WATCH_EVERY_S = 0.25
 class LocalLink:
     """Any thread may call `send`.  The loop calls `take_next` for each entry of `inbox` after `wake`, and `deliver` and `close`.
 
-    If the loop hangs, one thread ends all requests that are LATE_S past their deadlines, so a request needs no timer.
+    If the loop hangs, one thread ends all requests that are LATE_S past their timeouts, so a request needs no timer.
     """
 
     num_breaks = 0
@@ -68,7 +68,7 @@ class LocalLink:
         submit = replace(submit, request_id=next(self._ids))
         if submit.request_id == 0:  # the first request starts the thread
             threading.Thread(target=self._watch, name="local link", daemon=True).start()
-        self._open[submit.request_id] = (reply, max(now_s, began_at_s + submit.deadline_s) + LATE_S)
+        self._open[submit.request_id] = (reply, max(now_s, began_at_s + submit.timeout_s) + LATE_S)
         self.inbox.append((submit, payload, began_at_s))
         self._wake()
         if self._closed.is_set():  # tested last, because `close` may have run in another thread and missed this request
@@ -102,7 +102,7 @@ class LocalLink:
             for request_id, (_, lost_at_s) in self._open.copy().items():
                 if now_s > lost_at_s and (reply := self._take(request_id)) is not None:
                     self._has_missed = True
-                    reply.set_exception(PeerLost(f"the device has not answered within {LATE_S:g} s after the deadline"))
+                    reply.set_exception(PeerLost(f"the device has not answered within {LATE_S:g} s after the timeout"))
 
     def _take(self, request_id: int) -> Future[Reply] | None:
         """The reply to an open request.  Of several threads, only one gets it."""

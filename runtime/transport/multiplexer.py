@@ -53,7 +53,7 @@ class _OpenRequest:
 
     @property
     def expires_at_s(self) -> float:
-        return self.began_at_s + self.submit.deadline_s
+        return self.began_at_s + self.submit.timeout_s
 
 
 class Multiplexer:
@@ -86,7 +86,7 @@ class Multiplexer:
     def send(self, submit: Submit, tensors: Sequence[np.ndarray], began_at_s: float) -> Future[Reply]:
         """Send a request with a new id, as soon as there is a connection.  Its deadline counts from `began_at_s`, by `perf_counter`.
 
-        The future cannot be cancelled, and ends at most LATE_S after the deadline.  Its errors are PeerLost, NotAllowed if the key lacks
+        The future cannot be cancelled, and ends at most LATE_S after the timeout.  Its errors are PeerLost, NotAllowed if the key lacks
         the role, OtherVersion, and InvalidTensor for tensors that no message can carry.
         """
         reply: Future[Reply] = Future()
@@ -184,16 +184,16 @@ class Multiplexer:
                 request.reply.set_exception(PeerLost(f"the connection to {self._dealer.address} broke twice during the request"))
 
     def _give_up(self, now_s: float) -> None:
-        """End the requests that could not be sent before their deadlines, and those that the device has not ended."""
+        """End the requests that could not be sent before their timeouts, and those that the device has not ended."""
         address = self._dealer.address
         for request in self._unsent:
             if now_s > request.expires_at_s:
-                request.reply.set_exception(make_connection_error(address, request.submit.deadline_s))
+                request.reply.set_exception(make_connection_error(address, request.submit.timeout_s))
         self._unsent = deque(request for request in self._unsent if now_s <= request.expires_at_s)
         for request in [request for request in self._sent.values() if now_s > max(request.expires_at_s, request.sent_at_s) + LATE_S]:
             del self._sent[request.submit.request_id]
             self._dealer.look(SILENCE_S, now_s)  # replaces a connection that has been silent for so long
-            request.reply.set_exception(PeerLost(f"{address} did not answer within {request.submit.deadline_s + LATE_S:g} s"))
+            request.reply.set_exception(PeerLost(f"{address} did not answer within {request.submit.timeout_s + LATE_S:g} s"))
 
     def _follow_address(self, now_s: float) -> None:
         if now_s < self._find_at_s:

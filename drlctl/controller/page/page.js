@@ -282,8 +282,8 @@ function observed({ nodes, links, arrival_rate_per_s }, name) {
 function drawExplanation({ request, decider, deadline_s, parts_s, observation, candidates }) {
   const fullS = Math.max(request.latency_s, ...candidates.map((each) => Math.min(each.latency_s, deadline_s)));
   const row = (kind, ...cells) => html("div", `candidate ${kind}`, cells.map((cell) => html("div", "", cell)));
-  const isOk = request.status === "ok";
-  const result = isOk ? `Answered in ${time(request.latency_s)}` : `No answer (${request.status.replace("_", " ")})`;
+  const isAnswered = ["ok", "late"].includes(request.status);
+  const result = isAnswered ? `Answered in ${time(request.latency_s)}` : `No answer (${request.status.replace("_", " ")})`;
   fill("#why",
     html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, ${request.route && `sent to ${request.route}, `}decided by `, html("b", "", decider),
       `. ${result}; the deadline was ${time(deadline_s)}.`),
@@ -294,7 +294,7 @@ function drawExplanation({ request, decider, deadline_s, parts_s, observation, c
       bar(each.parts_s, each.latency_s, fullS), html("span", each.latency_s > deadline_s ? "bad" : "", time(each.latency_s)),
       `${(each.accuracy * 100).toFixed(1)}%`, price(each.cost), price(each.later_cost), each.preference === null ? "–" : percent(each.preference))),
     // Without an answer, the device knows only its own part.
-    row("happened", html("b", "", "What happened"), bar(isOk ? parts_s : [parts_s[0], 0, 0, 0, 0], request.latency_s, fullS),
+    row("happened", html("b", "", "What happened"), bar(isAnswered ? parts_s : [parts_s[0], 0, 0, 0, 0], request.latency_s, fullS),
       time(request.latency_s), "", price(request.cost)),
     html("p", "legend soft", PARTS.map((part) => html("span", "", styled(html("i", ""), { colour: `var(--${part})` }), part))));
 }

@@ -32,6 +32,7 @@ from drlctl.fronts.summary import report_computation, report_findings
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, UnknownModel, describe_unknown_name, find_similar_name
+from drlctl.runtime.messages import ANSWERED
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 JSON_LENGTH = "inference-header-content-length"
@@ -262,7 +263,7 @@ def _respond_to_file(answer: Answer, manifest: Manifest) -> Response:
 
 def _respond_with_tensors(answer: Answer, manifest: Manifest, asked: InferenceRequest) -> Response:
     outputs = encode_outputs(answer.tensors, asked, manifest)
-    warning = {"warning": answer.outcome.message} if answer.outcome.status != "ok" else {}
+    warning = {"warning": answer.outcome.message} if answer.outcome.status not in ANSWERED else {}
     same_id = {"id": asked.id} if asked.id is not None else {}
     described = {**_name_model(answer), **same_id, "outputs": outputs.described, "parameters": report_computation(answer) | warning}
     if not outputs.binary:

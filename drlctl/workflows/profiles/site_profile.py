@@ -19,7 +19,7 @@ from drlctl.envs.cost.speeds import fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
 from drlctl.policy.generalist import restrict_to_profile
-from drlctl.runtime.messages import TIERS
+from drlctl.runtime.messages import ANSWERED, TIERS
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
@@ -72,7 +72,7 @@ def _fit_overheads(profile: Profile, description: Scenario, requests: Sequence[R
     The usual overhead stays with too few requests, and on an emulated link, to which the simulators add the described jitter themselves.
     `base_s` is the part of a request's latency that no tier or link accounts for.
     """
-    answered = [request for request in requests if request.ended.status == "ok" and request.ended.is_comparable]
+    answered = [request for request in requests if request.ended.status in ANSWERED and request.ended.is_comparable]
     unexplained_s = {"base_s": [request.ended.latency_s - sum(request.ended.parts_s) for request in answered]}
     real_links = []
     for index, name in enumerate(("uplink", "wan")):

@@ -136,6 +136,7 @@ class Outcomes:
             tenant=submit.tenant,
             next_version=next_version,
             next_deadline_s=self._node.limits.deadline_s,
+            next_timeout_s=self._node.limits.timeout_s,
         )
 
     def record_end(
@@ -178,6 +179,7 @@ class Outcomes:
             route=request.sent_to if task.handed_at_s else "",
             next_version=next_version,
             next_deadline_s=self._node.limits.deadline_s,
+            next_timeout_s=self._node.limits.timeout_s,
         )
 
     def measure_joules(self, request: DeviceRequest, at_s: float) -> float:

@@ -16,6 +16,7 @@ FEWEST_FAULTS = 3
 FAILED_SHARE, FALLBACK_SHARE = 0.05, 0.2
 """Shares of the recent requests above which failures, and fallbacks, are reported. Each also needs FEWEST_FAULTS cases."""
 REMEDIES = {
+    "failed_late": "their responses were delivered late; raise workload.deadline_s, or add a server",
     "failed_deadline": "they were late; give them more time, or add a server",
     "failed_overload": "no machine had time or budget for them; give them more time, send fewer, or add a server",
     "failed_peer_lost": "a server was lost; check the servers and the network",
@@ -43,9 +44,9 @@ class RecentFaults:
         num_fallbacks = sum(recent[name] for name in FALLBACKS)
         faults: dict[ProblemKind, str] = {}
         if num_failed >= FEWEST_FAULTS and num_failed > max(FAILED_SHARE, 1 - (in_time or 1)) * num_ended:
-            faults["requests"] = (
-                f"has failed {num_failed} of its last {num_ended} requests: {REMEDIES[max(self._failures, key=recent.__getitem__)]}"
-            )
+            cause = max(self._failures, key=recent.__getitem__)
+            verb = "missed the SLO for" if cause == "failed_late" else "failed"
+            faults["requests"] = f"has {verb} {num_failed} of its last {num_ended} requests: {REMEDIES[cause]}"
         if num_fallbacks >= FEWEST_FAULTS and num_fallbacks > FALLBACK_SHARE * num_ended:
             faults["fallback"] = (
                 f"has fallen back {num_fallbacks} times in its last {num_ended} requests; its log says if the policy or a server fails"

@@ -61,7 +61,7 @@ class StateNotes:
     def _check_failures(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
         if at_s - self._failures_at_s < FAILURES_S:
             return []
-        now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_"))}
+        now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_")) and name != "failed_late"}
         new = _count_growth(now, self._failures)
         if not new:
             return []

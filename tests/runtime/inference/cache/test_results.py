@@ -92,6 +92,15 @@ def test_counters_by_hand() -> None:
     assert (len(cache._by_use), cache.num_bytes) == (0, 0)
 
 
+def test_an_entry_expires_after_its_own_lifetime() -> None:
+    """Neither use nor a time that goes back changes a lifetime."""
+    cache = ResultCache(CacheConfig(ttl_s=10.0))
+    for number, at_s in ((1, 1.0), (2, 0.0), (3, 2.0)):
+        cache.store(ASKED, key(number), answer(number), at_s)
+    assert [value_of(cache.lookup(ASKED, key(number), 10.5)) for number in (1, 2, 3)] == [1.0, 2.0, 3.0]
+    assert [value_of(cache.lookup(ASKED, key(number), 11.0)) for number in (1, 2, 3)] == [None, None, 3.0]
+
+
 def test_a_cleared_cache_knows_nothing() -> None:
     """A cleared cache finds nothing."""
     cache = ResultCache(CacheConfig(max_distance=64))

@@ -1,0 +1,54 @@
+"""A live site whose latency SLO is out of reach goes on responding."""
+
+from __future__ import annotations
+
+import json
+import urllib.request
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from drlctl.cli import app
+from drlctl.client.answers import DeadlineMissed, Overloaded
+from drlctl.client.client import Client
+from drlctl.operate.local_site import find_free_port
+from tests.drlctl.processes import until, up
+from tests.drlctl.site.test_site import NO_PICTURE_CODECS, SEVEN
+
+SLO_S = 0.0001
+
+
+def run(*arguments: str) -> str:
+    done = CliRunner().invoke(app, arguments)
+    assert done.exit_code == 0, done.output
+    return done.stdout
+
+
+def times_out(client: Client, deadline_s: float | None = None) -> bool:
+    try:
+        client.infer(SEVEN, deadline_s=deadline_s)
+    except (DeadlineMissed, Overloaded):
+        return True
+    return False
+
+
+@pytest.mark.timed
+@pytest.mark.long
+@pytest.mark.usefixtures("digits_model")
+def test_late_responses_are_delivered_until_the_timeout(tmp_path: Path) -> None:
+    http = f"127.0.0.1:{find_free_port()}"
+    with up(tmp_path, "--model=digits-cnn", f"--set={NO_PICTURE_CODECS}", "--http", http), Client() as client:
+        run("release", f"--set=workload.deadline_s={SLO_S}", "--set=goals.in_time=0.99")
+        until(lambda: client.infer(SEVEN).outcome.deadline_s == SLO_S)
+        answer = client.infer(SEVEN)
+        assert (answer.outcome.status, answer.classes[0].name) == ("late", "7")
+        with urllib.request.urlopen(f"http://{http}/v2/models/digits-cnn/infer", SEVEN.read_bytes()) as response:
+            body = json.load(response)
+        assert (body["parameters"]["status"], body["answer"]) == ("late", "7")
+        assert "(late)" in run("infer", str(SEVEN))
+        assert "3 requests, 3 missed; latency" in run("infer", str(SEVEN), "--rate=50", "--count=3")
+        assert "missed: 7 late" in CliRunner().invoke(app, ["status"]).stdout
+        assert times_out(client, SLO_S)
+        run("release", f"--set=workload.timeout_s={SLO_S / 2}")
+        until(lambda: times_out(client))
