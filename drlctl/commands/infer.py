@@ -234,6 +234,7 @@ def _show(answer: Answer) -> None:
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.decision is not None:
         print_text(f"decision    {outcome.decision.label()}  (by the {outcome.decided_by})")
+    remark = "  (late)" if outcome.status == "late" else ""
     print_text(f"latency     {outcome.latency_s * 1e3:.2f} ms of {outcome.deadline_s * 1e3:g} ms{remark}")
     print_text(f"energy      {outcome.energy_joules * 1e3:.2f} mJ on the device (modelled)")
     print_text(f"sent        {outcome.link_bytes[0]} bytes over the uplink, {outcome.link_bytes[1]} over the wan")
