@@ -3,7 +3,7 @@
     python -m benchmarks.busy_site WORK CLASSIFIER.onnx PHOTOS --detector YOLOV8.onnx --traces UPLINKS.jsonl.gz
 
 All systems get the same requests over HTTP, the same quotas of processor time, and the same links, which the kernel shapes.
-It needs Linux, root, two quiet cores, haproxy, openssl and aiohttp.  A system takes about seven minutes for a seed.
+It needs Linux, root, two quiet cores, haproxy, openssl and aiohttp.  A system takes about nine minutes for a seed, or more on a slow host.
 WORK/runs keeps each run with all its requests, and a later call plays only those that are missing.
 situations.py and systems.py define the rows and the columns, and docs/evaluate/results.md has the results.
 """
@@ -24,15 +24,15 @@ from benchmarks.busy_site.inputs import count_probes, prepare_inputs
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.play import play
 from benchmarks.busy_site.quotas import time_probe
-from benchmarks.busy_site.results import SiteRun, print_table, print_verdict, read_runs
+from benchmarks.busy_site.results import SiteRun, print_table, print_targets, print_verdict, read_runs
 from benchmarks.busy_site.situations import SERVER_S, SITUATIONS, compute_bound
 from benchmarks.busy_site.systems import LOSSY, RIVALS, SYSTEMS, DrlctlSystem, RivalSystem, System
 from benchmarks.network import become_device
 
 TRAINING = ("quiet", "near", "over")
 """The situations whose records `drlctl-trained` learns from, with the seed 0."""
-MAX_SLOWDOWN = 1.25
-"""If the first server is slower than SERVER_S by more than this factor, HAProxy's queues are too long, and drlctl wins unfairly."""
+HEADROOM = 1.15
+"""A whole core should be so much faster than the first server, so that quotas can make up for its slow phases."""
 
 
 def read_arguments() -> argparse.Namespace:
@@ -53,17 +53,20 @@ def read_arguments() -> argparse.Namespace:
 def takes_part(system: str, situation: str, given: argparse.Namespace) -> bool:
     if system in LOSSY:
         return situation in ("over", "thin")
+    if system == "drlctl-trained" and situation in ("fast-device", "mixed", "detector"):  # these get a new site
+        return False
     if situation == "detector":
-        return given.detector is not None and system != "drlctl-trained"
+        return given.detector is not None
     return situation != "mobile" or given.traces is not None
 
 
-def choose_speed(num_probes: float) -> float:
-    """The probes a second with which a classifier of this size takes SERVER_S.  Exits if a whole core is too slow for that."""
-    host_s = num_probes * median(time_probe() for _ in range(1000))
-    if host_s > MAX_SLOWDOWN * SERVER_S:
-        sys.exit(f"error: the classifier takes {host_s * 1e3:.0f} ms, and the rivals expect {SERVER_S * 1e3:.0f}; give a smaller one")
-    return num_probes / SERVER_S
+def choose_stretch(work: Path) -> float:
+    """The factor on all times with which this host is fast enough.  The folder keeps it, so that all runs have the same."""
+    kept = work / "stretch"
+    if not kept.exists():
+        host_s = count_probes(work, "classifier") * median(time_probe() for _ in range(1000))
+        kept.write_text(f"{max(1, HEADROOM * host_s / SERVER_S):.2f}")
+    return float(kept.read_text())
 
 
 def run_systems(names: list[str], machines: Machines, given: argparse.Namespace) -> None:
@@ -75,8 +78,10 @@ def run_systems(names: list[str], machines: Machines, given: argparse.Namespace)
         situation = SITUATIONS[row]
         rates_mbit = situation.draw_rates(given.traces, seed)
         arrivals = (situation._replace(duration_s=2) if given.short else situation).draw_arrivals(work, seed)
-        server_s = SERVER_S * count_probes(work, situation.model) / count_probes(work, "classifier")
-        bound = compute_bound(situation, arrivals, rates_mbit, server_s)
+        bound = 1.0
+        if not situation.patient_share:
+            server_s = SERVER_S * count_probes(work, situation.model) / count_probes(work, "classifier")
+            bound = compute_bound(situation, arrivals, rates_mbit, server_s)
         return SiteRun(name, row, seed, bound, play(machines, system, situation, arrivals, rates_mbit))
 
     needs_training = names[-1] == "drlctl-trained"
@@ -108,9 +113,13 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     work = given.work.resolve()
     (work / "runs").mkdir(parents=True, exist_ok=True)
-    prepare_inputs(work, given.photos, {name: file for name in ("classifier", "detector") if (file := getattr(given, name))})
+    models = {name: file for name in ("classifier", "detector") if (file := getattr(given, name))}
+    prepare_inputs(work, given.photos, models, with_encoder="mixed" in given.situations)
+    stretch = choose_stretch(work)
+    print(f"All times last {stretch:g} times as long on this host.  Latencies are given without that factor.")
+    probes_per_s = 0.0 if given.short else count_probes(work, "classifier") / (SERVER_S * stretch)
     with ExitStack() as stack:
-        machines = Machines(stack, work, 0.0 if given.short else choose_speed(count_probes(work, "classifier")))
+        machines = Machines(stack, work, probes_per_s, stretch)
         for names in ([*RIVALS, "drlctl"], ["drlctl-trained"], [*LOSSY]):
             run_systems(names, machines, given)
     runs = [run for run in read_runs(work / "runs") if run.seed in given.seeds]
@@ -118,7 +127,14 @@ def main() -> None:
     print_table(runs, SiteRun.count_right, with_bound=True)
     print("\nMedian latency of the answers in time, in ms")
     print_table(runs, SiteRun.find_median_ms)
+    print("\nCPU time of the devices for each request, including their inference, in ms")
+    print_table(runs, SiteRun.find_device_cpu_ms)
+    print("\nPercent of the urgent requests on time")
+    print_table([run for run in runs if run.situation == "mixed"], SiteRun.count_urgent)
+    print("\nTime from the restart of a killed server to its first response on time, in s")
+    print_table([run for run in runs if run.situation == "faults"], SiteRun.find_restart_s)
     print_verdict(runs)
+    print_targets(runs)
 
 
 if __name__ == "__main__":

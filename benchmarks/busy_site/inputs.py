@@ -7,6 +7,7 @@ import random
 import shutil
 import subprocess
 import sys
+import time
 import timeit
 from pathlib import Path
 from statistics import median
@@ -17,15 +18,23 @@ from PIL import Image
 
 from benchmarks.busy_site.machines import make_environment
 from benchmarks.busy_site.quotas import time_probe
-from benchmarks.busy_site.rival import PlainModel
+from benchmarks.busy_site.rival import PlainModel, load_model
+from benchmarks.busy_site.sequences import LENGTHS, write_encoder, write_sequences
 from drlctl.runtime.pictures import find_all_pictures
 
 PICTURES = {"small": (200, 256, 85), "large": (60, 768, 80), "scenes": (300, 256, 85), "examples": (100, 256, 85)}
 """Folder -> the number of its pictures, their side and their JPEG quality."""
-OPTIONS = {"classifier": "--variants fp32,int8", "detector": "--variants fp32 --boxes yolov8 --mean 0 --std 1"}
+PREPROCESSING = "--unlabelled examples --fit stretch --interpolation bilinear"
+OPTIONS = {
+    "classifier": f"{PREPROCESSING} --variants fp32,int8",
+    "detector": f"{PREPROCESSING} --variants fp32 --boxes yolov8 --mean 0 --std 1",
+    "encoder": f"--input 1x{LENGTHS[1]}:int64 --variants fp32 --answer embedding",
+}
+FOLDERS = {"classifier": ("small", "large"), "detector": ("scenes",), "encoder": ("sequences",)}
+"""Model -> the folders with its requests."""
 
 
-def prepare_inputs(work: Path, photos: Path, models: dict[str, Path]) -> None:
+def prepare_inputs(work: Path, photos: Path, models: dict[str, Path], *, with_encoder: bool) -> None:
     """Make what the folder lacks."""
     if not (work / "tls.pem").exists():
         write_pictures(work, photos)
@@ -33,7 +42,12 @@ def prepare_inputs(work: Path, photos: Path, models: dict[str, Path]) -> None:
         (work / "tls.pem").write_bytes(subprocess.run(command.split(), capture_output=True, check=True).stdout)
     for name, file in models.items():
         if not (work / f"{name}.json").exists():
-            add_model(work, name, file)
+            shutil.copy(file, work / f"{name}.onnx")
+            add_model(work, name)
+    if with_encoder and not (work / "encoder.json").exists():
+        write_encoder(work / "encoder.onnx")
+        write_sequences(work / "sequences")
+        add_model(work, "encoder")
 
 
 def write_pictures(work: Path, photos: Path) -> None:
@@ -48,14 +62,13 @@ def write_pictures(work: Path, photos: Path) -> None:
         files = files[count:] + files[:count]
 
 
-def add_model(work: Path, name: str, file: Path) -> None:
+def add_model(work: Path, name: str) -> None:
     """Give a model to drlctl and to the rivals.  The detector keeps only the pictures in which it finds something."""
-    shutil.copy(file, work / f"{name}.onnx")
-    command = f"-m drlctl models add {name}.onnx --name {name} --unlabelled examples --fit stretch --interpolation bilinear {OPTIONS[name]}"
+    file = work / f"{name}.onnx"
+    command = f"-m drlctl models add {name}.onnx --name {name} {OPTIONS[name]}"
     subprocess.run([sys.executable, *command.split()], cwd=work, env=make_environment(work / "first"), stdout=sys.stderr, check=True)
-    model = PlainModel(file)
-    folders = ("scenes",) if name == "detector" else ("small", "large")
-    answers = {f"{folder}/{path.name}": model.answer(path.read_bytes()) for folder in folders for path in (work / folder).iterdir()}
+    model = load_model(file)
+    answers = {f"{folder}/{path.name}": model.answer(path.read_bytes()) for folder in FOLDERS[name] for path in (work / folder).iterdir()}
     for path, answer in answers.items():
         if not any(answer.values()):
             (work / path).unlink()
@@ -79,5 +92,6 @@ def count_probes(work: Path, name: str) -> float:
     if not kept.exists():
         model = PlainModel(work / f"{name}.onnx")
         picture = (work / "small" / "0.jpg").read_bytes()
-        kept.write_text(str(median(timeit.timeit(lambda: model.answer(picture), number=1) / time_probe() for _ in range(100))))
+        timer = timeit.Timer(lambda: model.answer(picture), timer=time.thread_time)
+        kept.write_text(str(median(timer.timeit(1) / time_probe() for _ in range(100))))
     return float(kept.read_text())

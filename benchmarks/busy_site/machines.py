@@ -35,9 +35,11 @@ def make_environment(home: Path) -> dict[str, str]:
 class Machines:
     """Starts and signals processes.  `stack` ends everything."""
 
-    def __init__(self, stack: ExitStack, work: Path, probes_per_s: float) -> None:
+    def __init__(self, stack: ExitStack, work: Path, probes_per_s: float, stretch: float = 1.0) -> None:
         """`probes_per_s`: the speed of the first server (quotas.py); 0 for no quotas."""
         self.work = work
+        self.stretch = stretch
+        """The real duration of one second of a situation."""
         self.has_quotas = probes_per_s > 0
         self._probes_per_s = probes_per_s
         self._keepers: list[multiprocessing.process.BaseProcess] = []
@@ -58,15 +60,14 @@ class Machines:
         self.wait_until(lambda: not (group / "cgroup.procs").read_text(), f"the end of the processes in {group}")
         group.rmdir()
 
-    def enforce_quotas(self) -> None:
+    def enforce_quotas(self, speeds: dict[str, float]) -> None:
         """Keep each machine at its speed from now on."""
-        if self._keepers:
-            return
+        self.lift_quotas()
         by_core: dict[int, dict[Path, float]] = defaultdict(dict)
         for name, group in self._groups.items():
-            by_core[self._find_core(name)][group] = SPEEDS[name] * self._probes_per_s
-        for core, speeds in by_core.items():
-            self._keepers.append(multiprocessing.get_context("fork").Process(target=keep_speeds, args=(core, speeds)))
+            by_core[self._find_core(name)][group] = speeds[name] * self._probes_per_s
+        for core, of_groups in by_core.items():
+            self._keepers.append(multiprocessing.get_context("fork").Process(target=keep_speeds, args=(core, of_groups)))
             self._keepers[-1].start()
 
     def lift_quotas(self) -> None:
@@ -93,10 +94,17 @@ class Machines:
         self._processes[name].append(process)
         return process
 
+    def _list_processes(self, name: str) -> list[psutil.Process]:
+        parents = [psutil.Process(process.pid) for process in self._processes[name] if process.poll() is None]
+        return parents + [child for parent in parents for child in parent.children(recursive=True)]
+
+    def read_cpu_s(self, *names: str) -> float:
+        """The CPU time that the processes of these machines have used so far, with their ended children."""
+        return float(sum(sum(process.cpu_times()[:4]) for name in names for process in self._list_processes(name)))
+
     def signal(self, name: str, number: int) -> list[psutil.Process]:
         """Send a signal to all processes of a machine, and return them."""
-        parents = [psutil.Process(process.pid) for process in self._processes[name] if process.poll() is None]
-        processes = parents + [child for parent in parents for child in parent.children(recursive=True)]
+        processes = self._list_processes(name)
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.send_signal(number)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -25,7 +26,7 @@ Change = tuple[float, Callable[[], object]]
 
 
 class Reply(msgspec.Struct):
-    """The end of a request.  Its latency counts from the planned arrival."""
+    """The end of a request.  Its latency counts from the planned arrival.  Both times are the situation's, without the stretch."""
 
     at_s: float
     latency_s: float
@@ -33,6 +34,7 @@ class Reply(msgspec.Struct):
     is_same: bool
     """Whether it has the untouched model's answer."""
     details: Any
+    is_urgent: bool = True
 
 
 class Played(msgspec.Struct):
@@ -42,10 +44,14 @@ class Played(msgspec.Struct):
     up_bytes: int
     down_bytes: int
     steal: float
+    device_cpu_s: float = 0.0
+    """Real CPU time of all processes on the devices, including their inference."""
 
 
 def is_same(answer: Answer, expected: Answer) -> bool:
-    """Whether the classes are equal, and all boxes are within a pixel."""
+    """Whether the classes are equal, and all boxes are within a pixel.  An encoder's outputs may differ by rounding."""
+    if "outputs" in expected:
+        return "outputs" in answer and np.allclose(answer["outputs"][0]["data"], expected["outputs"][0]["data"], rtol=0, atol=1e-5)
     found, wanted = (sorted([one["number"], *one["corners"]] for one in each.get("objects", ())) for each in (answer, expected))
     if answer.get("answer") != expected["answer"] or [row[0] for row in found] != [row[0] for row in wanted]:
         return False
@@ -57,21 +63,26 @@ def play(machines: Machines, system: System, situation: Situation, arrivals: Seq
     network = machines.network
     network.set_link(1000, 0.001)
     system.deploy(situation)
-    network.set_link(rates_mbit[0], situation.round_trip_s)
+    stretch = machines.stretch
+    rates_mbit = [mbit / stretch for mbit in rates_mbit]
+    network.set_link(rates_mbit[0], situation.round_trip_s * stretch)
     network.set_rate(rates_mbit[0], BUFFER_BYTES)
-    down_mbit = max(20, situation.uplink_mbit or 0)
-    network.shell("modem", f"tc qdisc replace dev near root tbf rate {down_mbit}mbit burst {down_mbit * 80:.0f} limit {BUFFER_BYTES}")
+    down_mbit = max(20, situation.uplink_mbit or 0) / stretch
+    burst_bytes = max(1600, down_mbit * 80)
+    network.shell("modem", f"tc qdisc replace dev near root tbf rate {down_mbit:.3f}mbit burst {burst_bytes:.0f} limit {BUFFER_BYTES}")
     answers = json.loads((machines.work / f"{situation.model}.json").read_text())
-    first = [Arrival(0.6 * index, device, arrivals[0].picture) for index in range(4) for device in range(situation.num_devices)]
-    asyncio.run(send_all(system, situation, first, [], answers))
+    first = [Arrival(0.6 * index, device, arrivals[0].file) for index in range(4) for device in range(situation.num_devices)]
+    asyncio.run(send_all(system, situation, first, [], answers, stretch))
 
     changes = list(plan_changes(machines, system, situation, rates_mbit))
     meter = StealMeter()
     before = psutil.net_io_counters(pernic=True)["far"]
-    replies = asyncio.run(send_all(system, situation, arrivals, changes, answers))
+    cpu_before_s = machines.read_cpu_s(*situation.devices)
+    replies = asyncio.run(send_all(system, situation, arrivals, changes, answers, stretch))
+    cpu_s = machines.read_cpu_s(*situation.devices) - cpu_before_s
     after = psutil.net_io_counters(pernic=True)["far"]
     network.shell("modem", "tc qdisc del dev near root")
-    return Played(replies, after.bytes_sent - before.bytes_sent, after.bytes_recv - before.bytes_recv, meter.fraction() or 0.0)
+    return Played(replies, after.bytes_sent - before.bytes_sent, after.bytes_recv - before.bytes_recv, meter.fraction() or 0.0, cpu_s)
 
 
 def plan_changes(machines: Machines, system: System, situation: Situation, rates_mbit: Sequence[float]) -> Iterator[Change]:
@@ -84,34 +95,42 @@ def plan_changes(machines: Machines, system: System, situation: Situation, rates
         elif fault.kind == "killed":
             yield fault.start_s, partial(machines.signal, "first", signal.SIGKILL)
             yield fault.end_s, partial(system.start_server, "first", situation)
+        lasts_s = (fault.end_s - fault.start_s) * machines.stretch
         for _ in range(fault.num_neighbours):
-            yield fault.start_s, partial(machines.start, "first", "timeout", fault.end_s - fault.start_s, "sh", "-c", "while :; do :; done")
+            yield fault.start_s, partial(machines.start, "first", "timeout", lasts_s, "sh", "-c", "while :; do :; done")
 
 
 async def send_all(
-    system: System, situation: Situation, arrivals: Sequence[Arrival], changes: Sequence[Change], answers: dict[str, Answer]
+    system: System, situation: Situation, arrivals: Sequence[Arrival], changes: Sequence[Change], answers: dict[str, Answer], stretch: float
 ) -> list[Reply]:
     clock = asyncio.get_running_loop().time
     zero_s = clock() + 0.05
 
     async def change(at_s: float, act: Callable[[], object]) -> None:
-        await asyncio.sleep(zero_s + at_s - clock())
+        await asyncio.sleep(zero_s + at_s * stretch - clock())
         await asyncio.to_thread(act)
 
     async def send(arrival: Arrival) -> Reply:
-        await asyncio.sleep(zero_s + arrival.at_s - clock())
+        await asyncio.sleep(zero_s + arrival.at_s * stretch - clock())
         url = make_url(system.ports[situation.devices[arrival.device]], situation.model)
+        deadline_s = arrival.deadline_s * stretch
+        is_urgent = arrival.deadline_s == DEADLINE_S
+        headers = {"Urgent": "1"} if is_urgent else {}  # for HAProxy
+        timeout = aiohttp.ClientTimeout(1.3 * deadline_s, ceil_threshold=math.inf)
         try:
-            async with session.post(url, data=arrival.picture.read_bytes()) as response:
+            async with session.post(
+                f"{url}?deadline_s={deadline_s}", data=arrival.file.read_bytes(), headers=headers, timeout=timeout
+            ) as response:
                 answer = await response.json()
         except (aiohttp.ClientError, TimeoutError) as error:
             answer = {"error": type(error).__name__}
-        latency_s = clock() - zero_s - arrival.at_s
-        is_in_time = "objects" in answer and latency_s <= DEADLINE_S
-        expected = answers[f"{situation.pictures}/{arrival.picture.name}"]
-        return Reply(arrival.at_s, latency_s, is_in_time, is_same(answer, expected), answer.get("parameters") or answer.get("error"))
+        latency_s = (clock() - zero_s) / stretch - arrival.at_s
+        is_in_time = "parameters" in answer and latency_s <= arrival.deadline_s
+        expected = answers[f"{situation.inputs}/{arrival.file.name}"]
+        details = answer.get("parameters") or answer.get("error")
+        return Reply(arrival.at_s, latency_s, is_in_time, is_same(answer, expected), details, is_urgent)
 
     connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=3)
-    async with aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(1.3 * DEADLINE_S)) as session:
+    async with aiohttp.ClientSession(connector=connector) as session:
         replies, _ = await asyncio.gather(asyncio.gather(*map(send, arrivals)), asyncio.gather(*(change(*one) for one in changes)))
     return replies

@@ -2,7 +2,7 @@
 
 A core of a shared host changes its speed within seconds: ResNet-50 took either 58 or 88 ms on ours.  That is more than the systems differ.
 So a process on each core times a small convolution, the probe, and fits the quotas of that core's machines to it.
-No quota helps while a whole core is too slow, so the classifier should need clearly less than SERVER_S (situations.py).
+No quota helps while a whole core is too slow, so all times are stretched on a slow host.
 """
 
 from __future__ import annotations

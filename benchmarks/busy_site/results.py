@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import fmean, median
@@ -11,7 +12,12 @@ from scipy import stats
 
 from benchmarks.busy_site.play import Played
 from benchmarks.busy_site.situations import SITUATIONS
-from benchmarks.busy_site.systems import RIVALS, SYSTEMS
+from benchmarks.busy_site.systems import RIVALS, SINGLE_TUNINGS, SYSTEMS
+
+MAX_POINTS_BEHIND = 2.0
+MIN_URGENT_PERCENT = 95.0
+MAX_QUIET_RATIO = 1.05
+MAX_RESTART_RATIO = 1.5
 
 
 class SiteRun(msgspec.Struct):
@@ -32,6 +38,19 @@ class SiteRun(msgspec.Struct):
     def find_median_ms(self) -> float:
         return 1e3 * median([reply.latency_s for reply in self.played.replies if reply.is_in_time] or [float("nan")])
 
+    def count_urgent(self) -> float:
+        return 100 * fmean(reply.is_in_time and reply.is_same for reply in self.played.replies if reply.is_urgent)
+
+    def find_device_cpu_ms(self) -> float:
+        return 1e3 * self.played.device_cpu_s / len(self.played.replies)
+
+    def find_restart_s(self) -> float:
+        """Time from the start of the killed server to its first response on time; NaN if there was none."""
+        (started_s,) = (fault.end_s for fault in SITUATIONS[self.situation].faults if fault.kind == "killed")
+        on_time = [reply for reply in self.played.replies if reply.is_in_time]
+        ends_s = [reply.at_s + reply.latency_s for reply in on_time if reply.details["computed_on"] in ("first", "edge", "device+edge")]
+        return min((end_s - started_s for end_s in ends_s if end_s > started_s), default=math.nan)
+
     def describe(self) -> str:
         played = self.played
         num_changed = sum(reply.is_in_time and not reply.is_same for reply in played.replies)
@@ -47,11 +66,16 @@ def read_runs(folder: Path) -> list[SiteRun]:
     return [msgspec.json.decode(path.read_bytes(), type=SiteRun) for path in sorted(folder.glob("*.json"))]
 
 
+def compute_margin(values: Sequence[float]) -> float:
+    """Half the width of the mean's 95 % interval; 0 with fewer than three seeds."""
+    return float(stats.t.ppf(0.975, len(values) - 1) * stats.sem(values)) if len(values) >= 3 else 0.0
+
+
 def format_mean(values: Sequence[float]) -> str:
     """The mean, and from three seeds on its 95 % interval."""
     if len(values) < 3:
         return f"{fmean(values):.1f}" if values else ""
-    return f"{fmean(values):.1f} ± {stats.t.ppf(0.975, len(values) - 1) * stats.sem(values):.1f}"
+    return f"{fmean(values):.1f} ± {compute_margin(values):.1f}"
 
 
 def print_table(runs: Sequence[SiteRun], measure: Callable[[SiteRun], float], *, with_bound: bool = False) -> None:
@@ -83,3 +107,37 @@ def print_verdict(runs: Sequence[SiteRun]) -> None:
     in_all_rows = [name for name in ("drlctl", *RIVALS, "bound") if all(name in row for row in rows.values())]
     means = ", ".join(f"{name} {fmean(row[name] for row in rows.values()):.1f}" for name in in_all_rows)
     print(f"Means of {len(rows)} rows: {means}.")
+    if singles := [name for name in in_all_rows if name in SINGLE_TUNINGS]:
+        best = max(singles, key=lambda name: fmean(row[name] for row in rows.values()))
+        print(f"The best single HAProxy configuration of {len(singles)} is {best}: {SINGLE_TUNINGS[best]}.")
+
+
+def print_targets(runs: Sequence[SiteRun]) -> None:
+    """Check drlctl against the HAProxy that is tuned for each row, on the seeds that both have played."""
+    tuned = {(run.situation, run.seed): run for run in runs if run.system == "haproxy-tuned"}
+    pairs: dict[str, list[tuple[SiteRun, SiteRun]]] = {}
+    for run in runs:
+        if run.system == "drlctl" and (run.situation, run.seed) in tuned:
+            pairs.setdefault(run.situation, []).append((run, tuned[run.situation, run.seed]))
+    if not pairs:
+        return
+
+    def report(is_met: bool, target: str, found: str) -> None:
+        print(f"{'met' if is_met else 'MISSED'}: {target} ({found})")
+
+    leads = {row: [own.count_right() - rival.count_right() for own, rival in both] for row, both in pairs.items()}
+    print(f"\nPoints ahead of haproxy-tuned: {', '.join(f'{row} {format_mean(points)}' for row, points in leads.items())}.")
+    behind = [row for row, points in leads.items() if fmean(points) + compute_margin(points) < -MAX_POINTS_BEHIND]
+    report(not behind, f"no row is clearly more than {MAX_POINTS_BEHIND:g} points behind", ", ".join(behind) or "none")
+    mean_lead = fmean(map(fmean, leads.values()))
+    report(mean_lead > 0, "the mean is ahead", f"{mean_lead:+.1f}")
+    if "mixed" in pairs:
+        urgent = fmean(own.count_urgent() for own, _ in pairs["mixed"])
+        report(urgent >= MIN_URGENT_PERCENT, f"{MIN_URGENT_PERCENT:g} % of the urgent requests are on time", f"{urgent:.1f}")
+    for row, name, measure, limit in (
+        ("quiet", "the quiet median", SiteRun.find_median_ms, MAX_QUIET_RATIO),
+        ("faults", "a restart", SiteRun.find_restart_s, MAX_RESTART_RATIO),
+    ):
+        if row in pairs:
+            ratio = fmean(measure(own) for own, _ in pairs[row]) / fmean(measure(rival) for _, rival in pairs[row])
+            report(ratio <= limit, f"{name} takes at most {limit:g} times as long", f"{ratio:.2f}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import io
+import json
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -34,7 +35,7 @@ class PlainModel:
         options.intra_op_num_threads = 1
         self._session = onnxruntime.InferenceSession(file, options)
         self._input = self._session.get_inputs()[0]
-        self._side = self._input.shape[2]
+        self._side = self._input.shape[-1]
         self._is_detector = len(self._session.get_outputs()[0].shape) == 3
 
     def _resize(self, picture: Image.Image) -> Image.Image:
@@ -63,6 +64,18 @@ class PlainModel:
         return {"answer": None, "objects": objects}
 
 
+class PlainEncoder(PlainModel):
+    """The model of sequences.py, with requests and responses of the Open Inference Protocol."""
+
+    def answer(self, file: bytes) -> Answer:
+        tokens = np.array([json.loads(file)["inputs"][0]["data"]], np.int64)
+        return {"outputs": [{"data": self._session.run(None, {"tokens": tokens})[0][0].tolist()}]}
+
+
+def load_model(file: Path) -> PlainModel:
+    return PlainEncoder(file) if file.stem == "encoder" else PlainModel(file)
+
+
 def find_boxes(output: np.ndarray) -> list[tuple[int, np.ndarray]]:
     """Class and corners of the objects in [4 + classes, candidates], after non-maximum suppression."""
     candidates = output[:, output[4:].max(axis=0) > MIN_CONFIDENCE].T
@@ -86,7 +99,7 @@ class Rival:
     def __init__(self, options: argparse.Namespace, session: ClientSession) -> None:
         self._options = options
         self._session = session
-        self._model = PlainModel(options.model)
+        self._model = load_model(options.model)
         self._worker = ThreadPoolExecutor(1)
         self._num_own = 0
         self._sent_at_s: dict[str, list[float]] = {server: [] for server in options.server}

@@ -14,8 +14,11 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 DEADLINE_S = 1.0
+PATIENT_S = 5.0
+"""The deadline of requests that are not urgent."""
 SERVER_S = 0.095
-"""Time of the classifier on the first server.  On a faster host, quotas slow all machines down to this."""
+"""Time of the classifier on the first server.  On a faster host, quotas slow all machines down to this.
+On a slower host, every time in this module lasts `Machines.stretch` times as long."""
 SPEEDS = {"first": 1.0, "second": 0.45, "camera0": 0.25, "camera1": 0.25, "camera2": 0.25}
 """Machine -> its speed, relative to the first server."""
 STEP_S = 0.5
@@ -39,13 +42,14 @@ class Arrival(NamedTuple):
 
     at_s: float
     device: int
-    picture: Path
+    file: Path
+    deadline_s: float = DEADLINE_S
 
 
 class Tuning(NamedTuple):
     """The limits of the HAProxy on one device.
 
-    A busy row without outages has one of the two best of up to 32 sets, by a queueing model with other seeds than the results have.
+    A busy row without outages has one of the two best of up to 150 sets, by a queueing model with other seeds than the results have.
     """
 
     on_server: int = 6
@@ -53,6 +57,8 @@ class Tuning(NamedTuple):
     on_device: int = 1
     queue_ms: int = 350
     """Longest wait for one of these places."""
+    fails_over: bool = False
+    """Whether it checks the servers' health, and retries a slow request elsewhere.  Otherwise it never gives up on a server."""
 
 
 class Situation(NamedTuple):
@@ -64,12 +70,14 @@ class Situation(NamedTuple):
     uplink_mbit: float | None = 100.0
     """None: a measured trace."""
     round_trip_s: float = 0.002
-    pictures: str = "small"
+    inputs: str = "small"
     model: str = "classifier"
     num_devices: int = 1
     servers: tuple[str, ...] = ("first",)
     burst: int = 1
     faults: tuple[Fault, ...] = ()
+    speeds: dict[str, float] = SPEEDS
+    patient_share: float = 0.0
 
     @property
     def devices(self) -> list[str]:
@@ -82,8 +90,9 @@ class Situation(NamedTuple):
         times_s = sorted(rng.uniform(0, self.duration_s) for _ in range(count))
         if self.burst > 1:
             times_s = [(index - index % self.burst) / self.rate_per_s for index in range(count)]
-        files = sorted((work / self.pictures).iterdir())
-        return [Arrival(at_s, rng.randrange(self.num_devices), rng.choice(files)) for at_s in times_s]
+        files = sorted((work / self.inputs).iterdir())
+        arrivals = [Arrival(at_s, rng.randrange(self.num_devices), rng.choice(files)) for at_s in times_s]
+        return [one._replace(deadline_s=PATIENT_S) if rng.random() < self.patient_share else one for one in arrivals]
 
     def draw_rates(self, traces: Path | None, seed: int) -> list[float]:
         """Mbit/s of the uplink for each STEP_S.  The last rate stays."""
@@ -99,13 +108,16 @@ SITUATIONS = {
     "near": Situation(25, 10, Tuning(5, 1, 500)),
     "over": Situation(25, 16, Tuning(5, 1, 350)),
     "bursts": Situation(15, 4.8, Tuning(8, 2, 350), burst=12),
-    "mobile": Situation(40, 4, Tuning(3, 1, 450), uplink_mbit=None, round_trip_s=0.05),
-    "thin": Situation(20, 4, Tuning(1, 2, 100), uplink_mbit=1.5, round_trip_s=0.05, pictures="large"),
+    "mobile": Situation(40, 4, Tuning(3, 1, 450, fails_over=True), uplink_mbit=None, round_trip_s=0.05),
+    "thin": Situation(20, 4, Tuning(1, 2, 100), uplink_mbit=1.5, round_trip_s=0.05, inputs="large"),
     "noisy": Situation(32, 5, Tuning(1, 1, 500), faults=(Fault("shared", 2, 12, 2), Fault("shared", 16, 21, 9))),
-    "faults": Situation(30, 4, Tuning(2, 1, 450), faults=(Fault("frozen", 3, 8), Fault("killed", 14, 16))),
+    "faults": Situation(30, 4, Tuning(2, 1, 450, fails_over=True), faults=(Fault("frozen", 3, 8), Fault("killed", 14, 16))),
     "two-servers": Situation(20, 15, servers=("first", "second")),
     "three-devices": Situation(20, 16, Tuning(1, 1, 500), num_devices=3),
-    "detector": Situation(15, 4, Tuning(5, 1, 200), uplink_mbit=1000, round_trip_s=0.001, pictures="scenes", model="detector"),
+    "flapping": Situation(20, 5, Tuning(1, 1, 900), faults=tuple(Fault("frozen", at_s, at_s + 1.2) for at_s in range(1, 19, 3))),
+    "fast-device": Situation(20, 10, Tuning(1, 3, 550), speeds=SPEEDS | {"first": 0.25, "camera0": 0.75}),
+    "mixed": Situation(30, 11, Tuning(2, 1, 3800), inputs="sequences", model="encoder", patient_share=0.7),
+    "detector": Situation(15, 4, Tuning(5, 1, 200), uplink_mbit=1000, round_trip_s=0.001, inputs="scenes", model="detector"),
 }
 
 
@@ -132,12 +144,13 @@ def compute_bound(situation: Situation, arrivals: Sequence[Arrival], rates_mbit:
     """A share of exact answers in time that no system exceeds, if it sends whole pictures.  `server_s`: the time on the first server.
 
     Requests may be divided at will among the machines, and nothing else takes time.  Either the servers or the link limit offloading.
+    All requests must have the same deadline, and take the same time.
     """
-    on_devices = sum(SPEEDS[name] for name in situation.devices) / server_s
-    least_bytes = min(arrival.picture.stat().st_size for arrival in arrivals)
+    on_devices = sum(situation.speeds[name] for name in situation.devices) / server_s
+    least_bytes = min(arrival.file.stat().st_size for arrival in arrivals)
 
     def limit_by_servers(at_s: float) -> float:
-        speed = sum(SPEEDS[name] for name in situation.servers)
+        speed = sum(situation.speeds[name] for name in situation.servers)
         for fault in situation.faults:
             if fault.start_s <= at_s < fault.end_s:
                 speed -= 1 - (fault.kind == "shared") / (1 + fault.num_neighbours)

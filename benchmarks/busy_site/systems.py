@@ -11,7 +11,8 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.busy_site.machines import Machines
-from benchmarks.busy_site.situations import DEADLINE_S, SPEEDS, Situation, Tuning
+from benchmarks.busy_site.sequences import LONG_BYTES
+from benchmarks.busy_site.situations import DEADLINE_S, SERVER_S, SPEEDS, Situation, Tuning
 from drlctl.controller.recorder import read_by_device
 from drlctl.site.folder import get_measured_dir
 from drlctl.workflows.training.measured_site import FEWEST_REQUESTS
@@ -19,9 +20,12 @@ from drlctl.workflows.training.measured_site import FEWEST_REQUESTS
 PORTS = {name: 8000 + 10 * index for index, name in enumerate(SPEEDS)}
 """Machine -> the first of its ten ports, which takes HTTP."""
 RIVAL_PORTS = {name: port + 100 for name, port in PORTS.items()}
-QUEUES = {"first": 9, "second": 4}
-"""Requests that a plain server finishes within the deadline.  A device finishes two."""
-USUAL_TUNING = Tuning(4, 1, 450)
+SINGLE_TUNINGS = {
+    "haproxy": Tuning(4, 1, 450, fails_over=True),
+    "haproxy-short": Tuning(2, 1, 550),
+    "haproxy-long": Tuning(5, 1, 450),
+}
+"""Rival -> the one configuration that it has in all rows."""
 HAPROXY = """global
   nbthread 1
   maxconn 200
@@ -43,18 +47,26 @@ listen infer
   timeout server {server_ms}ms
   timeout queue {queue_ms}ms
 """
+PRIORITIES = f"""  acl urgent req.hdr(urgent) -m found
+  acl long req.body_size gt {LONG_BYTES}
+  http-request set-priority-class int(-3) if urgent !long
+  http-request set-priority-class int(-2) if urgent long
+  http-request set-priority-class int(-1) if !urgent !long
+  use-server first if urgent long"""
+"""For mixed requests: urgent ones first, then short ones.  A device would be too slow for a long urgent one."""
 
 
 def make_url(port: int, model: str, origin: str = "http://127.0.0.1") -> str:
-    return f"{origin}:{port}/v2/models/{model}/infer?deadline_s={DEADLINE_S}"
+    return f"{origin}:{port}/v2/models/{model}/infer"
 
 
 def wait_for_answer(machines: Machines, url: str, expected: bytes = b"") -> None:
-    """Send a picture until the answer has this text."""
+    """Send a request until the response has this text."""
+    file = max((machines.work / ("sequences" if "/encoder/" in url else "small")).iterdir())
 
     def is_answered() -> bool:
         try:
-            with urllib.request.urlopen(url, (machines.work / "small" / "0.jpg").read_bytes(), timeout=10) as reply:
+            with urllib.request.urlopen(f"{url}?deadline_s={DEADLINE_S * machines.stretch}", file.read_bytes(), timeout=10) as reply:
                 return expected in reply.read()
         except OSError:
             return False
@@ -78,40 +90,48 @@ class RivalSystem:
             self.start_server(server, situation)
         for device in situation.devices:
             if self._name.startswith("haproxy"):
-                self._start(device, situation, RIVAL_PORTS[device] + 2, 2)
+                self._start(device, situation, RIVAL_PORTS[device] + 2)
                 wait_for_answer(machines, make_url(RIVAL_PORTS[device] + 2, situation.model))
                 machines.start(device, "haproxy", "-db", "-f", self._configure_haproxy(device, situation))
             else:
                 options = [
                     f"--server={make_url(RIVAL_PORTS[name] + 1, situation.model, f'https://{self._host}')}" for name in situation.servers
                 ]
-                self._start(device, situation, RIVAL_PORTS[device], 2, *options, *["--shrink"] * (self._name == "script-shrink"))
+                self._start(device, situation, RIVAL_PORTS[device], *options, *["--shrink"] * (self._name == "script-shrink"))
         for server in situation.servers:
             wait_for_answer(machines, make_url(RIVAL_PORTS[server], situation.model, f"http://{self._host}"))
         for device in situation.devices:
             wait_for_answer(machines, make_url(RIVAL_PORTS[device], situation.model), b'"first"')
-        machines.enforce_quotas()
+        machines.enforce_quotas(situation.speeds)
 
     def start_server(self, name: str, situation: Situation) -> None:
-        self._start(name, situation, RIVAL_PORTS[name], QUEUES[name])
+        self._start(name, situation, RIVAL_PORTS[name])
 
-    def _start(self, name: str, situation: Situation, *arguments: object) -> None:
+    def _start(self, name: str, situation: Situation, port: int, *options: str) -> None:
         work = self._machines.work
         file = f"{situation.model}-int8.onnx" if self._name == "script-int8" else f"{situation.model}.onnx"
-        self._machines.start(name, sys.executable, Path(__file__).with_name("rival.py"), name, work / file, work / "tls.pem", *arguments)
+        queue = int(0.9 * DEADLINE_S * situation.speeds[name] / SERVER_S)  # the requests that it finishes within the deadline
+        script = Path(__file__).with_name("rival.py")
+        self._machines.start(name, sys.executable, script, name, work / file, work / "tls.pem", port, queue, *options)
 
     def _configure_haproxy(self, device: str, situation: Situation) -> Path:
-        """The device takes what the servers have no room for.  Tuned for a steady site, HAProxy never gives up on a server."""
+        """The device takes what the servers have no room for."""
         work = self._machines.work
-        is_tuned = self._name == "haproxy-tuned"
-        tuning = situation.tuning if is_tuned else USUAL_TUNING
-        is_patient = is_tuned and situation.uplink_mbit is not None and all(fault.kind == "shared" for fault in situation.faults)
-        server_ms = 2000 if is_patient else 550
-        lines = [HAPROXY.format(port=RIVAL_PORTS[device], server_ms=server_ms, queue_ms=tuning.queue_ms)]
+        tuning = SINGLE_TUNINGS.get(self._name, situation.tuning)
+
+        def stretch(time_ms: int) -> int:
+            return round(time_ms * self._machines.stretch)
+
+        server_ms = stretch(550 if tuning.fails_over else 10_000)
+        lines = [HAPROXY.format(port=RIVAL_PORTS[device], server_ms=server_ms, queue_ms=stretch(tuning.queue_ms))]
+        if situation.patient_share:
+            lines.append(PRIORITIES)
         for name in situation.servers:
-            check = "" if is_patient else f"check port {RIVAL_PORTS[name]} inter 500ms fastinter 250ms fall 2 rise 1"
-            limit = round(tuning.on_server * SPEEDS[name])
-            lines.append(f"  server {name} {self._host}:{RIVAL_PORTS[name] + 1} ssl ca-file {work}/tls.pem maxconn {limit} {check}")
+            limit = max(1, round(tuning.on_server * SPEEDS[name]))
+            line = f"  server {name} {self._host}:{RIVAL_PORTS[name] + 1} ssl ca-file {work}/tls.pem maxconn {limit}"
+            if tuning.fails_over:
+                line += f" check port {RIVAL_PORTS[name]} inter {stretch(500)}ms fastinter {stretch(250)}ms fall 2 rise 1"
+            lines.append(line)
         lines.append(f"  server device 127.0.0.1:{RIVAL_PORTS[device] + 2} maxconn {tuning.on_device}\n")
         path = work / f"{device}.cfg"
         path.write_text("\n".join(lines))
@@ -127,13 +147,15 @@ class DrlctlSystem:
         self.ports = PORTS
         self._folder = machines.work / "first" / ".local/share/drlctl/site"
         self._model = ""
+        self._speeds = SPEEDS
         self._joined: list[str] = []
 
     def deploy(self, situation: Situation) -> None:
-        """Machines join and leave as the situation needs.  Another model gets a new site."""
+        """Machines join and leave as the situation needs.  Another model or other hardware gets a new site."""
         machines = self._machines
-        machines.enforce_quotas()  # nodes measure their speed when they start
-        if situation.model != self._model:
+        machines.enforce_quotas(situation.speeds)  # nodes measure their speed when they start
+        if situation.model != self._model or situation.speeds != self._speeds:
+            self._speeds = situation.speeds
             self._init(situation.model)
         wanted = [*situation.servers[1:], *situation.devices]
         for name in set(self._joined) - set(wanted):
@@ -147,7 +169,8 @@ class DrlctlSystem:
             machines.start(name, sys.executable, "-m", "drlctl", "join", token, "--name", name, "--folder", "node", *addresses)
         self._joined = wanted
         for name in situation.devices:
-            wait_for_answer(machines, make_url(PORTS[name], situation.model), b'"edge"' if machines.has_quotas else b"")
+            should_offload = machines.has_quotas and situation.speeds[name] < situation.speeds["first"]
+            wait_for_answer(machines, make_url(PORTS[name], situation.model), b'"edge"' if should_offload else b"")
         for name in situation.servers[1:]:
             machines.wait_until(partial(self._is_serving, name), name)
 
@@ -213,6 +236,6 @@ class DrlctlSystem:
 
 
 System = RivalSystem | DrlctlSystem
-RIVALS = ("haproxy", "haproxy-tuned", "script")
+RIVALS = (*SINGLE_TUNINGS, "haproxy-tuned", "script")
 LOSSY = ("script-int8", "script-shrink", "drlctl-lossy")
 SYSTEMS = (*RIVALS, "drlctl", "drlctl-trained", *LOSSY)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.busy_site.play import Played, Reply
-from benchmarks.busy_site.results import SiteRun, print_verdict
+from benchmarks.busy_site.results import SiteRun, print_targets, print_verdict
 from benchmarks.busy_site.situations import Arrival, Fault, Situation, compute_bound
 from benchmarks.network import why_impossible
 from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
@@ -32,7 +32,7 @@ def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path)
         pytest.skip(reason)
     model = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)
     photos = paint(tmp_path, red="red", green="green", blue="blue")
-    options = "--short --seeds 1 --situations two-servers --systems haproxy-tuned script drlctl"
+    options = "--short --seeds 1 --situations two-servers mixed --systems haproxy-tuned script drlctl"
     command = [sys.executable, "-m", "benchmarks.busy_site", tmp_path, model, photos, *options.split()]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
     assert "| situation | haproxy-tuned | script | drlctl | bound |" in done.stdout, done.stderr
@@ -40,11 +40,27 @@ def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path)
         assert {reply["is_same"] for reply in json.loads(run.read_text())["played"]["replies"] if reply["is_in_time"]} == {True}, run
 
 
-def test_a_rival_that_played_one_row_does_not_hide_the_others(capsys: pytest.CaptureFixture[str]) -> None:
-    def make_run(system: str, situation: str, num_in_time: int) -> SiteRun:
-        replies = [Reply(0.0, 0.1, index < num_in_time, True, None) for index in range(10)]
-        return SiteRun(system, situation, 1, 1.0, Played(replies, 0, 0, 0.0))
+def make_run(system: str, situation: str, num_in_time: int, seed: int = 1) -> SiteRun:
+    replies = [Reply(0.0, 0.1, index < num_in_time, True, None) for index in range(10)]
+    return SiteRun(system, situation, seed, 1.0, Played(replies, 0, 0, 0.0))
 
+
+def test_only_a_row_that_is_behind_beyond_its_scatter_misses_the_target(capsys: pytest.CaptureFixture[str]) -> None:
+    counts = {"over": (6, 6, 6), "near": (3, 6, 9), "mixed": (10, 10, 10)}
+    own = [make_run("drlctl", row, count, seed) for row in counts for seed, count in enumerate(counts[row])]
+    print_targets([*own, *(make_run("haproxy-tuned", run.situation, 7, run.seed) for run in own)])
+    printed = capsys.readouterr().out
+    assert "MISSED: no row is clearly more than 2 points behind (over)" in printed
+    assert "met: the mean is ahead (+3.3)" in printed
+
+
+def test_a_restart_ends_with_the_first_response_of_the_server() -> None:
+    """The server is started at 16 s."""
+    replies = [Reply(at_s, 0.5, True, True, {"computed_on": place}) for at_s, place in ((13, "edge"), (17, "device"), (18, "edge"))]
+    assert SiteRun("drlctl", "faults", 1, 1.0, Played(replies, 0, 0, 0.0)).find_restart_s() == 2.5
+
+
+def test_a_rival_that_played_one_row_does_not_hide_the_others(capsys: pytest.CaptureFixture[str]) -> None:
     over = [make_run("drlctl", "over", 5), make_run("haproxy", "over", 7)]
     print_verdict([*over, make_run("drlctl", "mobile", 9), make_run("haproxy", "mobile", 6), make_run("script", "mobile", 8)])
     printed = capsys.readouterr().out
