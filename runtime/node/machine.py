@@ -316,6 +316,7 @@ class NodeMachine:
             host=self.identity.host,
             processor=self.identity.processor,
             deadline_s=self.limits.deadline_s,
+            timeout_s=self.limits.timeout_s,
             emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
             telemetry=self.collect_telemetry(at_s),
             links=tuple(self.peers.up.list_link_views(at_s)) if self.peers.up is not None else (),

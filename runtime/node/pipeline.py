@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
-from drlctl.runtime.messages import TIERS, Decision, Failure, Result, Span
+from drlctl.runtime.messages import ANSWERED, TIERS, Decision, Failure, Result, Span
 from drlctl.runtime.node.estimator import Estimator
 from drlctl.runtime.node.plugins import Hooks
 from drlctl.runtime.protocol.admission import ROUNDING_S, refuse_if_late
@@ -217,7 +217,7 @@ class Pipeline:
         elif isinstance(reply, Failure):
             if reply.status in ("peer_lost", "internal"):
                 peer.breakers.note_failure(TIERS[attempt.plan.top], event.at_s, is_lost=reply.status == "peer_lost")
-            self.end(attempt, Failed("internal" if reply.status in ("ok", "late") else reply.status, reply.message), event.at_s)
+            self.end(attempt, Failed("internal" if reply.status in ANSWERED else reply.status, reply.message), event.at_s)
         else:
             attempt.returned_bytes = event.num_bytes
             attempt.upstream_spans = reply.spans

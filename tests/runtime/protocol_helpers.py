@@ -103,7 +103,7 @@ def server_of(
 ) -> ServerMachine:
     """An edge or a cloud."""
     topology = Topology(**{identity.tier: TierConfig(cache=cache)})
-    config = NodeConfig(name=identity.name, tier=identity.tier, listen="", model_dirs=("",), topology=topology, controller=controller)
+    config = NodeConfig(name=identity.name, tier=identity.tier, topology=topology, controller=controller)
     return assemble(NodeMachine(identity, models, Peers(up), down), config, Equipment(models=models, release=release))
 
 
@@ -137,11 +137,9 @@ def device_of(
     config = NodeConfig(
         name=identity.name,
         tier="device",
-        listen="",
-        model_dirs=("",),
         topology=topology,
         controller=options.pop("controller", ""),
-        above=tuple(listed),
+        other_edges=tuple(listed),
         discover=edges is not None,
     )
     node = NodeMachine(identity, models, Peers(up), Downstream())

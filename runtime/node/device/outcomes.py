@@ -18,6 +18,7 @@ from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.answers import find_best_class, has_declared_types, is_answer
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.messages import (
+    ANSWERED,
     LATENCY_BOUNDS_S,
     TIERS,
     Breakdown,
@@ -148,6 +149,7 @@ class Outcomes:
             tenant=submit.tenant,
             next_version=next_version,
             next_deadline_s=self._node.limits.deadline_s,
+            next_timeout_s=self._node.limits.timeout_s,
         )
 
     def record_end(self, request: DeviceRequest, end: Response | Failed, next_version: str, at_s: float) -> Outcome:
@@ -204,6 +206,7 @@ class Outcomes:
             route=last.sent_to if last is not None else "",
             next_version=next_version,
             next_deadline_s=node.limits.deadline_s,
+            next_timeout_s=node.limits.timeout_s,
         )
 
     def _count_for_slo(self, caller: KnownClient, status: Status) -> None:
@@ -277,7 +280,7 @@ class EndedRequests:
             if len(self._kinds) >= MAX_KINDS and kind not in self._kinds:
                 kind = (decision.model, "other", 0, (False, False, False), decided_by, status)
             self._kinds[kind] += 1
-        if status in ("ok", "late"):
+        if status in ANSWERED:
             self._latencies[bisect_left(LATENCY_BOUNDS_S, latency_s)] += 1
             self._total_s += latency_s
 
