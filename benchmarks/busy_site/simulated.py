@@ -173,6 +173,7 @@ class VirtualSite:
     def deliver(self, sender: str, send: Send) -> None:
         if isinstance(send.message, Outcome):
             self._outcomes.append(send.message)
+        if send.peer.decode() not in self.hosts:  # a client, or a device has no edge yet
             return
         at_s = self.clock.now_s
         if send.target == "up":
