@@ -22,6 +22,7 @@ import numpy as np
 from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYPES
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.providers import BackendConfig
+from drlctl.runtime.inference.sessions import RunCancelled, raise_if_cancelled, wait_unless_cancelled
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 JSON_LENGTH = "Inference-Header-Content-Length"
@@ -57,7 +58,7 @@ class BackendConnection:
         self._headers: dict[str, str] = {}
 
     def infer(self, inputs: Mapping[str, np.ndarray], limit_s: float, *, is_binary: bool) -> dict[str, np.ndarray]:
-        """The outputs by their names. Raises BackendError, at the latest after `limit_s`.
+        """The outputs by their names. Raises BackendError, at the latest after `limit_s`, and RunCancelled.
 
         It uses a thread, because a socket's timeout covers neither a name server nor a peer that sends byte by byte.
         """
@@ -72,13 +73,15 @@ class BackendConnection:
 
         threading.Thread(target=exchange, name="backend", daemon=True).start()
         try:
-            return outputs.result(limit_s)
-        except TimeoutError as exc:
+            wait_unless_cancelled(limit_s, outputs)
+            return outputs.result(0.0)
+        except (TimeoutError, RunCancelled) as exc:
             # The shutdown wakes the thread. It bypasses the method of a TLS socket, which drops state that the thread still uses.
             if self._http is not None and (opened := self._http.sock) is not None:
                 with suppress(OSError):
                     socket.socket.shutdown(opened, socket.SHUT_RDWR)
             outputs.add_done_callback(lambda _: self.close())
+            raise_if_cancelled()
             raise BackendError("it does not answer in time") from exc
         except BackendError:
             raise

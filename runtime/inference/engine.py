@@ -39,7 +39,7 @@ from drlctl.runtime.inference.backend import BackendSession, Concurrency
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, append_cpu
-from drlctl.runtime.inference.sessions import Graph, ProviderSession, rank_providers
+from drlctl.runtime.inference.sessions import Graph, ProviderSession, raise_if_cancelled, rank_providers
 from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
@@ -322,6 +322,7 @@ class _Runner:
         try:
             outputs = self.session.run(dict(zip(self._inputs, given, strict=True)), frees_memory=is_large)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
+            raise_if_cancelled()
             # The model is known to work on typical shapes. So with other shapes, any error counts as the request's fault.
             if isinstance(exc, InvalidArgument) or not is_typical:
                 raise InvalidTensor(f"{self._format_name()}: the model does not take these tensors: {exc}") from exc

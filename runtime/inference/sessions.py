@@ -14,10 +14,11 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stdout
+from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
+from contextlib import contextmanager, redirect_stdout, suppress
 from contextvars import ContextVar
 from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import onnxruntime as ort
@@ -45,7 +46,7 @@ WARNING, FATAL = 2, 4
 
 Feed = dict[str, np.ndarray]
 
-_RUN_OPTIONS = ContextVar[ort.RunOptions | None]("run options", default=None)
+_RUN_OPTIONS: ContextVar[Cancellation | None] = ContextVar("run options", default=None)
 
 
 class Graph(NamedTuple):
@@ -77,21 +78,44 @@ class UnusedProvider(SystemFailure):
     """An execution provider that supports no operator of a graph."""
 
 
-class Cancellation:
-    """Lets another thread stop the ONNX Runtime runs of a `with` block. A stopped run raises an error after its present operator."""
+class RunCancelled(SystemFailure):
+    """A computation was cancelled. Neither its input nor its provider is at fault."""
+
+
+class Cancellation(ort.RunOptions):  # type: ignore[misc]  # ONNX Runtime has no types
+    """Run options with which another thread stops the runs and waits of a `with` block. A run stops after its current operator."""
 
     def __init__(self) -> None:
-        self._options = ort.RunOptions()
+        super().__init__()
+        self.freeing = _make_free_options()
+        """The options for runs that return their spare memory."""
+        self.signal: Future[None] = Future()
 
     def __enter__(self) -> None:
-        _RUN_OPTIONS.set(self._options)
+        _RUN_OPTIONS.set(self)
 
     def __exit__(self, *exc: object) -> None:
         _RUN_OPTIONS.set(None)
 
     def cancel(self) -> None:
-        """End the present run, and all later ones in the block."""
-        self._options.terminate = True
+        """Make the current run or wait raise RunCancelled, and all later ones in the block."""
+        self.terminate = self.freeing.terminate = True
+        with suppress(InvalidStateError):  # it was cancelled before
+            self.signal.set_result(None)
+
+
+def raise_if_cancelled() -> None:
+    """Raise RunCancelled if this thread is in the block of a Cancellation that was cancelled."""
+    cancellation = _RUN_OPTIONS.get()
+    if cancellation is not None and cancellation.terminate:
+        raise RunCancelled("the computation was cancelled")
+
+
+def wait_unless_cancelled(limit_s: float, *results: Future[Any]) -> None:
+    """Wait for `limit_s`, or until one of the results is ready. Raises RunCancelled."""
+    cancellation = _RUN_OPTIONS.get() or Cancellation()
+    wait([cancellation.signal, *results], limit_s, FIRST_COMPLETED)
+    raise_if_cancelled()
 
 
 class ProviderSession:
@@ -157,18 +181,19 @@ class ProviderSession:
             self._retried.append(provider)
 
     def run(self, feed: Feed, *, frees_memory: bool = False) -> list[np.ndarray]:
-        """Compute all outputs, with the next provider if this one fails. Raises its error if all fail.
+        """Compute all outputs, with the next provider if this one fails. Raises its error if all fail, and RunCancelled.
 
         `frees_memory`: afterwards, return the memory that ONNX Runtime would keep for the next run.
         """
         session = self.session
-        options = _make_free_options() if frees_memory else _RUN_OPTIONS.get()
+        options = _RUN_OPTIONS.get()
+        if frees_memory:
+            options = _make_free_options() if options is None else options.freeing
         try:
             return session.run(self._outputs, feed, options)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
-            if options and options.terminate:  # the run was cancelled, so the provider has not failed
-                raise
-            return self._run_on_next(session, feed, exc)
+            raise_if_cancelled()
+            return self._run_on_next(session, feed, options, exc)
 
     def _use(self, provider: str, session: ort.InferenceSession) -> None:
         self.session = session
@@ -182,7 +207,7 @@ class ProviderSession:
         if provider == self._providers[-1] and not self._retried:
             self._graph = self._graph._replace(data=b"", weights={}, optimised=None)  # no other session will be opened
 
-    def _run_on_next(self, failed: ort.InferenceSession, feed: Feed, error: Exception) -> list[np.ndarray]:
+    def _run_on_next(self, failed: ort.InferenceSession, feed: Feed, options: ort.RunOptions | None, error: Exception) -> list[np.ndarray]:
         """Try the next providers, and keep the first that succeeds. If all fail, the input is the cause, and nothing changes."""
         with self._changing:
             first = self._providers.index(self.provider)
@@ -192,8 +217,9 @@ class ProviderSession:
                 try:
                     if provider not in self._opened:
                         self._opened[provider] = open_session(self._graph, provider)
-                    outputs: list[np.ndarray] = self._opened[provider].run(self._outputs, feed)
+                    outputs: list[np.ndarray] = self._opened[provider].run(self._outputs, feed, options)
                 except Exception as exc:  # noqa: BLE001  # as above
+                    raise_if_cancelled()
                     log.debug("%s: %s fails too: %s", self._graph.name, provider, exc)
                     continue
                 if provider != self.provider:
@@ -351,7 +377,6 @@ def _limit_shared_memory() -> None:
     ort.create_and_register_allocator(memory, ort.OrtArenaCfg({"max_mem": most_bytes, "arena_extend_strategy": 1}))  # 1: as requested
 
 
-@cache
 def _make_free_options() -> ort.RunOptions:
     options = ort.RunOptions()
     options.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")

@@ -390,7 +390,7 @@ class NodeLoop:
             case events.Run() | events.RunBatch():
                 self._worker.submit(instruction)
             case events.CancelRun(worker=worker):
-                self._worker.cancellations[worker].cancel()
+                self._worker.cancel(worker)
             case events.Inspect() if self._inspector.is_quick(instruction):
                 self._handle(self._inspector.inspect(instruction))
             case events.Inspect():

@@ -5,7 +5,7 @@ time than passing them to a thread would be worth (`ComputeWorker.is_quick`).
 
 A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the same segment.
 It has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
-Reference seconds are the durations in the model's manifest. An emulated tier takes `slowdown` times as long, so its thread waits.
+Reference seconds are the manifest's durations times `Run.scale`. An emulated tier takes `slowdown` times as long, so its thread waits.
 
 A "task" is here several models that requests name like one (`manifest.models`). Each of them gets the same input.
 In a cascade, the small one runs first, and the request goes on to the next if its answer is unsure.
@@ -31,7 +31,7 @@ from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.sessions import Cancellation
+from drlctl.runtime.inference.sessions import Cancellation, raise_if_cancelled, wait_unless_cancelled
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import extract_client
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
@@ -59,7 +59,7 @@ NOT_DECODED = Timing(0.0, 0.0)
 
 
 class _Ran(NamedTuple):
-    """The outputs for each input of a job's segment, the exit that gave them, and the reference seconds of all."""
+    """The outputs for each input of a job's segment, the exit that gave them, and the reference seconds of all at the typical size."""
 
     outputs: list[list[np.ndarray]]
     exit: int | None
@@ -86,13 +86,12 @@ class ComputeWorker:
             load_formats()
         self.done: deque[Done] = deque()
         self._threads = [
-            JobThread[Job, Done](f"compute-{worker}", self._perform_submitted, wake, self.done, niceness) for worker in range(num_workers)
+            JobThread(f"compute-{worker}", self._perform_submitted, wake, self.done, niceness) for worker in range(num_workers)
         ]
-        self.cancellations: defaultdict[int, Cancellation] = defaultdict(Cancellation)
-        """Worker -> the cancellation of its latest job."""
-        self._stopping = threading.Event()
+        self._cancellations = [Cancellation() for _ in range(num_workers)]
+        """The cancellation of each worker's latest job."""
         self._runs = SmoothedDurations()
-        """The durations of whole jobs, by which `is_quick` decides."""
+        """The durations of whole jobs, by which `is_quick` decides. Like those below, they are for inputs of the typical size."""
         self._codecs = ShortestDurations()
         """The shortest codec time of each kind of job, which emulated tiers multiply."""
         self._choices: defaultdict[Hashable, ThreadChoice] = defaultdict(ThreadChoice)
@@ -104,17 +103,22 @@ class ComputeWorker:
     def submit(self, job: Job) -> None:
         """Pass a job to the thread of its worker. The result appears in `done`."""
         worker = _get_first_row(job).worker
-        self.cancellations[worker] = Cancellation()
-        self._threads[worker].submit(job)
+        self._cancellations[worker] = Cancellation()
+        self._threads[worker].submit((job, self._cancellations[worker]))
 
-    def _perform_submitted(self, job: Job) -> Done:
-        with self.cancellations[_get_first_row(job).worker]:
+    def cancel(self, worker: int) -> None:
+        """Stop a worker's latest job, unless it has ended. Its result still appears in `done`, with an error in each row."""
+        self._cancellations[worker].cancel()
+
+    def _perform_submitted(self, submitted: tuple[Job, Cancellation]) -> Done:
+        job, cancellation = submitted
+        with cancellation:
             return self.perform(job)
 
     def close(self) -> None:
-        """Stop after the running jobs. Safe to call twice."""
-        self._stopping.set()
-        for thread in self._threads:
+        """Cancel the running jobs, and stop. Safe to call twice."""
+        for worker, thread in enumerate(self._threads):
+            self.cancel(worker)
             thread.close()
 
     def is_quick(self, job: Job) -> bool:
@@ -178,7 +182,9 @@ class ComputeWorker:
 
         `fixed_fraction`: the share of one row's reference time that a batch takes only once.
         """
+        raise_if_cancelled()
         first = rows[0]
+        scale = sum(row.scale for row in rows) / len(rows)
         if self._meter is not None and first.start < first.stop:
             self._meter.make_way()  # a speed measurement in the background would slow these stages down
         started_at_s = time.perf_counter()
@@ -186,7 +192,9 @@ class ComputeWorker:
         # For each row: its input tensors, and the Timing of decoding its picture file.
         inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)
         read_at_s = time.perf_counter()
-        outputs, exit, reference_s, unsure = self._run(first, inputs, fixed_fraction)
+        outputs, exit, typical_s, unsure = self._run(first, inputs, fixed_fraction, scale)
+        raise_if_cancelled()
+        reference_s = scale * typical_s
         if self._meter is not None and len(rows) == 1:
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
             engine = self._engines[first.model]
@@ -198,7 +206,7 @@ class ComputeWorker:
         ]
         codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
         codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
-        self._runs.add(_make_segment_key(first, len(rows)), time.perf_counter() - started_at_s)
+        self._runs.add(_make_segment_key(first, len(rows)), (time.perf_counter() - started_at_s) / scale)
         overran = False
         # an emulated tier multiplies reference times and shortest codec times, so that it does not multiply the noise of the host
         if first.slowdown > 1:
@@ -208,8 +216,8 @@ class ComputeWorker:
             overran = time.perf_counter() - started_at_s >= emulated_s
             if all(row.has_waited for row in rows):  # date the start back to the end of the worker's last job
                 started_at_s = max(self._free_at_s[first.worker], started_at_s - HANDOVER_S)
+            wait_unless_cancelled(started_at_s + emulated_s - time.perf_counter())
             self._free_at_s[first.worker] = started_at_s + emulated_s
-            self._stopping.wait(started_at_s + emulated_s - time.perf_counter())
         finished_at_s = time.perf_counter()
         return [
             Computed(
@@ -247,7 +255,7 @@ class ComputeWorker:
             return job.payload
         return pack(tensors, job.codec)
 
-    def _run(self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
+    def _run(self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float, scale: float) -> _Ran:
         """Run the stages. A job that is alone on the node uses one thread or several, as its ThreadChoice says."""
         engine = self._engines[job.model]
         threaded = engine.get_threaded(job.variant) if job.is_alone else None
@@ -257,7 +265,7 @@ class ComputeWorker:
         is_threaded = choice.is_threaded()
         started_at_s = time.perf_counter()
         result = _run_on(threaded if is_threaded else engine, job, inputs, fixed_fraction)
-        choice.add(is_threaded, time.perf_counter() - started_at_s)
+        choice.add(is_threaded, (time.perf_counter() - started_at_s) / scale)
         return result
 
     def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], Timing]:
@@ -277,7 +285,11 @@ class ComputeWorker:
         key = (job.model, job.variant, job.payload.codec, job.start, payload.codec, job.stop)
         if not took_s:  # no codec has run, so there is nothing to time again
             return self._codecs.add(key, took_s, None)
-        return self._codecs.add(key, took_s, lambda: _sum_codec_s(job, unpack(job.payload), pack(tensors, payload.codec)))
+
+        def time_again_s() -> float:
+            return _sum_codec_s(job, unpack(job.payload), pack(tensors, payload.codec)) / job.scale
+
+        return job.scale * self._codecs.add(key, took_s / job.scale, time_again_s)
 
 
 class DelayLine:
