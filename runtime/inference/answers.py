@@ -8,6 +8,7 @@ or a detector's boxes, and `manifest.reading.outputs` has the indices of the ten
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -25,10 +26,13 @@ def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.
     """
     if not _fits(manifest, variant, exit, outputs):
         return False
-    if manifest.own_outputs:
-        read = manifest.reading.outputs if manifest.answer in (CLASS, LABELS, BOXES) else ()
-        return all(np.isfinite(outputs[index].max()) for index in read if outputs[index].size)
-    return all(np.isfinite(tensor).all() for tensor in outputs)
+    if not manifest.own_outputs:
+        return all(np.isfinite(tensor).all() for tensor in outputs)
+    for index in manifest.reading.outputs if manifest.answer in (CLASS, LABELS, BOXES) else ():
+        scores = outputs[index]
+        if scores.size and not math.isfinite(scores.item(scores.argmax())):  # NaN counts as the largest
+            return False
+    return True
 
 
 def has_declared_types(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
@@ -49,9 +53,10 @@ def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndar
         return False
     info = manifest.variants[variant]
     expected = info.outputs[exit]
-    if [tensor.dtype for tensor in outputs] != [spec.dtype for spec in expected]:
-        return False
-    return info.varying or [tensor.shape for tensor in outputs] == [spec.shape for spec in expected]
+    for tensor, spec in zip(outputs, expected, strict=False):
+        if tensor.dtype != spec.dtype or not (info.varying or tensor.shape == spec.shape):
+            return False
+    return len(outputs) == len(expected)
 
 
 def read_class_probabilities(manifest: Manifest, outputs: Sequence[np.ndarray]) -> np.ndarray | None:

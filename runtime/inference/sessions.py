@@ -191,7 +191,7 @@ class ProviderSession:
             options = _make_free_options() if options is None else options.freeing
         try:
             return session.run(self._outputs, feed, options)
-        except Exception as exc:  # the errors of ONNX Runtime have no common base
+        except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
             raise_if_cancelled()
             return self._run_on_next(session, feed, options, exc)
 

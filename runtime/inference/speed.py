@@ -14,8 +14,10 @@ from __future__ import annotations
 import math
 import statistics
 import time
+from bisect import bisect_left
 from collections import deque
 from functools import partial
+from operator import itemgetter
 from timeit import timeit
 from typing import NamedTuple
 
@@ -89,10 +91,11 @@ def check_speed(engine: Engine, measured: Speed, tier: Tier) -> Speed:
     """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
     slowdown = _measure_slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)  # no runs after the first
     # `measured.slowdown` is that of the best number of threads, and `speedup` converts it to one thread.  A backend needs no conversion.
-    return _slow_down(measured, slowdown / (measured.slowdown * (1.0 if engine.concurrency else measured.speedup)))
+    return slow_down(measured, slowdown / (measured.slowdown * (1.0 if engine.concurrency else measured.speedup)))
 
 
-def _slow_down(speed: Speed, factor: float) -> Speed:
+def slow_down(speed: Speed, factor: float) -> Speed:
+    """The speed at which everything takes `factor` times as long."""
     slowdowns = tuple((variant, limit_slowdown(slowdown * factor)) for variant, slowdown in speed.slowdowns)
     return replace(speed, slowdowns=slowdowns, decoding=limit_slowdown(speed.decoding * factor))
 
@@ -152,10 +155,10 @@ class _Recent:
         kept = self._timings.copy()
         if len(kept) < fewest:
             return None
-        num_recent = sum(at_s >= kept[-1][0] - WINDOW_S for at_s, _ in kept)
+        num_recent = len(kept) - bisect_left(kept, kept[-1][0] - WINDOW_S, key=itemgetter(0))
         recent = list(kept)[-max(num_recent, FEWEST_RUNS) :]
-        timings = sorted((timing for _, timing in recent), key=lambda one: one.took_s / one.reference_s)
-        took_s, reference_s = map(sum, zip(*(timings[:-1] or timings), strict=True))
+        by_ratio = sorted([(timing.took_s / timing.reference_s, *timing) for _, timing in recent])
+        _, took_s, reference_s = map(sum, zip(*(by_ratio[:-1] or by_ratio), strict=True))
         return float(took_s / reference_s)
 
     def follow_jump(self, usual: float) -> float:
@@ -182,13 +185,19 @@ class SpeedEstimate:
         self._measured: Speed | None = None
         self._stages, self._decoding = _Recent(), _Recent()
         """The timings of computing the network, and of decoding picture files."""
+        self._decoding_share = 1.0
+        """The share of decoding in the time of the latest request that had some."""
+        self._has_changed = False
+        """Whether there are timings or a measurement that `report` has not seen."""
         self._reported: Speed | None = None
+        self._checked_at_s = -math.inf
         self._reported_at_s = -math.inf
 
     def set_measured(self, speed: Speed) -> None:
         """Start again from a measurement."""
         self._measured = speed
         self._stages, self._decoding = _Recent(), _Recent()
+        self._has_changed = True
 
     def add(self, variant: str, stages: Timing, decoding: Timing, at_s: float, *, is_alone: bool, is_whole: bool = True) -> None:
         """Add the timings of one request.  A step that it skipped has the reference time 0.  `is_alone`: whether it had all threads.
@@ -200,12 +209,20 @@ class SpeedEstimate:
         # The reference time is scaled by the measurement, so the ratio of the two times is the factor that corrects the measurement.
         self._stages.add(Timing(stages.took_s, stages.reference_s * slowdown), at_s)
         self._decoding.add(decoding, at_s)
+        if decoding.took_s:
+            self._decoding_share = decoding.took_s / (decoding.took_s + stages.took_s)
+        self._has_changed = True
 
     def report(self, full_variant: str, at_s: float) -> Speed | None:
         """The speed to tell other nodes, which changes only in notable steps; None while nothing is known."""
+        has_waited = self._checked_at_s - self._reported_at_s < SMALL_CHANGE_S <= at_s - self._reported_at_s
+        if not self._has_changed and not has_waited:
+            return self._reported
+        self._has_changed = False
+        self._checked_at_s = at_s
         now = self._estimate_speed(full_variant)
         before = self._reported
-        if now is not None and (before is None or _is_news(before, now, at_s - self._reported_at_s)):
+        if now is not None and (before is None or _is_news(before, now, at_s - self._reported_at_s, self._decoding_share)):
             self._reported, self._reported_at_s = now, at_s
         return self._reported
 
@@ -215,23 +232,26 @@ class SpeedEstimate:
         if factor is None and self._measured is None:
             return None
         base = self._measured or Speed(((full_variant, 1.0),))  # without a measurement, requests correct the reference speed
-        speed = _slow_down(base, self._stages.follow_jump(factor or 1.0))
+        speed = slow_down(base, self._stages.follow_jump(factor or 1.0))
         return replace(speed, decoding=limit_slowdown(self._decoding.compute_ratio(fewest) or speed.decoding))
 
 
-def _is_news(before: Speed, now: Speed, since_s: float) -> bool:
+def _is_news(before: Speed, now: Speed, since_s: float, decoding_share: float) -> bool:
     """Whether a speed should replace the one that was reported so long ago.
 
     A change of decoding alone always waits for SMALL_CHANGE_S.  Decoding is so short that a CPU quota changes its time severalfold.
+    Unless it is large, it counts only by its share of a request's time.
     """
-    if since_s >= SMALL_CHANGE_S:
-        return _compare_speeds(before, now) >= SMALL_CHANGE
-    return _compare_speeds(before, replace(now, decoding=before.decoding)) >= LARGE_CHANGE
+    of_stages = _compare_speeds(before, now)
+    if since_s < SMALL_CHANGE_S:
+        return of_stages >= LARGE_CHANGE
+    of_decoding = max(now.decoding / before.decoding, before.decoding / now.decoding)
+    return of_decoding >= LARGE_CHANGE or max(of_stages, 1 + decoding_share * (of_decoding - 1)) >= SMALL_CHANGE
 
 
 def _compare_speeds(one: Speed, other: Speed) -> float:
-    """The largest factor between two figures of the speeds, at least 1."""
-    pairs = [(one.decoding, other.decoding), (one.speedup, other.speedup), (one.parts_factor, other.parts_factor)]
+    """The largest factor between two figures of the speeds other than decoding, at least 1."""
+    pairs = [(one.speedup, other.speedup), (one.parts_factor, other.parts_factor)]
     pairs += [(one.get_slowdown(name), value) for name, value in other.slowdowns]
     for name, percents in other.stage_percents:
         pairs += zip(dict(one.stage_percents).get(name, ()), percents, strict=False)

@@ -19,6 +19,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference import backend
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import BackendConfig
+from drlctl.runtime.inference.sessions import Cancellation, RunCancelled
 from drlctl.runtime.keys.keyring import make_keys
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
@@ -259,3 +260,20 @@ def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tm
 def test_unsafe_backends_are_refused(tier: Any, url: str, text: str) -> None:
     with pytest.raises(InvalidConfig, match=text):
         NodeConfig(name="node", tier=tier, backend=BackendConfig(urls={"": url}, token_file="token"))
+
+
+def test_a_cancelled_request_leaves_the_server_in_use(engine: Engine, server: Server) -> None:
+    cancellation = Cancellation()
+    has_returned = threading.Event()
+
+    def cancel_and_stall(y: np.ndarray) -> bytes:
+        cancellation.cancel()
+        has_returned.wait(60)
+        return encode(y)
+
+    server.reply = cancel_and_stall
+    with cancellation, pytest.raises(RunCancelled):
+        run(engine, X)
+    has_returned.set()
+    server.reply = encode
+    assert is_remote(engine)

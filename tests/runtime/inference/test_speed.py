@@ -39,6 +39,11 @@ def test_decoding_has_a_speed_of_its_own() -> None:
     assert (speed.get_slowdown("fp32"), speed.decoding) == pytest.approx((10.0, 10.0))
 
 
+@pytest.mark.parametrize(("reference_s", "expected"), [(0.001, 4.0), (0.1, 5.0)])
+def test_a_small_change_of_decoding_counts_only_if_decoding_takes_long(reference_s: float, expected: float) -> None:
+    assert after([10.0] * 5, decoding=Timing(5 * reference_s, reference_s), at_s=SMALL_CHANGE_S).decoding == pytest.approx(expected)
+
+
 def test_a_stall_and_a_few_requests_change_nothing() -> None:
     assert after([10.0, 10.0, 900.0, 10.0, 10.0]) == after([5.0] * 4) == MEASURED
 

@@ -6,6 +6,7 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import numpy as np
@@ -14,6 +15,7 @@ import pytest
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.inference.sessions import wait_unless_cancelled
 from drlctl.runtime.messages import Leaving, make_local_id
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send
@@ -155,6 +157,36 @@ def test_a_fast_batch_runs_in_the_callers_thread(worker: ComputeWorker, woken: t
     worker.submit(batch(digits_model))
     assert woken.wait(WAIT_S)
     assert isinstance(worker.done.popleft(), ComputedBatch)
+
+
+@pytest.mark.parametrize("num_rows", [1, 3])
+def test_cancelling_ends_an_emulated_wait_and_spares_the_next_job(
+    worker: ComputeWorker, woken: threading.Event, digits_model: Path, num_rows: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def cancel_while_waiting(limit_s: float) -> None:
+        threading.Thread(target=worker.cancel, args=[0]).start()
+        wait_unless_cancelled(limit_s)
+
+    monkeypatch.setattr("drlctl.runtime.node.workers.compute_worker.wait_unless_cancelled", cancel_while_waiting)
+    worker.submit(job(digits_model, slowdown=1e9) if num_rows == 1 else batch(digits_model, slowdown=1e9))
+    assert woken.wait(WAIT_S)
+    done = worker.done.popleft()
+    rows = done.rows if isinstance(done, ComputedBatch) else [done]
+    assert [(row.error, row.bad_input) for row in rows] == [("the computation was cancelled", False)] * num_rows
+    woken.clear()
+    worker.cancel(0)
+    worker.submit(job(digits_model))
+    assert woken.wait(WAIT_S)
+    assert not worker.done.popleft().error
+
+
+def test_emulation_and_the_speed_meter_follow_the_scale(digits_model: Path) -> None:
+    meter = Mock()
+    worker = ComputeWorker({"digits-cnn": Engine(digits_model)}, lambda: None, meter=meter)
+    done = worker.compute(msgspec.structs.replace(job(digits_model, slowdown=2.0), scale=500.0))
+    reference_s = 500 * load_manifest(digits_model).sum_reference_s("int8", 0, 1, None)
+    assert done.finished_at_s - done.started_at_s >= 2 * reference_s
+    assert meter.add.call_args.args[2].reference_s == pytest.approx(reference_s)
 
 
 def test_held_messages_about_one_clients_requests_can_be_dropped(woken: threading.Event) -> None:
