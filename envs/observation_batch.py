@@ -75,6 +75,8 @@ OTHERS_JOBS, NUM_OTHERS, NUM_REQUESTS = slice(3), 3, 4
 """Rows of `RawState.contention`: other devices' jobs on edge, wan and cloud; the number of other devices; own requests so far."""
 USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
 """A column of `RawState.machines` for the machines of the cost model."""
+MAX_SCALE = 1e4
+"""Limit of `RawState.input_scale` and of its inverse, which keeps products finite in float32."""
 
 
 class _RawField:
@@ -103,9 +105,10 @@ class RawState:
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
     `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
     `prices` is float64 [3, N], the prices that goals add to a miss, a byte and a joule, in multiples of a miss; None without goals.
+    `input_scale` is float64 [N], the sizes of the inputs relative to the typical one; None if all are 1.
     """
 
-    __slots__ = ("contention", "file_bytes", "job", "machines", "matrix", "max_similarity", "prices", "tensor_bytes")
+    __slots__ = ("contention", "file_bytes", "input_scale", "job", "machines", "matrix", "max_similarity", "prices", "tensor_bytes")
 
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
@@ -152,6 +155,7 @@ class RawState:
         contention: FloatArray | None = None,
         machines: FloatArray | None = None,
         prices: FloatArray | None = None,
+        input_scale: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -162,6 +166,7 @@ class RawState:
         self.contention = contention
         self.machines = machines
         self.prices = prices
+        self.input_scale = None if input_scale is None else input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
 
     @classmethod
     def empty(cls, num: int) -> RawState:
@@ -174,7 +179,8 @@ class RawState:
     def from_observation(cls, observation: Observation) -> RawState:
         """Convert one observation, with N = 1."""
         job = make_job_column(observation.job) if observation.job is not None else None
-        matrix = np.array(_list_values(observation), dtype=np.float64).reshape(-1, 1)
+        values, others, own = _list_values(observation)
+        matrix = np.array(values, dtype=np.float64).reshape(-1, 1)
         if observation.file_bytes:
             file_bytes = np.array([observation.file_bytes], dtype=np.float64)
         else:
@@ -184,12 +190,12 @@ class RawState:
             tensor_bytes = np.array([observation.tensor_bytes], dtype=np.float64)
         else:
             tensor_bytes = None
-        others = _list_contention(observation)  # the last number counts own requests, so it is no sign of other devices
+        # The last number counts own requests, so it is no sign of other devices.
         contention = np.array(others).reshape(-1, 1) if any(others[:-1]) else None
-        own = _list_machines(observation)
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
         prices = np.array(observation.prices).reshape(-1, 1) if any(observation.prices) else None
-        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices)
+        scale = np.array([observation.input_scale]) if observation.input_scale != 1 else None
+        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices, scale)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -200,14 +206,15 @@ class RawState:
         jobs = [make_job_column(observation.job) for observation in observations if observation.job is not None]
         if len(jobs) not in (0, len(observations)):
             raise InvalidInput(f"all observations or none must have a training job, got {len(jobs)} of {len(observations)}")
-        matrix = np.array([_list_values(observation) for observation in observations], dtype=np.float64).T.copy()
+        values, others, machines = zip(*map(_list_values, observations), strict=True)
+        matrix = np.array(values, dtype=np.float64).T.copy()
         sizes = np.array([observation.file_bytes for observation in observations], dtype=np.float64)
         tensor_bytes = np.array([observation.tensor_bytes for observation in observations], dtype=np.float64)
         # File sizes count only if every observation has a size, as a file or as tensors.
         file_bytes = sizes if sizes.any() and (sizes + tensor_bytes).all() else None
         limits = np.array([observation.max_similarity for observation in observations])
-        contention = np.array(list(map(_list_contention, observations))).T
-        machines = list(map(_list_machines, observations))
+        contention = np.array(others).T
+        scales = np.array([observation.input_scale for observation in observations])
         prices = np.array([observation.prices for observation in observations]).T
         return cls(
             matrix,
@@ -218,6 +225,7 @@ class RawState:
             contention=contention if contention[:-1].any() else None,
             machines=np.array(machines).T if set(machines) - {USUAL_MACHINES} else None,
             prices=prices if prices.any() else None,
+            input_scale=scales if (scales != 1).any() else None,
         )
 
     def part(self, columns: slice | np.ndarray) -> RawState:
@@ -238,14 +246,14 @@ class RawState:
         return int(self.matrix.shape[1])
 
 
-def _list_values(observation: Observation) -> tuple[float, ...]:
-    """The observation's numbers in RAW_FIELDS order."""
+def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
+    """The observation's columns of `RawState.matrix`, `RawState.contention` and `RawState.machines`."""
     device, edge, cloud = observation.nodes
     uplink, wan = observation.links
     trends = observation.trends
     if not trends.num_requests:  # there are no means yet, so start them from this observation
         trends = advance_trends(trends, observation.deadline_s, uplink.rate_bytes_per_s, edge.backlog_s, observation.neighbours_load)
-    return (
+    values = (
         device.backlog_s,
         observation.arrival_rate_per_s,
         uplink.expect_answer_s(observation.answer_bytes),
@@ -276,17 +284,11 @@ def _list_values(observation: Observation) -> tuple[float, ...]:
         observation.neighbours_load,
         *list_trend_rows(trends),
     )
+    contention = *observation.contention, float(observation.num_other_devices), float(observation.trends.num_requests)
+    machines = edge.time_factor, device.time_factor, edge.cores * edge.batch_gain, device.cores
+    return values, contention, machines
 
 
 def list_trend_rows(trends: Trends) -> tuple[float, ...]:
     """The fields of `Observation.trends` that are the last rows of RAW_FIELDS, in that order."""
     return trends.neighbours_load, trends.edge_backlog_s, trends.uplink_spread, trends.uplink_bytes_per_s, trends.gap_s, trends.recent_gap_s
-
-
-def _list_contention(observation: Observation) -> tuple[float, ...]:
-    return *observation.contention, float(observation.num_other_devices), float(observation.trends.num_requests)
-
-
-def _list_machines(observation: Observation) -> tuple[float, float, float, float]:
-    device, edge, _ = observation.nodes
-    return edge.time_factor, device.time_factor, edge.cores * edge.batch_gain, device.cores

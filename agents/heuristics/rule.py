@@ -64,16 +64,18 @@ class Cuts:
     def estimate_computing_s(self, raw: RawState) -> tuple[FloatArray, FloatArray]:
         """`device_s` and `edge_s` on the machines of N requests, [D, N] or [D, 1] each."""
         edge_factor, device_factor = raw.machines[:2] if raw.machines is not None else (1.0, 1.0)
-        return self.device_s * device_factor, self.edge_s * edge_factor
+        scale = 1.0 if raw.input_scale is None else raw.input_scale
+        return self.device_s * (device_factor * scale), self.edge_s * (edge_factor * scale)
 
     def estimate_sending_s(self, raw: RawState) -> FloatArray:
         """[D, N] time to send each decision's data at the uplink's estimated rate.  A picture file counts with its actual size."""
+        scale = 1.0 if raw.input_scale is None else raw.input_scale
         input_bytes = raw.input_bytes
         if input_bytes is None:
             more_bytes = 0.0
         else:
-            more_bytes = self._per_file_byte * (input_bytes - self._mean_file_bytes)
-        return (self._uplink_bytes + more_bytes) / np.maximum(raw.uplink_rate_bytes_per_s, SLOWEST_BYTES_PER_S)
+            more_bytes = self._per_file_byte * (input_bytes - scale * self._mean_file_bytes)
+        return (scale * self._uplink_bytes + more_bytes) / np.maximum(raw.uplink_rate_bytes_per_s, SLOWEST_BYTES_PER_S)
 
 
 SLOWEST_BYTES_PER_S = 1.0

@@ -146,7 +146,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         return Bundle(manifest=manifest, arrays=arrays)
 
     def build_network(self) -> ScoringNetwork:
-        """A new network with these weights.  Each thread needs its own."""
+        """A new network with these weights."""
         return ScoringNetwork(self.manifest.network, self.arrays)
 
     def build_tau_network(self) -> ScoringNetwork | None:

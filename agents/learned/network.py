@@ -12,7 +12,8 @@ The first layer's product with the state is computed once for all K candidates. 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -60,7 +61,7 @@ class Weights(NamedTuple):
 
 
 class ScoringNetwork:
-    """Scores candidates.  Not thread-safe, because it reuses its work arrays."""
+    """Scores candidates."""
 
     def __init__(self, shape: NetworkShape, arrays: Mapping[str, Float32]) -> None:
         """`arrays` are copied.  They have the names and shapes of `shape.list_tensor_shapes()`."""
@@ -72,53 +73,23 @@ class ScoringNetwork:
         self._hidden_bias = arrays["hidden_bias"].copy()
         self._output_weight = arrays["output_weight"].copy()
         self._kappa = np.float32(float(arrays["kappa"]))
-        self._activate: np.ufunc | None = np.tanh if shape.activation == "tanh" else None
-        self._work = self._allocate(1)
-        self._zeros = np.zeros_like(self._work[0])
+        self._activate: Callable[..., Float32] = np.tanh
+        if shape.activation == "relu":  # the maximum of two arrays is faster than that with a number
+            self._activate = partial(np.maximum, np.zeros(shape.hidden_size, np.float32))
 
     def compute_logits(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
-        """One observation: state [S], candidates [K, F], mask [K] (0: not allowed) -> logits [K]."""
-        if len(candidates) != len(self._work[0]):
-            self._work = self._allocate(len(candidates))
-        first, second = self._work
-        candidates = _take_root(candidates)
-        np.matmul(candidates, self._candidate_weight, out=first)
-        np.add(first, state @ self._state_weight + self._state_bias, out=first)
-        self._apply_activation(first)
-        np.matmul(first, self._hidden_weight, out=second)
-        np.add(second, self._hidden_bias, out=second)
-        self._apply_activation(second)
-        scores = second @ self._output_weight - self._kappa * candidates[:, self.shape.prior_index]
-        scores[mask == 0] = MASKED_LOGIT
-        return scores
+        """One observation: state [S], candidates [K, F], mask [K] (0: not allowed) -> logits [K].  Or N of them, each with [N, ...].
 
-    def compute_logits_batch(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
-        """Many observations: state [N, S], candidates [N, K, F], mask [N, K] -> logits [N, K]."""
-        rows = _take_root(candidates).reshape(mask.size, -1)  # one large product is faster than N small ones
-        first = rows @ self._candidate_weight
-        by_state = first.reshape(*mask.shape, -1)  # [N, K, hidden]; a view, so the next line changes `first`
-        by_state += (state @ self._state_weight + self._state_bias)[:, None, :]
-        self._apply_activation(first)
-        second = first @ self._hidden_weight
+        Only the allowed candidates pass through the network, and they are often few.
+        """
+        allowed = mask.nonzero()
+        features = candidates[allowed]
+        roots = np.copysign(np.sqrt(np.abs(features)), features, out=features)
+        first = roots.dot(self._candidate_weight)
+        first += (state.dot(self._state_weight) + self._state_bias)[allowed[:-1]]  # the state of each allowed candidate
+        second = self._activate(first, out=first).dot(self._hidden_weight)
         second += self._hidden_bias
-        self._apply_activation(second)
-        scores = (second @ self._output_weight - self._kappa * rows[:, self.shape.prior_index]).reshape(mask.shape)
-        scores[mask == 0] = MASKED_LOGIT
+        scores = np.empty(mask.shape, np.float32)
+        scores.fill(MASKED_LOGIT)
+        scores[allowed] = self._activate(second, out=second).dot(self._output_weight) - self._kappa * roots[:, self.shape.prior_index]
         return scores
-
-    def _apply_activation(self, values: Float32) -> None:
-        if self._activate is not None:
-            self._activate(values, out=values)
-        else:
-            if self._zeros.shape != values.shape:  # the maximum of two arrays is three times as fast as that with a number
-                self._zeros = np.zeros_like(values)
-            np.maximum(values, self._zeros, out=values)
-
-    def _allocate(self, num_candidates: int) -> tuple[Float32, Float32]:
-        shape = (num_candidates, self.shape.hidden_size)
-        return np.empty(shape, np.float32), np.empty(shape, np.float32)
-
-
-def _take_root(values: Float32) -> Float32:
-    roots: Float32 = np.sqrt(np.abs(values))
-    return np.copysign(roots, values, out=roots)

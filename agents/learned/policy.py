@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
@@ -15,7 +17,7 @@ from drlctl.runtime.messages import Decision, Observation
 
 
 class BundlePolicy:
-    """Takes the candidate with the highest score.  Not thread-safe, because its networks reuse their work arrays."""
+    """Takes the candidate with the highest score.  Not thread-safe, because its encoder reuses its work arrays."""
 
     def __init__(self, bundle: Bundle, name: str = "learned") -> None:
         self.name = name
@@ -40,11 +42,11 @@ class BundlePolicy:
             raise NoDecision(
                 f"the bundle was trained for model {self._model!r}, request {observation.request_id} is for {observation.model!r}"
             )
-        features = self._encoder.encode_one(observation)
+        features = self._encoder.encode(RawState.from_observation(observation))
         logits = self._network.compute_logits(features.state[0], features.candidates[0], features.mask[0])
-        best = int(np.argmax(logits))
+        best = logits.argmax()
         # The sum is finite only if all K scores are, and needs one test in place of K.
-        if not np.isfinite(logits.sum()):
+        if not math.isfinite(np.add.reduce(logits)):
             raise NoDecision(f"the network's scores for request {observation.request_id} are not finite")
         if logits[best] <= MASKED_LOGIT:
             raise NoDecision(f"no candidate is reachable for request {observation.request_id}")
@@ -61,7 +63,7 @@ class BundlePolicy:
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """The reachable candidates with the highest scores.  Raises NoDecision if a request has none, or a score is not finite."""
         features = self._encoder.encode(raw)
-        logits = self._network.compute_logits_batch(features.state, features.candidates, features.mask)
+        logits = self._network.compute_logits(features.state, features.candidates, features.mask)
         if not (np.isfinite(logits).all() and (logits.max(axis=1) > MASKED_LOGIT).all()):
             raise NoDecision("a request has no reachable candidate, or a score that is not finite")
         return logits.argmax(axis=1)
@@ -71,7 +73,7 @@ class BundlePolicy:
         features = self._encoder.encode(raw)
         if self._tau_network is None or features.taus is None or features.tau_mask is None:
             raise NoDecision("the bundle was trained without a training job, so it decides no tau")
-        logits = self._tau_network.compute_logits_batch(features.state, features.taus, features.tau_mask)
+        logits = self._tau_network.compute_logits(features.state, features.taus, features.tau_mask)
         if not np.isfinite(logits).all():
             raise NoDecision("a score of the tau network is not finite")
         taus: NDArray[np.int64] = np.array(self._taus)[logits.argmax(axis=1)]

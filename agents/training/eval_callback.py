@@ -183,11 +183,9 @@ def make_network_chooser(network: ScoringNetwork, tau_network: ScoringNetwork | 
     """Choose the decisions with the highest scores, and with `tau_network` also the values of tau."""
 
     def choose(features: Features) -> NDArray[Any]:
-        decisions: NDArray[Any] = network.compute_logits_batch(features.state, features.candidates, features.mask).argmax(axis=1)
+        decisions: NDArray[Any] = network.compute_logits(features.state, features.candidates, features.mask).argmax(axis=1)
         if tau_network is None or features.taus is None or features.tau_mask is None:
             return decisions
-        return np.stack(
-            [decisions, tau_network.compute_logits_batch(features.state, features.taus, features.tau_mask).argmax(axis=1)], axis=1
-        )
+        return np.stack([decisions, tau_network.compute_logits(features.state, features.taus, features.tau_mask).argmax(axis=1)], axis=1)
 
     return choose

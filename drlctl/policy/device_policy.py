@@ -87,8 +87,7 @@ class RunningPolicy:
         started_s = time.perf_counter()
         decision = None
         try:
-            with np.errstate(all="ignore"):  # policies check their results
-                decision, reason = self._choose(observation)
+            decision, reason = self._choose(observation)
         except Exception as exc:  # noqa: BLE001  # whatever a policy raises, the request gets the fallback
             reason = self._count_error(exc)
         else:
@@ -96,12 +95,15 @@ class RunningPolicy:
         return OwnDecision(decision, reason, time.perf_counter() - started_s)
 
     def read(self, report: DeviceReport, at_s: float) -> None:
-        """Check a report for drift.  A chooser gets new speeds now, so that the next request need not wait for them."""
+        """Check a report for drift.  The policy gets new speeds now, so that the next request need not wait for them."""
         speeds = self.fallback.speeds
         self.fallback.read(report, at_s)
-        if self._chooser is not None and self.fallback.speeds != speeds:
+        if self.fallback.speeds != speeds:
             try:
-                self._chooser.follow(self.fallback.speeds)
+                if self._chooser is None:
+                    self._refit_network()
+                else:
+                    self._chooser.follow(self.fallback.speeds)
             except Exception as exc:  # noqa: BLE001  # the next decision tries it again
                 self._count_error(exc)
 
@@ -110,6 +112,7 @@ class RunningPolicy:
         if self._chooser is not None:
             self._chooser.outcomes.append(replace(outcome, request_id=request_id))
 
+    @np.errstate(all="ignore")  # policies check their results
     def _choose(self, observation: Observation) -> tuple[Decision, Reason]:
         watch = self.fallback
         if self._chooser is not None:
@@ -117,10 +120,12 @@ class RunningPolicy:
         # `beyond` has the tiers, links and other parts whose drift is beyond the limit.
         if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
             return watch(observation), "drift"
-        bundle = self._network.bundle
-        if bundle.manifest.cost_model is not watch.cost_model:  # the speeds or the allowed decisions have changed
-            self._network = BundlePolicy(bundle.replace_cost_model(watch.cost_model))
+        if self._network.bundle.manifest.cost_model is not watch.cost_model:  # the speeds or the allowed decisions have changed
+            self._refit_network()
         return self._network.decide(observation), "policy"
+
+    def _refit_network(self) -> None:
+        self._network = BundlePolicy(self._network.bundle.replace_cost_model(self.fallback.cost_model))
 
     def _count_error(self, error: Exception) -> Reason:
         text = f"the policy for {self.fallback.cost_model.model} fails: {error}"[:MAX_ERROR_CHARS]

@@ -17,6 +17,7 @@ A tier that gets no requests cannot show that it has recovered.  So during drift
 
 A cost model with `speeds` knows how fast its profiled machines were, and is scaled to the speeds that the nodes report.  A tier then drifts
 only if it misses its reported speed.  If the policy was also trained for no particular links, latency never counts as drift.
+With such a cost model, reports are checked in batches while all is as expected, by the last request of each decision.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Sequence
 
 import numpy as np
 
@@ -61,6 +62,8 @@ RETURN_SHARE = 0.7
 """Drift ends when it is back within this share of the limit, so that the device does not switch back and forth."""
 WINDOW_S, MIN_SAMPLES, MAX_SAMPLES = 4.0, 5, 200
 """A median covers the samples of the last WINDOW_S, but at least MIN_SAMPLES and at most MAX_SAMPLES."""
+BATCH_S = 5.0
+"""Time that one batch of reports covers."""
 FOLLOW_S = 2.0
 """Time that a node has to report a new speed, for a cost model that follows it."""
 PROBE_S = 2.0
@@ -89,9 +92,11 @@ class _Samples:
         """(Measured over expected time, when it was added, both times).  The ratio is first, so that the median sorts by it."""
         self.beyond_since_s = math.inf
         """Since when the median is beyond the limit; infinite while it is within."""
+        self.last: Times | None = None
 
     def add(self, times: Times, at_s: float) -> None:
         times = Times(*(min(max(SHORTEST_S, value), MAX_AMOUNT) for value in times))
+        self.last = times
         self._samples.append((times.measured_s / times.expected_s, at_s, times))
         while len(self._samples) > MIN_SAMPLES and self._samples[0][1] < at_s - WINDOW_S:
             self._samples.popleft()
@@ -99,6 +104,7 @@ class _Samples:
     def forget_unless_since(self, at_s: float) -> None:
         if self._samples and self._samples[-1][1] < at_s:
             self._samples.clear()
+            self.last = None
             self.beyond_since_s = math.inf
 
     @property
@@ -126,14 +132,18 @@ class DriftWatch:
         if all(num_bytes > 0 for num_bytes in cost_model.uplink_bytes):
             raise InvalidProfile("the cost model has no decision that runs everything on the device, which it needs if the edge is down")
         self._comparison = RequestComparer(cost_model)
-        self._model = self._given = cost_model
-        """`_given` never changes.  `_model` is scaled to the reported `speeds`, and `rule` also applies `_factors` to it."""
-        self._nodes: Sequence[NodeTelemetry] = ()
+        self.cost_model = self._given = cost_model
+        """`_given` never changes.  `cost_model` is scaled to the reported `speeds`, and `rule` also applies `_factors` to it."""
+        self._followed: dict[Tier, object] = {}
+        """The speeds and cores in each tier's last telemetry."""
+        self._batch: dict[Hashable, tuple[Observation, Ended]] = {}
+        """The requests that the next check compares."""
+        self._check_at_s = -math.inf
         self.speeds: dict[Tier, TierSpeed] = {}
         self._limit = limit
         self._samples = {part: _Samples() for part in PARTS}
-        self._payload_bytes = _find_typical_bytes(self._model.uplink_bytes), _find_typical_bytes(self._model.wan_bytes)
-        self._uses = {tier: self._model.mean(f"{tier}_s") > 0 for tier in TIERS}
+        self._payload_bytes = _find_typical_bytes(self.cost_model.uplink_bytes), _find_typical_bytes(self.cost_model.wan_bytes)
+        self._uses = {tier: self.cost_model.mean(f"{tier}_s") > 0 for tier in TIERS}
         """Tier -> whether each decision computes there, bool [decisions]."""
         self._factors = dict.fromkeys(TIERS, 1.0)
         """Tier -> measured over expected time, by which `rule` slows its cost model.  All are 1 without drift."""
@@ -154,60 +164,72 @@ class DriftWatch:
         self.beyond: frozenset[Part] = frozenset()
         """The parts that are beyond the limit."""
 
-    @property
-    def cost_model(self) -> CostModel:
-        """The cost model with the reported speeds, if it follows them.  A tier that is away keeps its last speed."""
-        return self._model
-
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
-        """Update the cost model to these nodes' speeds.  A change takes milliseconds, and clears the samples of that tier."""
-        if self._given.speeds is None or nodes == self._nodes:
-            return
-        self._nodes = nodes
+        """Update the cost model to these nodes' speeds.  A tier that is away keeps its last speed."""
+        for node in nodes:
+            if self._given.speeds is not None and self._followed.get(node.tier) != (node.speeds, node.cores):
+                self._followed[node.tier] = node.speeds, node.cores
+                self._refit(nodes)
+
+    def _refit(self, nodes: Sequence[NodeTelemetry]) -> None:
+        """A change of a tier's speed takes milliseconds, and clears its samples."""
         reported = read_reported_speeds(nodes, self._given.model_version)
         changed = [tier for tier, speed in reported.items() if speed != self.speeds.get(tier)]
         if not changed:
             return
         self.speeds = self.speeds | reported
-        self._model = fit_to_speeds(self._given, self.speeds)
-        self._comparison = RequestComparer(self._model)
+        self.cost_model = fit_to_speeds(self._given, self.speeds)
+        self._comparison = RequestComparer(self.cost_model)
         for tier in changed:
             self._samples[tier] = _Samples()
             self._factors[tier] = 1.0
         self._samples["latency"] = _Samples()
+        self._batch.clear()
         self._rule = None
 
     @property
     def rule(self) -> QueuePrice:
         """The queue price with the present speeds.  Tuned factors hold only for the links and loads of the training."""
         if self._rule is None:
-            model = self._model.slowed(self._factors)
+            model = self.cost_model.slowed(self._factors)
             self._rule = QueuePrice(remove_tuning(model) if self.beyond & CONDITIONS else model)
         return self._rule
 
     def read(self, report: DeviceReport, at_s: float) -> None:
-        """Update the drift from a device's report."""
+        """Add a device's report to the batch, and check the batch for drift if that is due."""
         self.follow(report.nodes)
         origins = report.origins_by_id  # an origin has the observation with which a request was decided
         self._now_s = at_s
         is_link_slow = self._is_link_slow(report, at_s)
+        for origin in report.origins:
+            if origin.observation.model == self.cost_model.model:
+                self._arrived_at_s.append(at_s - origin.age_s)
+        for index, ended in enumerate(report.ended):
+            is_unexplained_miss = ended.status == "deadline" and not is_link_slow
+            if ended.request_id in origins and ended.is_comparable and (ended.status in ("ok", "late") or is_unexplained_miss):
+                # A comparison takes half as long as a decision.  If the nodes report their speeds anyway, one per decision is enough.
+                key = index if self.cost_model.speeds is None else ended.decision
+                self._batch[key] = origins[ended.request_id].observation, ended
+                if ended.status != "ok":
+                    self._check_at_s = -math.inf
+        if at_s >= self._check_at_s:
+            self._check_batch(report, at_s)
+
+    def _check_batch(self, report: DeviceReport, at_s: float) -> None:
+        """Update the drift from the batch's requests, and from the links in its last report."""
         # `report.nodes` has the device and the tiers that it reaches.  Only the links between those count.
         reached = report.links[: max(0, len(report.nodes) - 1)]
-        for part, link, trained, num_bytes in zip(LINKS, reached, self._model.link_ranges, self._payload_bytes, strict=False):
+        for part, link, trained, num_bytes in zip(LINKS, reached, self.cost_model.link_ranges, self._payload_bytes, strict=False):
             if link.age_s < LINK_AGE_S:
-                self._samples[part].add(compare_link_times(link, trained, num_bytes, self._model.deadline_s), at_s)
-        self._read_load(report, at_s)
-        compared: Iterable[Ended] = report.ended
-        # A comparison takes half as long as a decision.  If the nodes report their speeds anyway, one request per decision is enough.
-        if self._model.speeds is not None:
-            compared = {ended.decision: ended for ended in compared if ended.status in ("ok", "deadline")}.values()
-        for ended in compared:
-            fits_version = ended.request_id in origins and self._model.fits_version(origins[ended.request_id].observation.version)
-            if fits_version and (ended.status == "ok" or not is_link_slow):  # else the link explains the miss
-                for part, times in self._comparison.compare_times(origins[ended.request_id].observation, ended).items():
+                self._samples[part].add(compare_link_times(link, trained, num_bytes, self.cost_model.deadline_s), at_s)
+        self._read_load(at_s)
+        for observation, ended in self._batch.values():
+            if self.cost_model.fits_version(observation.version):
+                for part, times in self._comparison.compare_times(observation, ended).items():
                     self._samples[part].add(times, at_s)
                     self._used_at_s[part] = at_s
-                    self._has_answered[part] = ended.status == "ok"
+                    self._has_answered[part] = ended.status != "deadline"
+        self._batch.clear()
         # PATH is device, uplink, edge, wan, cloud.  So n reached nodes and their links are its first 2n - 1 parts.
         lost = PATH[max(1, 2 * len(report.nodes) - 1) :]
         for part, samples in self._samples.items():
@@ -219,10 +241,13 @@ class DriftWatch:
             self._rule = None
         self._began_at_s = {part: self._began_at_s.get(part, at_s) for part in self.beyond}
         self._update_rule_speeds()
+        is_suspect = any(self._is_off(part, samples.last) for part, samples in self._samples.items() if samples.last is not None)
+        if self.cost_model.speeds is not None and not self.beyond and not is_suspect:
+            self._check_at_s = at_s + BATCH_S
 
     def _is_link_slow(self, report: DeviceReport, at_s: float) -> bool:
         """Whether the links have lately been so slow that they explain a missed deadline."""
-        deadline_s = self._model.deadline_s
+        deadline_s = self.cost_model.deadline_s
         times_s = [
             link.overdue_s + _estimate_round_trip_s(link, size) for link, size in zip(report.links, self._payload_bytes, strict=False)
         ]
@@ -230,31 +255,33 @@ class DriftWatch:
             self._slow_at_s = at_s
         return at_s - self._slow_at_s <= deadline_s
 
-    def _read_load(self, report: DeviceReport, at_s: float) -> None:
-        self._arrived_at_s.extend(at_s - origin.age_s for origin in report.origins if origin.observation.model == self._model.model)
-        if len(self._arrived_at_s) == NUM_ARRIVALS and self._model.shortest_gap_s:
+    def _read_load(self, at_s: float) -> None:
+        if len(self._arrived_at_s) == NUM_ARRIVALS and self.cost_model.shortest_gap_s:
             gap_s = (at_s - min(self._arrived_at_s)) / NUM_ARRIVALS
             # Only a gap below the shortest in training differs from what is expected.
-            self._samples["load"].add(Times(max(gap_s, self._model.shortest_gap_s), gap_s), at_s)
+            self._samples["load"].add(Times(max(gap_s, self.cost_model.shortest_gap_s), gap_s), at_s)
 
-    def _judge(self, part: Part, times: Times) -> Drift:
+    def _is_off(self, part: Part, times: Times) -> bool:
         """A part is beyond the limit if the ratio of its times is large, and their difference matters beside the deadline."""
         share = RETURN_SHARE if part in self.beyond else 1.0
         is_large = abs(math.log(times.measured_s / times.expected_s)) > share * math.log(self._limit)
-        matters = part == "load" or abs(times.measured_s - times.expected_s) > share * LEAST_SHARE * self._model.deadline_s
-        if part == "latency" and self._model.speeds is not None and not self._model.link_ranges:
+        matters = part == "load" or abs(times.measured_s - times.expected_s) > share * LEAST_SHARE * self.cost_model.deadline_s
+        if part == "latency" and self.cost_model.speeds is not None and not self.cost_model.link_ranges:
             matters = False  # the rule would decide with the same predictions
-        is_beyond = is_large and matters
-        if part in TIERS and self._model.speeds is not None:
+        return is_large and matters
+
+    def _judge(self, part: Part, times: Times) -> Drift:
+        is_beyond = self._is_off(part, times)
+        if part in TIERS and self.cost_model.speeds is not None:
             is_beyond = self._has_lasted(part, is_beyond)
         if is_beyond != (part in self.beyond):
-            details = {"model": self._model.model, "part": part, **times._asdict()}
+            details = {"model": self.cost_model.model, "part": part, **times._asdict()}
             if is_beyond:
                 log_state("drift begins", details, "warning")
             else:
                 log_state("drift ends", details)
         return Drift(
-            model=self._model.model, part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_beyond
+            model=self.cost_model.model, part=part, expected_s=times.expected_s, measured_s=times.measured_s, is_beyond_limit=is_beyond
         )
 
     def _has_lasted(self, part: Part, is_beyond: bool) -> bool:
@@ -295,7 +322,7 @@ class DriftWatch:
             # A drifted tier that has missed its last request may be slower than predicted, so none of its decisions is safe.
             fits &= tier not in self.beyond or self._has_answered.get(tier, True)
         if fits.any():
-            return self._model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())]
+            return self.cost_model.decisions[int(np.where(fits, predicted.cost[:, 0], np.inf).argmin())]
         return None
 
     def _may_risk(self, tier: Tier) -> bool:

@@ -1,7 +1,7 @@
 """Work arrays that are reused between calls, one set for each number of states.
 
 The predictor and the feature encoder work on a batch of N observations, called states.  They run for each request, so they avoid
-allocating arrays.  `BySize` keeps their arrays for each N.  `Operand` keeps an input of their arithmetic in its broadcast shape.
+allocating arrays.  `BySize` keeps their arrays for each N.
 """
 
 from __future__ import annotations
@@ -32,16 +32,7 @@ class BySize(dict[int, T]):
         return buffers
 
 
-class Operand:
+def broadcast_constant(values: npt.ArrayLike, shape: tuple[int, ...]) -> npt.NDArray[Any]:
     """Values broadcast to a shape: as a copy if that is small, which halves numpy's overhead, else as a view."""
-
-    def __init__(self, values: npt.NDArray[Any] | np.floating[Any], shape: tuple[int, ...]) -> None:
-        self._view = np.broadcast_to(values, shape)
-        self._copy = self._view.copy() if self._view.size <= SMALL else None
-
-    def refresh(self) -> npt.NDArray[Any]:
-        """The operand with the present values."""
-        if self._copy is None:
-            return self._view
-        np.copyto(self._copy, self._view)
-        return self._copy
+    view = np.broadcast_to(values, shape)
+    return view.copy() if view.size <= SMALL else view

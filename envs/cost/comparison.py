@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import OutcomeQuantities, price
-from drlctl.envs.observation_batch import RawState
+from drlctl.envs.observation_batch import MAX_SCALE, RawState
 from drlctl.runtime.messages import TIERS, Decision, Ended, Observation, Outcome, Part
 
 MAX_PREDICTORS = 256
@@ -66,7 +66,7 @@ class RequestComparer:
 
     def _compare_times(self, observation: Observation, ended: Ended) -> dict[Part, Times]:
         predictor = self._get_predictor(ended.decision)
-        if predictor is None or not ended.is_comparable or ended.status not in ("ok", "deadline"):
+        if predictor is None or not ended.is_comparable or ended.status not in ("ok", "late", "deadline"):
             return {}
         model = predictor.cost_model
         path = _find_exit_path(model, ended)
@@ -79,7 +79,8 @@ class RequestComparer:
         expected = [getattr(model, f"{tier}_s")[path] + more_bytes * float(model.per_file_byte[f"{tier}_s"][path]) for tier in TIERS]
         if observation.tensor_bytes:  # the input came as tensors, so no tier has decoded a file
             expected = [tier_s - float(model.decoding_s[f"{tier}_s"][path]) for tier, tier_s in zip(TIERS, expected, strict=True)]
-        expected = [tier_s * node.time_factor for tier_s, node in zip(expected, observation.nodes, strict=True)]
+        scale = min(observation.input_scale, MAX_SCALE)
+        expected = [tier_s * node.time_factor * scale for tier_s, node in zip(expected, observation.nodes, strict=True)]
         # `whole` is the latency since the arrival.  The prediction starts at the observation, so add the time before that.
         whole = Times(latency_s + max(0.0, ended.deadline_s - observation.deadline_s), ended.latency_s)
         measured = list(ended.busy_s)

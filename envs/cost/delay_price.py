@@ -34,7 +34,7 @@ OF_FULL_DEVICE = 0.3
 OF_SAVING = 0.45
 """Highest price of the device's time, as a share of the cost that its best decision saves in that time against a miss."""
 SHORTEST_S = 1e-3
-_BACKLOGS = [INPUT[name] for name in ("device_backlog_s", "uplink_queue", "edge_left")]
+_BACKLOGS = np.array([INPUT[name] for name in ("device_backlog_s", "uplink_queue", "edge_left")])
 """The rows of `Inputs` with the backlogs of device, uplink and edge, in seconds."""
 
 
@@ -72,15 +72,15 @@ class DelayPrice:
         `factors` [3, N] or [3, 1] multiply the three prices.  `goal_price` is added to the weight of a miss.
         """
         per_miss = self._objective.miss + self._objective.error + goal_price
-        deadline_s = np.maximum(state["deadline_s"], SHORTEST_S)
-        backlogs_s = state.rows[_BACKLOGS]
-        num_arriving = np.minimum(backlogs_s / state["mean_gap_s"], MOST_ARRIVALS)
+        deadline_s = np.maximum(state.deadline_s, SHORTEST_S)
+        backlogs_s = state.rows.take(_BACKLOGS, axis=0)
+        num_arriving = np.minimum(backlogs_s / state.mean_gap_s, MOST_ARRIVALS)
         per_s = factors * price_delay(self._objective, per_miss, deadline_s, num_arriving)
         # [D, N] the device's backlog with this request's work, as a share of the deadline.  "device_time" is the device's time factor.
-        fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state["device_time"])) / deadline_s, 1.0)
+        fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state.device_time)) / deadline_s, 1.0)
         of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
         if len(self._local_s):  # the upper limit, which exists only if some decision stays on the device
-            saved_per_s = ((self._saved + goal_price) / self._local_s).max(axis=0)
+            saved_per_s = np.maximum.reduce((self._saved + goal_price) / self._local_s)
             np.minimum(of_device, self._device_s * (OF_SAVING * saved_per_s), out=of_device)
         prices: FloatArray = of_device + imposed_s[1] * per_s[1] + imposed_s[2] * per_s[2]
         return prices

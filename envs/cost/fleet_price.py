@@ -79,8 +79,10 @@ class FleetPrice:
         # The rows are edge, wan and cloud.  The wan's demands are bytes, so its row is divided by the rate.
         jobs *= factors[:3]
         jobs[1] /= np.maximum(raw.wan_rate_bytes_per_s, MIN_RATE_BYTES_PER_S)
-        if (machines := compute_machine_factors(self._cost_model, raw)) is not None:
-            jobs[0] *= machines[2]  # an edge that is slower or has fewer cores than the usual one is occupied for longer
+        if raw.machines is not None:  # an edge that is slower or has fewer cores than the usual one is occupied for longer
+            jobs[0] *= compute_machine_factors(self._cost_model, raw.machines)[2]
+        if raw.input_scale is not None:
+            jobs *= raw.input_scale
         lost_s: FloatArray = self._demands @ jobs.astype(self._demands.dtype)
         return lost_s
 

@@ -23,10 +23,11 @@ from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 INPUTS = {
     "one": "1",
-    "edge_time": "the time factor of the route's edge",
-    "device_time": "the time factor of the device",
     "squared_edge": "arrival_rate_per_s * the edge's load factor^2; see `compute_machine_factors`",
     "squared_device": "the same for the device",
+    "cloud_time": "the time factor of the cloud, 1",
+    "edge_time": "the time factor of the route's edge",
+    "device_time": "the time factor of the device",
     "cloud_busy": "1 if the cloud has a backlog, else 0",
     "edge_busy": "the same for the edge, times its time factor",
     "device_busy": "the same for the device",
@@ -47,7 +48,9 @@ INPUTS = {
     "log_mean_gap": "ln(seconds)",
     "log_recent_gap": "ln(seconds)",
 }
-"""Rows of `Inputs` and their meanings.  The order matters, because `Inputs.fill` computes adjacent rows in one operation."""
+"""Rows of `Inputs` and their meanings.  The order matters, because `Inputs.fill` computes adjacent rows in one operation.
+
+The rows that multiply a request's own compute time or bytes also include its `input_scale`."""
 INPUT = {name: index for index, name in enumerate(INPUTS)}
 
 COLUMNS = tuple(INPUTS)[: INPUT["wan_delay_s"] + 1]
@@ -88,7 +91,10 @@ def _build_limits() -> tuple[FloatArray, FloatArray]:
 
 
 class Inputs:
-    """The rows INPUTS for N states, in buffers that `fill` overwrites."""
+    """The rows INPUTS for N states, in buffers that `fill` overwrites.
+
+    `fill` also sets the most used rows as attributes.  With N = 1 these are scalars, on which numpy is several times faster.
+    """
 
     def __init__(self, num: int, dtype: npt.DTypeLike) -> None:
         self.rows: FloatArray = np.ones((len(INPUTS), num), dtype)
@@ -99,10 +105,12 @@ class Inputs:
         self._high = np.repeat(high, num, axis=1)
         self._scratch = np.empty(num, dtype)
         # The arrays below are views of `rows`.  They are made once, because `fill` runs for every decision.
-        self._times = self._slice_rows("edge_time", "device_time")
+        self._values = self.rows[:, 0] if num == 1 else self.rows
+        self._times = self._slice_rows("cloud_time", "device_time")
+        self._scaled = self._slice_rows("squared_edge", "arrivals_pace")
         self._squared = self._slice_rows("squared_edge", "squared_device")
-        self.has_machines = False
-        """Whether the states of the last `fill` describe machines that differ from the cost model's."""
+        self.has_factors = False
+        """Whether the states of the last `fill` have machines or input sizes that differ from the cost model's."""
         self._raw = self._slice_rows(RAW_FIELDS[0], RAW_FIELDS[-1])
         self._backlogs = self._slice_rows("cloud_backlog_s", "edge_backlog_s")
         self._busy = self._slice_rows("cloud_busy", "device_busy")
@@ -125,12 +133,12 @@ class Inputs:
         self._means = self._slice_rows("mean_uplink_rate_bytes_per_s", "recent_gap_s")
         self._log_means = self._slice_rows("mean_uplink_log_rate", "log_recent_gap")
 
-    def fill(self, matrix: FloatArray, factors: FloatArray | None = None) -> None:
-        """Compute the rows from N raw states, `RawState.matrix` [fields, N]. `factors`: the result of `compute_machine_factors`."""
-        np.minimum(matrix, self._high, out=self._raw)
+    def fill(self, raw: RawState, cost_model: CostModel) -> None:
+        """Compute the rows from N raw states."""
+        np.minimum(raw.matrix, self._high, out=self._raw)
         np.maximum(self._raw, self._low, out=self._raw)
         # `cloud_left` and `edge_left` are copies of the backlogs, which lie next to the device's backlog.
-        np.copyto(self._left, self._backlogs)
+        self._left[...] = self._backlogs
         np.sign(self._three_backlogs, out=self._busy)
         np.reciprocal(self._rates, out=self._paces)
         np.multiply(self._outstanding, self._wan_then_uplink_pace, out=self._queues)
@@ -140,16 +148,28 @@ class Inputs:
         np.multiply(self._queue_then_pace, self._scratch, out=self._arrivals_queue_then_pace)
         np.log(self._rates, out=self._log_rates)
         np.log(self._means, out=self._log_means)
-        np.copyto(self._squared, self._arrivals)
-        if factors is not None:
+        self._squared[...] = self._arrivals
+        if self.has_factors:  # the last call has left its time factors here
+            self._times[:] = 1.0
+        self.has_factors = raw.machines is not None or raw.input_scale is not None
+        if raw.machines is not None:
             # Each of these pairs of rows is (edge, device).  `factors` has their time factors, and then their load factors.
-            self._times[:] = factors[:2]
-            self._busy[1:] *= self._times
+            factors = compute_machine_factors(cost_model, raw.machines)
+            self._times[1:] = factors[:2]
+            self._busy *= self._times
             self._arrivals_edge_then_device *= factors[2:]
             self._squared *= factors[2:] ** 2
-        elif self.has_machines:  # the last call has left its time factors here
-            self._times[:] = 1.0
-        self.has_machines = factors is not None
+        if raw.input_scale is not None:
+            # The last two are also part of `_scaled`, because they multiply the square of a time or a size.
+            for rows in (self._scaled, self._paces, self._squared, self["arrivals_pace"]):
+                np.multiply(rows, raw.input_scale, out=rows)
+        self.deadline_s = self._values[INPUT["deadline_s"]]
+        self.device_time = self._values[INPUT["device_time"]]
+        self.mean_gap_s = self._values[INPUT["mean_gap_s"]]
+        self.mean_neighbours_load = self._values[INPUT["mean_neighbours_load"]]
+        self.uplink_overdue_s = self._values[INPUT["uplink_overdue_s"]]
+        self.uplink_queue = self._values[INPUT["uplink_queue"]]
+        self.uplink_spread = self._values[INPUT["uplink_spread"]]
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row of that name, [N]."""
@@ -160,16 +180,14 @@ class Inputs:
         return self.rows[INPUT[first] : INPUT[last] + 1]
 
 
-def compute_machine_factors(cost_model: CostModel, raw: RawState) -> FloatArray | None:
-    """[4, N]: the time factors of edge and device, then their load factors; None for the machines of the cost model.
+def compute_machine_factors(cost_model: CostModel, machines: FloatArray) -> FloatArray:
+    """[4, N]: the time factors of edge and device, then their load factors, from `RawState.machines`.
 
     A request adds its load factor times as much to a node's backlog as the cost model says.
     """
-    if raw.machines is None:
-        return None
-    times = np.clip(raw.machines[:2], 1 / MAX_COUNT, MAX_COUNT)
+    times = np.clip(machines[:2], 1 / MAX_COUNT, MAX_COUNT)
     usual = np.array([[cost_model.cores("edge").number], [cost_model.cores("device").number]])
-    cores = raw.machines[2:]  # of edge and device; 0 stands for the usual number
+    cores = machines[2:]  # of edge and device; 0 stands for the usual number
     return np.concatenate([times, times * usual / np.where(cores > 0, cores, usual)])
 
 
@@ -242,7 +260,7 @@ def _compute_occupied_s(model: CostModel, column: _Columns) -> tuple[FloatArray,
 
 def _compute_time_factor(model: CostModel, tier: Tier, row: _Columns) -> FloatArray:
     """The ratio of a tier's compute time to the cost model's.  It accounts for another machine, and for one thread under backlog."""
-    return row["one" if tier == "cloud" else f"{tier}_time"] + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]
+    return row[f"{tier}_time"] + (model.cores(tier).speedup - 1) * row[f"{tier}_busy"]
 
 
 def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: float) -> dict[str, FloatArray]:

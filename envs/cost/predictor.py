@@ -34,6 +34,7 @@ nothing if heartbeats keep the radio awake anyway.
 
 The cost model of a network for pictures describes a file of mean size.  `_FileEffects` corrects that for each request's size.
 Such a network may also get tensors.  They are not decoded, and are so much larger that their correction needs the square of the size.
+All compute times and payload sizes are proportional to a request's `input_scale`.
 
 `compute_queue_cost` adds what a decision costs other requests, and `find_sensible` removes decisions that no policy should take.
 
@@ -49,7 +50,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.buffers import BySize, Operand
+from drlctl.envs.cost.buffers import BySize
 from drlctl.envs.cost.delay_price import DelayPrice, price_delay
 from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, compute_margin, estimate_crowd
 from drlctl.envs.cost.latency import (
@@ -59,14 +60,13 @@ from drlctl.envs.cost.latency import (
     build_file_terms,
     build_linear_terms,
     build_tensor_terms,
-    compute_machine_factors,
     compute_returns_s,
     find_uses,
 )
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.risk import estimate_miss
 from drlctl.envs.objective import is_linear, price, price_miss
-from drlctl.envs.observation_batch import FloatArray, RawState
+from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 from drlctl.runtime.energy.model import estimate_request_joules
 from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.messages import Decision, Observation
@@ -158,7 +158,9 @@ class Timeline:
         self.charges_by_decision = self.charges.transpose(1, 0, 2)
         self.cost_by_decision = self.cost[:, None]
         self.imposed_s = self.rows[_AT["device_imposed"] : _AT["edge_imposed"] + 1]
-        self.deadlines = Operand(self.inputs["deadline_s"], self.latency_s.shape)
+        self.uplink_s = self["uplink_s"]
+        self.wan_s = self["wan_s"]
+        self.input_scale: FloatArray | None = None
         self.more_bytes: FloatArray | None = None
         """[N]: bytes by which each picture is larger than the mean file; None if the network takes no pictures, or no size is known."""
         self.size_powers: FloatArray | None = None
@@ -217,6 +219,7 @@ class Predictor:
         device_s = np.array([cost_model.device_s, cost_model.per_file_byte["device_s"]], dtype)
         self._computing_joules = cost_model.compute_power.compute_above_idle_joules(1.0) * device_s[:, :, None]
         """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for each further byte."""
+        self._joules_per_byte = estimate_request_joules(cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0)
         self._late_change: FloatArray | None = None
         """[V, 1]: change of the error if a cascade is late."""
         if cost_model.is_unsure.any():
@@ -243,13 +246,16 @@ class Predictor:
     def run_exit_paths(self, raw: RawState) -> Timeline:
         """Predict every exit path in N states.  Returns this instance's buffers, [., V, N]."""
         timeline = self._exit_paths[raw.matrix.shape[1]]
-        had_machines = timeline.inputs.has_machines
-        timeline.inputs.fill(raw.matrix, compute_machine_factors(self.cost_model, raw))
+        had_factors = timeline.inputs.has_factors
+        timeline.inputs.fill(raw, self.cost_model)
+        timeline.input_scale = raw.input_scale
         timeline.contended = raw if raw.contention is not None else None
         # 1. The linear terms, corrected for the size of each picture.
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
-        timeline.more_bytes = self._files.count_more_bytes(raw) if self._files is not None else None
-        if self._files is not None and timeline.more_bytes is not None:
+        timeline.more_bytes = None
+        if self._files is not None and (input_bytes := raw.input_bytes) is not None:
+            unscaled_bytes = input_bytes if raw.input_scale is None else input_bytes / raw.input_scale
+            timeline.more_bytes = np.subtract(unscaled_bytes, self._files.mean_bytes, dtype=self._dtype)
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
             timeline.size_powers = _compute_powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
             if timeline.size_powers is not None:
@@ -257,34 +263,34 @@ class Predictor:
         # 2. The total wait, the latency, and the probability of a miss.
         np.maximum.reduce(timeline.late_s, axis=0, out=timeline.wait_s)
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
-        deadlines = timeline.deadlines.refresh()
+        deadlines = timeline.inputs.deadline_s
         timeline.miss[:] = estimate_miss(
-            timeline.inputs, self._sends, self._on_edge, timeline.latency_s, timeline.wait_s, timeline["uplink_s"]
+            timeline.inputs, self._sends, self._on_edge, timeline.latency_s, timeline.wait_s, timeline.uplink_s
         )
         if self._late_change is not None:
             # A late cascade is no miss if the device has the answer of its first model in time.
-            own_s = self._unsure_after_s * timeline.inputs["device_time"] + self.cost_model.overheads.base_s
+            own_s = self._unsure_after_s * timeline.inputs.device_time + self.cost_model.overheads.base_s
             saved = timeline.miss * (timeline["device_late"] + own_s <= deadlines)
             timeline.miss -= saved
             np.multiply(saved, self._late_change, out=timeline.error_change)
         # 3. The other rows of CHARGES.
         np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
-        np.copyto(timeline.sending, timeline["uplink_s"])
+        timeline.sending[...] = timeline.uplink_s
         if self._radio is not None:
             until_answer_s = np.maximum(timeline.charged - timeline.sending, 0.0)
             idle_s = np.minimum(timeline.inputs["radio_idle_s"], timeline.inputs["recent_gap_s"])
             # The radio is idle twice: before the request, and until its answer.  Item 1 of a wake cost is its energy.
             joules = compute_wake_cost(self._radio, idle_s)[1] + compute_wake_cost(self._radio, until_answer_s)[1]
             np.multiply(self.uses["uplink"], joules, out=timeline.extra_joules)
-        elif had_machines:
+        elif had_factors:
             timeline.extra_joules[:] = 0.0  # the buffer still has the joules of the last call
-        if timeline.inputs.has_machines:  # the device may be faster or slower than the cost model's, by the factor `device_time`
+        if timeline.inputs.has_factors:  # the device may be faster or slower than the cost model's, by the factor `device_time`
             joules, per_byte = self._computing_joules
             if timeline.more_bytes is not None:
                 joules = joules + per_byte * timeline.more_bytes
-            timeline.extra_joules += joules * (timeline.inputs["device_time"] - 1)
+            timeline.extra_joules += joules * (timeline.inputs.device_time - 1)
         # 4. The cost.  A linear price needs only one more matrix product.
-        if self._charge_prices is not None and (self._files is None or raw.tensor_bytes is None):
+        if self._charge_prices is not None and raw.input_scale is None and (self._files is None or raw.tensor_bytes is None):
             np.matmul(self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision)
             if self._files is not None and timeline.more_bytes is not None:
                 timeline.cost += self._files.price[:, None] * timeline.more_bytes
@@ -331,27 +337,32 @@ class Predictor:
         crowd = estimate_crowd(raw, self.cost_model.deadline_s).astype(self._dtype)
         objective = self.cost_model.objective
         per_miss = objective.miss + objective.error + goal_price
-        cost = timeline.cost + price_delay(objective, per_miss, state["deadline_s"]) * self._fleet.estimate_lost_s(raw, of_fleet)
+        cost = timeline.cost + price_delay(objective, per_miss, state.deadline_s) * self._fleet.estimate_lost_s(raw, of_fleet)
         margin = compute_margin(raw.contention, crowd, of_fleet)
-        cost += per_miss * self._fleet.estimate_risk(timeline.latency_s, timeline.miss, state["deadline_s"], margin)
+        cost += per_miss * self._fleet.estimate_risk(timeline.latency_s, timeline.miss, state.deadline_s, margin)
         return cost, cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues * (1 + self._crowd_factors * crowd), goal_price)
 
     def compute_quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""
-        quantities = ExpectedQuantities(*np.matmul(self._quantities, timeline.charges_by_decision).transpose(1, 0, 2))
-        if self._files is None or timeline.more_bytes is None:
-            return quantities
-        changes = zip(quantities, self._files.quantities, strict=True)
-        quantities = ExpectedQuantities(*(mean + change[:, None] * timeline.more_bytes for mean, change in changes))
-        if timeline.size_powers is None:
-            return quantities
-        # Tensors are not decoded, so that energy is taken back: [V, 2] @ [2, N].
-        return quantities._replace(energy_joules=quantities.energy_joules - self._files.decoding_joules @ timeline.size_powers[:2])
+        quantities = np.matmul(self._quantities, timeline.charges_by_decision).transpose(1, 0, 2)
+        expected = ExpectedQuantities(*quantities)  # views
+        scale = timeline.input_scale
+        if self._files is not None and timeline.more_bytes is not None:
+            quantities += self._files.quantities * timeline.more_bytes
+            if timeline.size_powers is not None:  # tensors are not decoded, so that energy is taken back: [V, 2] @ [2, N]
+                expected.energy_joules[:] -= self._files.decoding_joules @ timeline.size_powers[:2] * (1.0 if scale is None else scale)
+        if scale is not None:
+            # The modelled energy of computing and of the sending time has the scale already.
+            unscaled_joules = expected.energy_joules if self.cost_model.joules else self._joules_per_byte * expected.uplink_bytes
+            expected.energy_joules[:] += unscaled_joules * (scale - 1)
+            expected.uplink_bytes[:] *= scale
+            expected.wan_bytes[:] *= scale
+        return expected
 
     def find_allowed(self, raw: RawState) -> BoolArray:
         """bool [N, D]: whether the tiers that the decision needs are reachable, and what it sends is within the request's limit."""
-        edge = raw.edge_reachable > 0
-        cloud = raw.cloud_reachable > 0
+        edge = raw.matrix[ROW["edge_reachable"]] > 0
+        cloud = raw.matrix[ROW["cloud_reachable"]] > 0
         allowed: BoolArray = ((edge | self._without_uplink) & (cloud | self._without_wan)).T
         if raw.max_similarity is None:
             return allowed
@@ -363,14 +374,14 @@ class Predictor:
         A detour computes a part or encodes on the device, although sending the plain input is faster and costs no more in other respects.
         """
         allowed = self.find_allowed(raw).T
-        time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline["uplink_s"] + timeline["wan_s"])
+        time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline.uplink_s + timeline.wan_s)
         per_miss = self._miss_prices + timeline.goal_prices[0]
         # `rest` is the cost without latency and misses.  `_plain` maps a decision to the one that sends the plain input instead.
         rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - per_miss * timeline.miss
-        is_detour = (time_s > time_s[self._plain]) & (rest + ROUNDING * timeline.cost >= rest[self._plain])
-        sensible = allowed & ~(is_detour & allowed[self._plain])
+        is_detour = (time_s > time_s.take(self._plain, axis=0)) & (rest + ROUNDING * timeline.cost >= rest.take(self._plain, axis=0))
+        sensible = allowed & ~(is_detour & allowed.take(self._plain, axis=0))
         cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
-        sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(raw))] + HOPELESS
+        sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
         return sensible
 
     def predict(self, raw: RawState) -> Prediction:
@@ -413,7 +424,7 @@ class Predictor:
             "wan_s": parts_s[3] + wan_back_s,
             "cloud_s": parts_s[4],
             "wait_s": timeline.wait_s,
-            "sending_s": timeline["uplink_s"],
+            "sending_s": timeline.uplink_s,
             "imposed_s": timeline.imposed_s.sum(axis=0),
         }
 
@@ -423,7 +434,7 @@ class _FileEffects:
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
         assert cost_model.files is not None
-        self._mean_bytes = cost_model.files.mean_bytes
+        self.mean_bytes = cost_model.files.mean_bytes
         change = cost_model.per_file_byte
         nothing = np.zeros(cost_model.num_exit_paths)
         self.linear: FloatArray = build_file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)
@@ -435,22 +446,16 @@ class _FileEffects:
         self._dtype = dtype
         joules: Any = estimate_request_joules(*device, change["device_s"], change["uplink_bytes"], nothing, nothing)
         effects = {"energy_joules": joules, "uplink_bytes": change["uplink_bytes"], "wan_bytes": change["wan_bytes"]}
-        self.quantities = ExpectedQuantities(**dict.fromkeys(ExpectedQuantities._fields, nothing) | effects)
-        """The change of each quantity per byte, [V].  The latency and the sending time are in the linear terms."""
-        self.price: FloatArray = price(cost_model.objective, self.quantities).astype(dtype)
+        per_byte = ExpectedQuantities(**dict.fromkeys(ExpectedQuantities._fields, nothing) | effects)
+        self.quantities = np.array(per_byte, dtype)[:, :, None]
+        """The change of each quantity per byte, [QUANTITIES, V, 1].  The latency and the sending time are in the linear terms."""
+        self.price: FloatArray = price(cost_model.objective, per_byte).astype(dtype)
         """[V] the change of the price per byte.  Valid only if the price is linear in the quantities."""
 
     @cached_property
     def tensor_terms(self) -> FloatArray:
         """`build_tensor_terms` as [3, LINEAR * V, COLUMNS]."""
         return build_tensor_terms(self._cost_model).reshape(3, -1, len(COLUMNS)).astype(self._dtype)
-
-    def count_more_bytes(self, raw: RawState) -> FloatArray | None:
-        """[N] the bytes by which each picture is larger than the mean file; None if the states have no picture sizes."""
-        input_bytes = raw.input_bytes
-        if input_bytes is None:
-            return None
-        return np.subtract(input_bytes, self._mean_bytes, dtype=self._dtype)
 
 
 def _find_plain(cost_model: CostModel, decision: Decision) -> int:

@@ -23,14 +23,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.buffers import BySize, Operand
+from drlctl.envs.cost.buffers import BySize, broadcast_constant
 from drlctl.envs.cost.latency import INPUTS
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
 from drlctl.envs.observation_batch import NUM_OTHERS, FloatArray, RawState
-from drlctl.runtime.messages import Observation
+from drlctl.runtime.messages import TIERS, Observation
 
 if TYPE_CHECKING:
     from gymnasium import spaces
@@ -110,7 +110,7 @@ CANDIDATE_FIELDS = (
 PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
 """Index of the queue price above the best candidate's (agents/heuristics/queue_price.py).  Minus this feature is the untrained logit."""
 
-_COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in ("device", "edge")}
+_COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in TIERS}
 _LOADING_INDEX = [[field.name for field in CANDIDATE_FIELDS].index(name) for name in ("device_s", "uplink_s")]
 """The fields from which the two loads, the last candidate fields, are computed."""
 
@@ -223,11 +223,11 @@ class _Limits:
         num_times = _TIMES.stop - _TIMES.start
         # [3, 1, 1]: cost, prior cost and slack.  Times and slack are clipped in seconds, before the candidate matrix scales them.
         most = np.array([BOUND, BOUND, longest_s / SLACK_ZOOM], np.float32)[:, None, None]
-        self.times = Operand(longest_s, (num_times, *shape)).refresh()
-        self.costs_and_slack = Operand(most, (3, *shape)).refresh()
-        self.least_slack = Operand(-most[2], shape).refresh()
-        self.state = Operand(np.float32(BOUND), (num, len(STATE_FIELDS))).refresh()
-        self.least_state = Operand(np.float32(-BOUND), (num, len(STATE_FIELDS))).refresh()
+        self.times = broadcast_constant(longest_s, (num_times, *shape))
+        self.costs_and_slack = broadcast_constant(most, (3, *shape))
+        self.least_slack = broadcast_constant(-most[2], shape)
+        self.state = broadcast_constant(np.float32(BOUND), (num, len(STATE_FIELDS)))
+        self.least_state = broadcast_constant(np.float32(-BOUND), (num, len(STATE_FIELDS)))
 
 
 class Encoder:
@@ -269,39 +269,30 @@ class Encoder:
 
     def encode(self, raw: RawState) -> Features:
         """Features of N observations."""
-        features = self._encode_requests(raw)
-        if self._job is None:
-            return features
-        more, taus, tau_mask = self._job.encode(raw)
-        return features._replace(state=np.concatenate((features.state, more), axis=1), taus=taus, tau_mask=tau_mask)
-
-    def _encode_requests(self, raw: RawState) -> Features:
-        """Features without those of a training job."""
         num = raw.matrix.shape[1]
-        num_candidates = self.cost_model.num_decisions
-        features = Features(
-            np.empty((num, len(STATE_FIELDS)), np.float32),
-            np.empty((num, num_candidates, len(CANDIDATE_FIELDS)), np.float32),
-            np.empty((num, num_candidates), np.bool_),
-        )
+        num_candidates = len(self.cost_model.decisions)
+        state = np.empty((num, len(STATE_FIELDS)), np.float32)
+        candidates = np.empty((num, num_candidates, len(CANDIDATE_FIELDS)), np.float32)
+        mask = np.empty((num, num_candidates), np.bool_)
         if num <= self._block:
-            self._encode(raw, features)
-            return features
-        for start in range(0, num, self._block):
-            block = slice(start, start + self._block)
-            part = Features(features.state[block], features.candidates[block], features.mask[block])
-            self._encode(raw.part(block), part)
-        return features
+            self._encode(raw, state, candidates, mask)
+        else:
+            for start in range(0, num, self._block):
+                block = slice(start, start + self._block)
+                self._encode(raw.part(block), state[block], candidates[block], mask[block])
+        if self._job is None:
+            return Features(state, candidates, mask)
+        more, taus, tau_mask = self._job.encode(raw)
+        return Features(np.concatenate((state, more), axis=1), candidates, mask, taus, tau_mask)
 
     def encode_one(self, observation: Observation) -> Features:
         """Features of one observation: arrays with N = 1."""
         return self.encode(RawState.from_observation(observation))
 
-    def _encode(self, raw: RawState, features: Features) -> None:
-        """Fill `features`."""
+    def _encode(self, raw: RawState, state: Float32Array, candidates: Float32Array, mask: BoolArray) -> None:
+        """Fill the three arrays."""
         timeline = self._predictor.run(raw)
         limits = self._limits[raw.matrix.shape[1]]
-        state, candidates, mask = features[:3]
         np.matmul(timeline.inputs.rows.T, self._state_matrix, out=state)
         np.minimum(state, limits.state, out=state)
         np.maximum(state, limits.least_state, out=state)
@@ -309,17 +300,19 @@ class Encoder:
         if raw.contention is not None:
             state[:, _OTHERS] = np.log1p(np.minimum(raw.contention[NUM_OTHERS], MAX_OTHERS)) / 2
         sensible = self._predictor.find_sensible(raw, timeline)
-        np.copyto(mask, sensible.T)
-        np.copyto(timeline.cost, _MASKED_COST, where=~sensible)
+        mask[...] = sensible.T
+        timeline.cost[~sensible] = _MASKED_COST
         self._complete(timeline, limits)
         # One product for each candidate: [K, N, BASIS] @ [K, BASIS, F] gives [K, N, F].
         np.matmul(timeline.rows[_FIRST:].transpose(1, 2, 0), self._candidate_matrix, out=candidates.transpose(1, 0, 2))
-        if timeline.inputs.has_machines:  # device or edge may be faster or slower than the usual machine
+        if timeline.inputs.has_factors:  # the machines or the input's size differ from the cost model's
             for tier, column in _COMPUTING_INDEX.items():
                 np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
         # A load is a time in units of T, multiplied by the number of requests that arrive within T.
-        num_arrivals = self.cost_model.deadline_s / timeline.inputs["mean_gap_s"]
-        np.minimum(candidates[:, :, _LOADING_INDEX] * num_arrivals[:, None, None], BOUND, out=candidates[:, :, -2:])
+        num_arrivals = self.cost_model.deadline_s / timeline.inputs.mean_gap_s
+        fields = candidates.T
+        for load, source in enumerate(_LOADING_INDEX, start=-2):
+            np.minimum(fields[source] * num_arrivals, BOUND, out=fields[load])
 
     def _encode_prices(self, goal_prices: FloatArray) -> FloatArray:
         """The state fields `latency_price` to `joule_price`, [N, 4].  `goal_prices` [3, N] are those of a miss, a byte and a joule."""
@@ -341,7 +334,7 @@ class Encoder:
         least = np.minimum.reduce(with_queues, axis=0)
         np.multiply(own, COST_ZOOM / per_miss, out=cost)
         np.multiply(with_queues - least, USUAL_COST / (least + LEAST_RISK * per_miss), out=prior_cost)
-        np.subtract(timeline.deadlines.refresh(), timeline.latency_s, out=slack)
+        np.subtract(timeline.inputs.deadline_s, timeline.latency_s, out=slack)
         np.minimum(costs_and_slack, limits.costs_and_slack, out=costs_and_slack)
         np.maximum(slack, limits.least_slack, out=slack)
         np.minimum(times, limits.times, out=times)

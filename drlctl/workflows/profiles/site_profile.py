@@ -15,10 +15,11 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.controller.recorder import Recorded
-from drlctl.envs.cost.speeds import fit_profile_to_speeds
+from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
 from drlctl.policy.generalist import restrict_to_profile
+from drlctl.runtime.inference.speed import slow_down
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
@@ -39,6 +40,7 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
             memory_bytes[tier] = max(0, median_low(request.memory_bytes.get(tier, 0) for request in reached))
     profile = fit_profile_to_speeds(_fit_inputs(reference, requests), {"cloud": speeds["edge"], **speeds})
     profile = fit_speeds_and_links(profile, restrict_to_profile(description, profile), [(one.observation, one.ended) for one in requests])
+    profile = _fit_input_scale(profile, median(one.observation.input_scale for one in requests))
     return replace(
         _fit_overheads(profile, description, requests),
         scenario=description.name,
@@ -64,6 +66,15 @@ def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
     answers = profile.variants[profile.full_variant].correct
     num_bytes = {split: tuple(rng.choice(sizes, len(exits[-1])).tolist()) for split, exits in answers.items()}
     return replace(profile, files=replace(files, num_bytes=num_bytes))
+
+
+def _fit_input_scale(profile: Profile, scale: float) -> Profile:
+    """Simulated inputs have the typical size, so slower machines stand in for larger inputs.  A device refits a policy to its speeds."""
+    if scale == 1 or profile.speeds is None:
+        return profile
+    speeds = zip(TIERS, profile.speeds, strict=True)
+    slowed = {tier: TierSpeed(slow_down(speed, scale), profile.machines[tier].cores.number) for tier, speed in speeds}
+    return fit_profile_to_speeds(profile, slowed)
 
 
 def _fit_overheads(profile: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:

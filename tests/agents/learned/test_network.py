@@ -43,7 +43,7 @@ def test_numpy_and_torch_agree_on_every_score(activation: str) -> None:
     features = _features(np.random.default_rng(1), 2000)
     with torch.no_grad():
         expected = scorer({name: torch.as_tensor(array) for name, array in features.items()}).numpy()
-    batch = network.compute_logits_batch(features["state"], features["candidates"], features["mask"])
+    batch = network.compute_logits(features["state"], features["candidates"], features["mask"])
     np.testing.assert_allclose(batch, expected, rtol=1e-4, atol=1e-4)
     singles = np.stack([network.compute_logits(*row).copy() for row in zip(*features.values(), strict=True)])
     np.testing.assert_allclose(singles, expected, rtol=1e-4, atol=1e-4)
@@ -54,7 +54,7 @@ def test_masked_candidates_are_never_best() -> None:
     scorer = _scorer("tanh")
     network = ScoringNetwork(scorer.shape, scorer.arrays())
     features = _features(np.random.default_rng(2), 500)
-    logits = network.compute_logits_batch(features["state"], features["candidates"], features["mask"])
+    logits = network.compute_logits(features["state"], features["candidates"], features["mask"])
     assert (logits[features["mask"] == 0] == np.float32(MASKED_LOGIT)).all()
     assert (features["mask"][np.arange(500), logits.argmax(axis=1)] == 1).all()
 
@@ -66,7 +66,7 @@ def test_an_untrained_scorer_ranks_by_prior_cost() -> None:
     features = _features(np.random.default_rng(3), 100)
     features["mask"][:] = 1
     features["candidates"] **= 2
-    logits = ScoringNetwork(shape, scorer.arrays()).compute_logits_batch(features["state"], features["candidates"], features["mask"])
+    logits = ScoringNetwork(shape, scorer.arrays()).compute_logits(features["state"], features["candidates"], features["mask"])
     np.testing.assert_allclose(logits, -3.0 * np.sqrt(features["candidates"][:, :, 4]), rtol=1e-5)
 
 
@@ -99,8 +99,8 @@ def test_weights_are_copied() -> None:
     arrays = {name: array.copy() for name, array in scorer.arrays().items()}
     network = ScoringNetwork(scorer.shape, arrays)
     features = _features(np.random.default_rng(5), 10)
-    before = network.compute_logits_batch(features["state"], features["candidates"], features["mask"])
+    before = network.compute_logits(features["state"], features["candidates"], features["mask"])
     for array in arrays.values():
         array[...] = np.nan
-    after = network.compute_logits_batch(features["state"], features["candidates"], features["mask"])
+    after = network.compute_logits(features["state"], features["candidates"], features["mask"])
     np.testing.assert_array_equal(before, after)

@@ -55,6 +55,13 @@ def test_any_time_between_all_threads_and_one_is_as_expected(factor: float, rati
     assert measured_s / expected_s == pytest.approx(ratio)
 
 
+@pytest.mark.parametrize("status", ["ok", "late"])
+def test_a_large_input_is_expected_to_take_longer(status: str) -> None:
+    ended = replace(supervised()[1].run(0.25)[0], status=status)
+    times = RequestComparer(true_model()).compare_times(replace(make_observation(), input_scale=50.0), ended)
+    assert times["edge"].expected_s == pytest.approx(50 * ended.busy_s[1])
+
+
 def test_on_the_direct_route_the_cloud_is_compared_with_the_edge_that_the_policy_saw() -> None:
     model = true_model()
     index = next(index for index, each in enumerate(model.decisions) if each.cuts == (0, model.exit_ends[each.exit]))

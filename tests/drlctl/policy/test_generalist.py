@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
 from functools import cache
 
 import numpy as np
@@ -142,3 +144,32 @@ def test_the_page_explains_a_decision_with_the_speeds_that_the_device_had(own: f
     candidates = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies).candidates
     assert max(candidates, key=lambda one: one.preference or 0.0).is_chosen
     assert max(one.parts_s[0] for one in candidates) == pytest.approx(own * 0.031)
+
+
+def count_calls(function: Callable[..., object], *arguments: object) -> int:
+    events: list[str] = []
+    sys.setprofile(lambda frame, event, value: events.append(event))
+    try:
+        function(*arguments)
+    finally:
+        sys.setprofile(None)
+    return events.count("call")
+
+
+def test_decisions_and_reports_take_few_calls_and_drift_is_still_noticed() -> None:
+    policy = RunningPolicy(ModelPolicy(bundle()))
+    nodes = (NodeTelemetry(tier="device", speeds=speeds(20.0)), NodeTelemetry(tier="edge", speeds=speeds(1.0)))
+    observation = replace(make_observation(deadline_s=2.0), model=MANIFEST.model)
+    origins = (DecisionOrigin(observation=observation, reason="policy"),) * 4
+
+    def report(edge_s: float) -> DeviceReport:
+        outcome = Outcome(request_id=1, status="ok", decision=decision((0, 3)), exit=1, breakdown=Breakdown(compute_s=(0.0, edge_s, 0.0)))
+        return DeviceReport(name="a", emulated=False, nodes=nodes, links=(), ended=(summarise_outcome(1, outcome),) * 4, origins=origins)
+
+    policy.read(report(0.031), 0.0)
+    assert policy.decide(observation).reason == "policy"
+    assert count_calls(policy.fallback.follow, nodes) + count_calls(policy.decide, observation) <= 35
+    assert np.mean([count_calls(policy.read, report(0.031), at_s) for at_s in range(1, 31)]) <= 30
+    for at_s in range(31, 45):
+        policy.read(report(0.2), at_s)
+    assert policy.fallback.beyond == {"edge"}

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from drlctl.envs.cost.catalogue import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.objective import Objective, compute_cost_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Techniques
@@ -496,3 +497,27 @@ def test_the_parts_follow_the_size_of_the_picture_and_add_up_to_the_latency(size
     for name in ("device_s", "edge_s", "cloud_s"):
         change_s = model.per_file_byte[name] * (idle.file_bytes - model.files.mean_bytes) if idle.file_bytes else -model.decoding_s[name]
         assert getattr(parts, name) == pytest.approx(getattr(model, name) + change_s, abs=1e-9)
+
+
+@pytest.mark.parametrize("scale", [0.1, 3.0])
+def test_a_scaled_input_is_predicted_like_a_model_with_scaled_times_and_bytes(scale: float) -> None:
+    replace = msgspec.structs.replace
+    model = replace(MODEL, tier_cores=(Cores(4, 2.0),) * 3, objective=Objective(uplink_per_byte=1e-6, wan_per_byte=1e-6))
+    scaled = replace(model, **{name: tuple(scale * value for value in getattr(model, name)) for name in model.per_file_byte})
+    busy = make_observation(device__backlog_s=0.02, edge__backlog_s=0.05, cloud__backlog_s=0.1, uplink__outstanding_bytes=9000)
+    typical = replace(busy, contention=(1.0, 1.0, 1.0))
+    encoder = Encoder(model)
+    both = encoder.encode(RawState.from_observations([replace(typical, input_scale=scale), typical])).candidates
+    np.testing.assert_allclose(both[:1], Encoder(scaled).encode_one(typical).candidates, atol=1e-4)
+    np.testing.assert_allclose(both[:1], encoder.encode_one(replace(typical, input_scale=scale)).candidates, atol=1e-4)
+    np.testing.assert_allclose(both[1:], encoder.encode_one(typical).candidates, atol=1e-4)
+
+
+def test_the_known_bytes_of_a_scaled_image_are_not_scaled_again() -> None:
+    model = file_model(FILES)
+    one = make_observation(tensor_bytes=150_000)
+    four = msgspec.structs.replace(one, tensor_bytes=600_000, input_scale=4.0)
+    small, large = map(Predictor(model).predict_one, (one, four))
+    on_device = model.find(FILES.list_tier_decisions("fp32")[0])
+    assert large.sending_s == pytest.approx(4 * small.sending_s)
+    assert large.energy_joules[on_device] == pytest.approx(4 * small.energy_joules[on_device])

@@ -151,6 +151,14 @@ def test_a_kept_world_can_be_moved_and_both_simulators_have_its_outage_and_no_cl
 
 
 @pytest.mark.slow
+def test_the_simulated_machines_take_as_long_as_the_recorded_inputs_need(tmp_path: Path) -> None:
+    typical = requests_at(STEADY_S)
+    large = [replace(one, observation=replace(one.observation, input_scale=3.0)) for one in typical]
+    typical_s, large_s = (measure(tmp_path, requests).profile.machines["device"].full_model_s for requests in (typical, large))
+    assert large_s == pytest.approx(3 * typical_s)
+
+
+@pytest.mark.slow
 def test_the_simulated_edge_reports_the_load_that_it_was_given(tmp_path: Path) -> None:
     one_core = [replace(one, speeds={**one.speeds, "edge": TierSpeed(Speed())}) for one in requests_at(STEADY_S, tensor_bytes=1000)]
     scenario, profile = measure(tmp_path, one_core)
