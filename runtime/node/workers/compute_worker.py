@@ -2,6 +2,7 @@
 
 They put their results into a deque and wake the poll loop. None uses a socket. The poll loop itself computes jobs that take less
 time than passing them to a thread would be worth (`ComputeWorker.is_quick`).
+Apart from that shortcut, the loop exchanges only plain data with its workers, through `submit`, `cancel` and `done`.
 
 A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the same segment.
 It has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
