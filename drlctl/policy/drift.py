@@ -205,8 +205,8 @@ class DriftWatch:
             if origin.observation.model == self.cost_model.model:
                 self._arrived_at_s.append(at_s - origin.age_s)
         for index, ended in enumerate(report.ended):
-            is_unexplained_miss = ended.status == "deadline" and not is_link_slow
-            if ended.request_id in origins and ended.is_comparable and (ended.status in ("ok", "late") or is_unexplained_miss):
+            is_unexplained_miss = ended.status in ("late", "deadline") and not is_link_slow
+            if ended.request_id in origins and ended.is_comparable and (ended.status == "ok" or is_unexplained_miss):
                 # A comparison takes half as long as a decision.  If the nodes report their speeds anyway, one per decision is enough.
                 key = index if self.cost_model.speeds is None else ended.decision
                 self._batch[key] = origins[ended.request_id].observation, ended
