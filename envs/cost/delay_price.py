@@ -4,7 +4,7 @@ A request that waits is slower, and may have to take a worse decision.  It seldo
 So the price of a second grows only with the root of the price of a miss, and with the number of requests that will meet the backlog.
 
 The device is the last resort of every request.  So its price grows with the full price of a miss as its backlog nears the deadline.
-But that price has an upper limit, so that an overloaded device still computes requests that would otherwise be missed.
+The prices of device and edge have upper limits, so that an overloaded machine still computes requests that would otherwise be missed.
 
 In shapes, D is the number of decisions and N that of requests.
 The constants were fitted to the cost of the queue price in 110 simulated worlds, 25 of them on measured uplinks.
@@ -32,7 +32,7 @@ PER_ARRIVAL, MOST_ARRIVALS = 0.7, 1000.0
 OF_FULL_DEVICE = 0.3
 """Misses for a delay of one deadline on a device whose backlog reaches the deadline."""
 OF_SAVING = 0.45
-"""Highest price of the device's time, as a share of the cost that its best decision saves in that time against a miss."""
+"""Highest price of a machine's time, as a share of the cost that its best decision saves in that time against a miss."""
 SHORTEST_S = 1e-3
 _BACKLOGS = np.array([INPUT[name] for name in ("device_backlog_s", "uplink_queue", "edge_left")])
 """The rows of `Inputs` with the backlogs of device, uplink and edge, in seconds."""
@@ -61,10 +61,10 @@ class DelayPrice:
         self._device_s = cost_model.mean("device_s").astype(dtype)[:, None]
         self._load_factor = cost_model.cores("device").load_factor
         """Seconds by which the device's backlog grows with each second of a request's work."""
-        self._local_s = np.maximum(self._device_s[is_local], SHORTEST_S**2)
-        # What an answer saves against a miss.  `price_imposed` derives the upper limit of the device's price from it.
-        saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean("expected_error")
-        self._saved = saved[is_local].astype(dtype)[:, None]
+        on_edge = np.array([decision.cuts == (0, cost_model.exit_ends[decision.exit]) for decision in cost_model.decisions])
+        self._device_limit = _compute_limit(cost_model, "device_s", is_local).astype(dtype)
+        self._edge_limit = _compute_limit(cost_model, "edge_s", on_edge).astype(dtype)
+        self._price_of_miss = price_miss(objective, cost_model.deadline_s)
 
     def price_imposed(self, state: Inputs, imposed_s: FloatArray, factors: FloatArray, goal_price: float | FloatArray) -> FloatArray:
         """[D, N] the price of the delays `imposed_s` [3, D, N] on device, uplink and edge.
@@ -79,8 +79,17 @@ class DelayPrice:
         # [D, N] the device's backlog with this request's work, as a share of the deadline.  "device_time" is the device's time factor.
         fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state.device_time)) / deadline_s, 1.0)
         of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
-        if len(self._local_s):  # the upper limit, which exists only if some decision stays on the device
-            saved_per_s = np.maximum.reduce((self._saved + goal_price) / self._local_s)
-            np.minimum(of_device, self._device_s * (OF_SAVING * saved_per_s), out=of_device)
-        prices: FloatArray = of_device + imposed_s[1] * per_s[1] + imposed_s[2] * per_s[2]
+        growth = 1 + goal_price / self._price_of_miss
+        np.minimum(of_device, self._device_limit * growth, out=of_device)
+        prices: FloatArray = of_device + imposed_s[1] * per_s[1] + np.minimum(imposed_s[2] * per_s[2], self._edge_limit * growth)
         return prices
+
+
+def _compute_limit(cost_model: CostModel, times: str, is_whole: npt.NDArray[np.bool_]) -> FloatArray:
+    """[D, 1] the highest price of each decision's time on a machine.  `is_whole` [D]: whether it computes only there."""
+    times_s = cost_model.mean(times)
+    if not is_whole.any():
+        return np.full((len(times_s), 1), np.inf)
+    objective = cost_model.objective
+    saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean("expected_error")
+    return OF_SAVING * times_s[:, None] * (saved / np.maximum(times_s, SHORTEST_S**2))[is_whole].max()

@@ -265,7 +265,7 @@ class Predictor:
         np.add(timeline.latency_s, timeline.wait_s, out=timeline.latency_s)
         deadlines = timeline.inputs.deadline_s
         timeline.miss[:] = estimate_miss(
-            timeline.inputs, self._sends, self._on_edge, timeline.latency_s, timeline.wait_s, timeline.uplink_s
+            timeline.inputs, self._sends, self._on_edge, timeline.latency_s, timeline.late_s[0], timeline.uplink_s
         )
         if self._late_change is not None:
             # A late cascade is no miss if the device has the answer of its first model in time.

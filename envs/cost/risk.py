@@ -28,7 +28,7 @@ TINY_S = 1e-9
 
 
 def estimate_miss(
-    state: Inputs, sends: FloatArray, on_edge: FloatArray, latency_s: FloatArray, wait_s: FloatArray, sending_s: FloatArray
+    state: Inputs, sends: FloatArray, on_edge: FloatArray, latency_s: FloatArray, device_wait_s: FloatArray, sending_s: FloatArray
 ) -> FloatArray:
     """The probabilities for V exit paths in N states.  `sends` and `on_edge` [V, 1] are 1 or 0; the times are [V, N]."""
     deadline_s = state.deadline_s
@@ -36,8 +36,8 @@ def estimate_miss(
     uplink_s = sending_s + sends * state.uplink_queue
     scale_s = OF_LATENCY * latency_s + (OF_UPLINK + OF_SPREAD * state.uplink_spread) * uplink_s + outage_s
     scale_s += on_edge * (OF_NEIGHBOURS * np.minimum(state.mean_neighbours_load, MOST_NEIGHBOURS) * deadline_s)
-    # A node admits a request only if it waits at most the share USABLE_SLACK of its spare time.  So waiting counts a little more.
-    late_s = latency_s + (1 / USABLE_SLACK - 1) * wait_s + outage_s - deadline_s
+    # The device admits a request only if it waits at most the share USABLE_SLACK of its spare time.  So that wait counts a little more.
+    late_s = latency_s + (1 / USABLE_SLACK - 1) * device_wait_s + outage_s - deadline_s
     # The logistic function of lateness over scale, written with tanh.
     miss: FloatArray = 0.5 + 0.5 * np.tanh(0.5 * late_s / (np.minimum(scale_s, LARGEST_SCALE * deadline_s) + TINY_S))
     return miss

@@ -114,7 +114,7 @@ _COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{ti
 _LOADING_INDEX = [[field.name for field in CANDIDATE_FIELDS].index(name) for name in ("device_s", "uplink_s")]
 """The fields from which the two loads, the last candidate fields, are computed."""
 
-SCHEMA = "4"
+SCHEMA = "5"
 """Version of the features.  Raise it if the value of any feature changes: policies of a later version are not loaded."""
 
 

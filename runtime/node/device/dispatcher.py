@@ -43,7 +43,7 @@ ANSWERING_S = 0.01
 QUIET_LINK_S = 5.0
 """An upload cannot be preempted. So late work uses a slow link only if no other work has used it for this long."""
 
-_PRIORITY = attrgetter("is_late", "due_at_s")
+_PRIORITY = attrgetter("is_late", "due_at_s", "request_id")
 
 
 class Dispatcher:
