@@ -28,7 +28,7 @@ PREPROCESSING = "--unlabelled examples --fit stretch --interpolation bilinear"
 OPTIONS = {
     "classifier": f"{PREPROCESSING} --variants fp32,int8",
     "detector": f"{PREPROCESSING} --variants fp32 --boxes yolov8 --mean 0 --std 1",
-    "encoder": f"--input 1x{LENGTHS[1]}:int64 --variants fp32 --answer embedding",
+    "encoder": f"--input 1x{LENGTHS[1]} --variants fp32 --answer embedding",
 }
 FOLDERS = {"classifier": ("small", "large"), "detector": ("scenes",), "encoder": ("sequences",)}
 """Model -> the folders with its requests."""

@@ -27,9 +27,10 @@ START_S = 300.0
 
 
 def make_environment(home: Path) -> dict[str, str]:
-    """The variables of a machine that has all its files in this folder."""
+    """The variables of a machine that has all its files in this folder.  It keeps bytecode, as an installed package has."""
     home.mkdir(parents=True, exist_ok=True)
-    return {name: value for name, value in os.environ.items() if not name.startswith(("XDG_", "DRLCTL_"))} | {"HOME": str(home)}
+    dropped = ("XDG_", "DRLCTL_", "PYTHONDONTWRITEBYTECODE")
+    return {name: value for name, value in os.environ.items() if not name.startswith(dropped)} | {"HOME": str(home)}
 
 
 class Machines:
