@@ -13,9 +13,9 @@ def main() -> None:
         os.environ.setdefault(variable, "1")
     os.umask(0o077)  # files are for their owner
     atexit.register(gc.freeze)  # collecting the objects of torch would delay the exit by a second
-    from drlctl.cli import app
+    from drlctl.cli import run
 
-    app(prog_name="drlctl")
+    run()
 
 
 if __name__ == "__main__":

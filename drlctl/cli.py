@@ -6,6 +6,7 @@ Command modules import at first only what parsing needs.  Each command imports t
 from __future__ import annotations
 
 import os
+import sys
 from typing import Annotated, Any
 
 import typer
@@ -141,3 +142,11 @@ def options(
         from drlctl.runtime.training.access import ALLOW_VARIABLE, list_allowed_names
 
         os.environ[ALLOW_VARIABLE] = ",".join(list_allowed_names(allow))
+
+
+def run() -> None:
+    """Run this process's command line.  A command that it names is the only one whose parser is built, so that nodes start sooner."""
+    if named := [command for command in app.registered_commands if command.name in sys.argv[1:2]]:
+        app.registered_commands = named
+        app.registered_groups = []
+    app(prog_name="drlctl")

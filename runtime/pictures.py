@@ -9,6 +9,7 @@ stretched or padded to that size.  `decode_picture` does both, and returns the u
 
 from __future__ import annotations
 
+import importlib
 import io
 import math
 import tempfile
@@ -60,8 +61,9 @@ warnings.filterwarnings("ignore", category=UserWarning, module=r"PIL\.")  # abou
 
 
 def load_formats() -> None:
-    """Load Pillow's decoders, which otherwise delays the first picture by about 50 ms."""
-    Image.init()
+    """Load Pillow's decoders of FORMATS, which otherwise delays the first picture by about 50 ms."""
+    for name in ("Avif", "Bmp", "Gif", "Jpeg", "Png", "Ppm", "Tiff", "WebP"):
+        importlib.import_module(f"PIL.{name}ImagePlugin")
 
 
 def is_picture(shape: tuple[int, ...], dtype: str) -> bool:

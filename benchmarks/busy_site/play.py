@@ -117,10 +117,9 @@ async def send_all(
         is_urgent = arrival.deadline_s == DEADLINE_S
         headers = {"Urgent": "1"} if is_urgent else {}  # for HAProxy
         timeout = aiohttp.ClientTimeout(1.3 * deadline_s, ceil_threshold=math.inf)
+        body = arrival.file.read_bytes()
         try:
-            async with session.post(
-                f"{url}?deadline_s={deadline_s}", data=arrival.file.read_bytes(), headers=headers, timeout=timeout
-            ) as response:
+            async with session.post(f"{url}?deadline_s={deadline_s}", data=body, headers=headers, timeout=timeout) as response:
                 answer = await response.json()
         except (aiohttp.ClientError, TimeoutError) as error:
             answer = {"error": type(error).__name__}

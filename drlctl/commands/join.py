@@ -97,7 +97,6 @@ def command(
     from drlctl.operate import services
     from drlctl.operate.joined_node import run_machine
     from drlctl.operate.systemd_units import install
-    from drlctl.policy.choosers import allow_policy
     from drlctl.runtime.files import get_machine_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
@@ -111,7 +110,6 @@ def command(
     folder = (folder or get_machine_dir()).absolute()
     for host in filter(None, (controller, address)):
         check_host(host)
-    allowed = tuple(allow_policy(target) for target in policies or () if target)
     if service and not image:
         services.check_systemd()
     if token and decode_token(token).tier in TIERS:  # the others are tokens of people, who may use any system
@@ -129,7 +127,9 @@ def command(
     if allow_network:
         given = replace(given, networks=tuple(filter(None, allow_network)))
     if policies:
-        given = replace(given, allowed_policies=allowed)
+        from drlctl.policy.choosers import allow_policy
+
+        given = replace(given, allowed_policies=tuple(allow_policy(target) for target in policies if target))
     if given.names_code:  # the node will import that code from the present folder
         given = replace(given, code_dir=str(Path.cwd()))
     if image:

@@ -14,8 +14,6 @@ from typing import TYPE_CHECKING, Protocol
 
 from drlctl.console.exit_codes import report
 from drlctl.monitoring.systemd import is_supervised, notify_systemd
-from drlctl.policy.device_policy import PolicyLoader
-from drlctl.policy.fallback import load_fallback
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
@@ -55,7 +53,11 @@ def serve(
     `configurator`: on a site, it makes the node's configuration from the description in each release.
     """
     fallback = _make_fallback(config)
-    policies = PolicyLoader(config) if config.tier == "device" else None
+    policies = None
+    if config.tier == "device":
+        from drlctl.policy.device_policy import PolicyLoader  # a server starts sooner without it
+
+        policies = PolicyLoader(config)
     if pages is None and not is_supervised():  # neither a page nor systemd asks for the node's health
         return run_node(config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator)
     from drlctl.monitoring.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
@@ -77,6 +79,8 @@ def serve(
 def _make_fallback(config: NodeConfig) -> Fallback | None:
     if config.tier != "device" or not config.cost_model:
         return None
+    from drlctl.policy.fallback import load_fallback
+
     return load_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model)
 
 

@@ -15,7 +15,7 @@ from drlctl.site.folder import NODE_NAME
 
 START_S = 600.0
 """Longest wait for a process to start, in which it can load large models."""
-HEAD_START_S = 4.0
+HEAD_START_S = 10.0
 """Longest time that a node starts alone, before the other processes.  A node that has lost its release needs the controller."""
 
 

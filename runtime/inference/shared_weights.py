@@ -7,8 +7,8 @@ one thread and with several, and in two versions of a model. Other weights are s
 
 from __future__ import annotations
 
-import hashlib
 import tempfile
+import zlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,8 +27,8 @@ MODEL_GRAPH, GRAPH_NODE, GRAPH_WEIGHT, NODE_INPUT, NODE_TYPE = 7, 1, 5, 1, 4
 TENSOR_SHAPE, TENSOR_TYPE, TENSOR_NAME, TENSOR_PLACE, KEY, VALUE = 1, 2, 8, 13, 1, 2
 DTYPES = {1: "float32", 2: "uint8", 3: "int8", 6: "int32", 7: "int64", 9: "bool", 10: "float16", 11: "float64"}
 """ONNX's numbers of protobuf fields and of types. Source: onnx.proto. The package onnx has them, but would add 40 MB to a device."""
-_IN_MEMORY: WeakValueDictionary[tuple[tuple[int, ...], bytes], ort.OrtValue] = WeakValueDictionary()
-"""The shared weights in memory, by shape and hash. The sessions keep them alive."""
+_IN_MEMORY: WeakValueDictionary[tuple[tuple[int, ...], int], ort.OrtValue] = WeakValueDictionary()
+"""The shared weights in memory, by shape and checksum. The sessions keep them alive."""
 
 
 class OptimisedGraph(NamedTuple):
@@ -87,23 +87,25 @@ def _read_tensor(path: Path, tensor: bytes) -> np.ndarray:
     place = {_read_field(entry, KEY)[0].decode(): _read_field(entry, VALUE)[0].decode() for entry in _read_field(tensor, TENSOR_PLACE)}
     if place["location"] != path.name:
         raise ValueError(f"expected optimised weights in {path.name!r}, got {place['location'][:100]!r}")
-    content = np.fromfile(path, np.uint8, int(place["length"]), offset=int(place.get("offset", 0)))
+    content = _allocate_aligned(int(place["length"]))
+    with path.open("rb") as file:
+        file.seek(int(place.get("offset", 0)))
+        if file.readinto(content.data) != len(content):
+            raise ValueError("the file with the optimised weights is incomplete")
     return content.view(DTYPES[_read_field(tensor, TENSOR_TYPE)[0]]).reshape(_read_field(tensor, TENSOR_SHAPE))
 
 
 def _intern_tensor(array: np.ndarray) -> ort.OrtValue:
     """The process's one copy of a tensor with this shape and these values."""
-    key = (array.shape, hashlib.sha256(array.data).digest())
-    value = _IN_MEMORY.get(key)
-    if value is None:
-        value = _IN_MEMORY[key] = ort.OrtValue.ortvalue_from_numpy(_copy_aligned(array))
-    return value
+    own = ort.OrtValue.ortvalue_from_numpy(array)
+    known = _IN_MEMORY.setdefault((array.shape, zlib.crc32(array.data)), own)
+    if known is own or np.array_equal(known.numpy().view(np.uint32), array.view(np.uint32)):  # checksums can collide
+        return known
+    return own
 
 
-def _copy_aligned(array: np.ndarray) -> np.ndarray:
-    """A copy that begins at a cache line, as ONNX Runtime's own would."""
-    room = np.empty(array.nbytes + CACHE_LINE_BYTES, np.uint8)
+def _allocate_aligned(num_bytes: int) -> np.ndarray:
+    """Bytes that begin at a cache line, as ONNX Runtime's own would."""
+    room = np.empty(num_bytes + CACHE_LINE_BYTES, np.uint8)
     start = -room.ctypes.data % CACHE_LINE_BYTES
-    copy = room[start : start + array.nbytes].view(array.dtype).reshape(array.shape)
-    copy[...] = array
-    return copy
+    return room[start : start + num_bytes]

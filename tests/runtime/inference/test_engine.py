@@ -279,6 +279,12 @@ def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(e
     assert set(shared_weights._IN_MEMORY) <= before
 
 
+def test_kernels_with_the_same_checksum_stay_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zlib.crc32", lambda _: 0)
+    kernels = [shared_weights._intern_tensor(np.full(1, value, np.float32)) for value in (1, 2)]
+    assert [kernel.numpy().item() for kernel in kernels] == [1, 2]
+
+
 @pytest.mark.usefixtures("sharing")
 def test_without_room_for_temporary_files_the_stages_run_with_copies(
     engine: Engine, digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
