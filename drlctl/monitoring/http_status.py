@@ -1,7 +1,6 @@
-"""HTTP status pages of a node or the controller: /livez, /readyz, /metrics and /status, in a thread of their own.
+"""HTTP status pages of a node or the controller: /livez, /readyz, /metrics and /status.
 
-They read what the process's main loop wrote last, and never wait for it.  A device adds the addresses below /v2
-(drlctl/fronts/http), which have the same protection.
+A device adds the addresses below /v2 (drlctl/fronts/http), which have the same protection.
 """
 
 from __future__ import annotations
@@ -12,22 +11,25 @@ import hmac
 import ipaddress
 import json
 import socket
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import lru_cache, partial
 from importlib import resources
 from pathlib import Path
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 from urllib.parse import urlsplit
 
 import msgspec
-from starlette.requests import Request
-from starlette.responses import JSONResponse, PlainTextResponse, Response
-from starlette.types import ASGIApp, Receive, Scope, Send
 
-from drlctl.monitoring.http_server import HttpServer, LoadCertificate, parse_host_port
+from drlctl.monitoring.http_connection import Handler, HttpRequest, HttpResponse
+from drlctl.monitoring.http_server import HttpServer, parse_host_port
+from drlctl.monitoring.tls import LoadCertificate
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import read_token
 from drlctl.runtime.transport.sockets import is_local
+
+if TYPE_CHECKING:
+    from drlctl.runtime.node.process import NodeLoop
 
 METRICS = "text/plain; version=0.0.4; charset=utf-8"
 PUBLIC = frozenset({"/livez", "/readyz", "/v2/health/live", "/v2/health/ready"})
@@ -41,10 +43,8 @@ PAGE_HEADERS = {
 }
 """Headers of the responses that a browser loads.  They forbid content of other origins, frames around the page, and caching."""
 
-Routes = Mapping[str, Callable[[Request], Response | Awaitable[Response]]]
+Routes = Mapping[str, Handler]
 """Path -> the function that makes its page."""
-Api = Callable[[Request], Awaitable[Response]]
-"""The function that answers all requests below /v2."""
 
 
 class Health(Protocol):
@@ -79,7 +79,7 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
         if not is_local(address) and not self.keys:
             raise InvalidConfig(f"other hosts can reach {address}, so it needs a token and a certificate; listen on 127.0.0.1")
 
-    def serve(self, health: Health, more: Routes | None = None, api: Api | None = None) -> HttpStatus:
+    def serve(self, health: Health, more: Routes | None = None, api: Handler | None = None) -> HttpStatus:
         """Serve the status pages of `health`, the further pages in `more`, and `api` below /v2."""
         if self.keys is None:
             return HttpStatus(self.address, health, more=more, api=api)
@@ -99,7 +99,7 @@ class HttpStatus:
         token: str = "",
         certificate: LoadCertificate | None = None,
         more: Routes | None = None,
-        api: Api | None = None,
+        api: Handler | None = None,
     ) -> None:
         """`address` is HOST:PORT, port 0 for a free one.  Raises InvalidConfig if it cannot be bound, or for an invalid certificate.
 
@@ -108,13 +108,32 @@ class HttpStatus:
         `certificate`: for HTTPS.
         """
         host, _ = parse_host_port(address)
-        # The app fills these two sets of client addresses, and the server reads them to choose a connection to close when it has too many.
-        # `waiting`: the clients that wait for the API.  `trusted`: those that have passed the checks of a protected page.
-        waiting: set[tuple[str, int]] = set()
-        trusted: set[object] = set()
-        app = _build_app(health, token, trusted, host, more or {}, api and partial(_call_api, api, waiting))
-        self._server = HttpServer(address, app, certificate, waiting, trusted)
+        self._node: NodeLoop | None = None
+        pages: Routes = {
+            "/livez": lambda _: _answer_probe(health.live(), "the main loop hangs"),
+            "/readyz": lambda _: _answer_probe(health.ready(), "starting, stopping or hanging"),
+            "/metrics": lambda _: self._render(health.exposition, METRICS),
+            "/status": lambda _: self._render(lambda: msgspec.json.encode(health.status()), "application/json"),
+            **(more or {}),
+        }
+        self._server = HttpServer(address, _build_app(pages, token, host, api), certificate)
         self.address = self._server.address
+
+    async def _render(self, make_body: Callable[[], bytes], media_type: str) -> HttpResponse:
+        """Render a page in a thread, so that no decision waits for it."""
+        if self._node is not None:
+            self._node.publish_status()
+        return HttpResponse(await asyncio.to_thread(make_body), media_type=media_type)
+
+    @contextmanager
+    def attach(self, node: NodeLoop) -> Iterator[asyncio.AbstractEventLoop]:
+        """Lend the server's event loop to the node whose status it serves. If the node then hangs, probes get no response."""
+        with self._server.lend_loop() as loop:
+            self._node = node
+            try:
+                yield loop
+            finally:
+                self._node = None
 
     def close(self) -> None:
         """Stop serving; safe to call twice."""
@@ -127,45 +146,26 @@ def read_packaged(package: str | None, name: str) -> bytes:
     return resources.files(package).joinpath(name).read_bytes()
 
 
-def make_file_route(content: bytes, media_type: str) -> Callable[[Request], Response]:
-    """A route that serves fixed content, such as a file of a web page."""
-    return lambda _: Response(content, headers=PAGE_HEADERS, media_type=media_type)
+def make_file_route(content: bytes, media_type: str) -> Handler:
+    """A route that serves fixed text, such as a file of a web page."""
+    return lambda _: HttpResponse(content, headers=PAGE_HEADERS, media_type=f"{media_type}; charset=utf-8")
 
 
-def make_api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
+def make_api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> HttpResponse:
     """An error response in the format of the Open Inference Protocol."""
     headers = {**(headers or {}), **({"Retry-After": "1"} if status == 503 else {})}
-    return Response(json.dumps({"error": text[:MAX_ERROR_CHARS]}) + "\n", status, headers, "application/json")
+    return HttpResponse(json.dumps({"error": text[:MAX_ERROR_CHARS]}).encode() + b"\n", status, "application/json", headers)
 
 
-async def _call_api(api: Api, waiting: set[tuple[str, int]], request: Request) -> Response:
-    """Call the API, and keep the client's address in `waiting` until the response is ready."""
-    client = request.scope["client"]
-    waiting.add(client)
-    try:
-        return await api(request)
-    except asyncio.CancelledError:  # by the server, at its end
-        return make_api_error(503, "the server is stopping")
-    finally:
-        waiting.discard(client)
+def _make_text_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> HttpResponse:
+    return HttpResponse(f"{text}\n".encode(), status, headers=headers or {})
 
 
-def _make_text_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> Response:
-    return PlainTextResponse(f"{text}\n", status, headers)
-
-
-def _build_app(health: Health, token: str, trusted: set[object], host: str, more: Routes, api: Api | None) -> ASGIApp:
+def _build_app(pages: Routes, token: str, host: str, api: Handler | None) -> Handler:
     own_names = ("localhost", host.lower(), socket.gethostname().lower())
-    pages: Routes = {
-        "/livez": lambda _: _answer_probe(health.live(), "the main loop hangs"),
-        "/readyz": lambda _: _answer_probe(health.ready(), "starting, stopping or hanging"),
-        "/metrics": lambda _: Response(health.exposition(), media_type=METRICS),
-        "/status": lambda _: JSONResponse(health.status()),
-        **more,
-    }
 
-    def answer(request: Request) -> Response | Awaitable[Response]:
-        path = request.scope["path"]  # `request.url` depends on the header Host
+    def answer(request: HttpRequest) -> HttpResponse | Awaitable[HttpResponse]:
+        path = request.path
         is_api = api is not None and (path == "/v2" or path.startswith("/v2/"))
         route, error = (api, make_api_error) if is_api else (pages.get(path), _make_text_error)
         if route is None:
@@ -176,24 +176,20 @@ def _build_app(health: Health, token: str, trusted: set[object], host: str, more
             return route(request)
         if token and not hmac.compare_digest(_read_given_token(request), token.encode()):
             # For "Basic", a browser asks its user for a password.  Programs read /metrics and /status.
-            asks_browser = path in more and path not in ("/metrics", "/status")
+            asks_browser = not is_api and path not in ("/metrics", "/status")
             headers = {"WWW-Authenticate": 'Basic realm="drlctl"' if asks_browser else "Bearer"}
             return error(401, "this page needs the token in keys/http.token in the folder of the site or machine", headers)
         if not token and not _names_this_host(request.headers.get("host", ""), own_names):
             return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
         if is_api and _is_from_another_site(request):
             return error(403, "a web page of another origin may not send requests")
-        trusted.add(request.scope["client"])
+        request.connection.is_trusted = True
         return route(request)
 
-    async def app(scope: Scope, receive: Receive, send: Send) -> None:
-        response = answer(Request(scope, receive))
-        await (response if isinstance(response, Response) else await response)(scope, receive, send)
-
-    return app
+    return answer
 
 
-def _is_from_another_site(request: Request) -> bool:
+def _is_from_another_site(request: HttpRequest) -> bool:
     """Whether a browser has sent the request for a page of another origin.  It would add a password that it remembers.
 
     Source: the Fetch standard's headers Sec-Fetch-Site and Origin, as CrossOriginProtection of Go's net/http reads them.
@@ -219,7 +215,7 @@ def _names_this_host(header: str, own_names: tuple[str, ...]) -> bool:
     return True
 
 
-def _read_given_token(request: Request) -> bytes:
+def _read_given_token(request: HttpRequest) -> bytes:
     """The bearer token, or the password for which a browser has asked its user; empty without one."""
     scheme, _, value = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
@@ -232,7 +228,7 @@ def _read_given_token(request: Request) -> bytes:
         return b""
 
 
-def _answer_probe(good: bool, otherwise: str) -> Response:
+def _answer_probe(good: bool, otherwise: str) -> HttpResponse:
     if good:
-        return PlainTextResponse("ok\n")
-    return PlainTextResponse(f"{otherwise}\n", 503)
+        return HttpResponse(b"ok\n")
+    return _make_text_error(503, otherwise)

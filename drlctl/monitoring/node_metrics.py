@@ -17,7 +17,7 @@ from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES
 from drlctl.runtime.messages.health import PROBLEM_KINDS
 
 LIVE_S = 5.0
-"""Time without a status after which the node counts as hung.  One is due each second."""
+"""Time without a heartbeat after which the node counts as hung.  One is due each second."""
 EVENTS: dict[str, str] = {
     "drift": "The queue price decided in place of the device's policy, because machines or links differ from those of its training.",
     "no_decision": "The same, because the policy raised an error, or its network gave a value that is not finite.",
@@ -240,7 +240,7 @@ NODE_METRICS = (
 
 
 class NodeHealth:
-    """The content of a node's status pages.  The node sets its status, and the pages read the latest one in their own thread."""
+    """The content of a node's status pages.  The node sets its status, and other threads read the latest one."""
 
     def __init__(self) -> None:
         self._latest: StatusReport | None = None
@@ -252,6 +252,10 @@ class NodeHealth:
     def update(self, status: StatusReport) -> None:
         """Set the latest status."""
         self._latest = status
+        self.beat()
+
+    def beat(self) -> None:
+        """Note that the node's event loop runs."""
         self._updated_at_s = time.monotonic()
 
     def live(self) -> bool:

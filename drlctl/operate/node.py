@@ -21,7 +21,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.process import read_config_option, run_node
+from drlctl.runtime.node.process import Frontend, read_config_option, run_node
 from drlctl.runtime.node.workers.release_loader import Configurator
 from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.transport.local_link import LocalLink
@@ -30,23 +30,11 @@ if TYPE_CHECKING:
     from drlctl.monitoring.http_status import Health, PagesConfig
 
 
-class Front(Protocol):
-    """The HTTP server of a device, which passes requests to it (drlctl/fronts/http)."""
-
-    address: str
-
-    def open(self, device: str, models: Collection[str], local: LocalLink, keys: Path | None) -> None:
-        """Start passing requests to the device, which now listens at the address `device`."""
-
-    def close(self) -> None:
-        """Stop serving."""
-
-
 def serve(
     config: NodeConfig,
     pages: PagesConfig | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
-    make_front: Callable[[PagesConfig, Health], Front] | None = None,
+    make_front: Callable[[PagesConfig, Health], Frontend] | None = None,
     configurator: Configurator | None = None,
 ) -> int:
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
@@ -61,17 +49,13 @@ def serve(
     from drlctl.monitoring.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
 
     health = NodeHealth()
-    pages_address = ""
-    on_ready = None
     with contextlib.ExitStack() as stack:
-        if pages is not None and make_front is not None:
-            front = stack.enter_context(contextlib.closing(make_front(pages, health)))
-            pages_address = front.address
-            on_ready = partial(front.open, keys=Path(config.keys) if config.keys else None)
-        elif pages is not None:
-            pages_address = stack.enter_context(contextlib.closing(pages.serve(health))).address
+        front: Frontend | None = None
+        if pages is not None:
+            front = pages.serve(health) if make_front is None else make_front(pages, health)
+            stack.callback(front.close)
         stack.enter_context(notify_systemd(health))
-        return run_node(config, fallback, health.update, pages_address, on_outcome, policies, on_ready, configurator)
+        return run_node(config, fallback, health, front, on_outcome, policies, configurator)
 
 
 def _make_fallback(config: NodeConfig) -> Fallback | None:

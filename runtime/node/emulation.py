@@ -60,6 +60,8 @@ class EmulatedLinks:
             self._to_servers = {name.encode(): self._get_outward_link(topology.get_uplink(config.name, name), known) for name in servers}
         elif config.tier == "edge":
             self.up = self._get_outward_link(topology.get_wan(config.name), known)
+        self.is_used = any(link is not None for link in (self.up, *self._to_servers.values()))
+        """Whether any link of the node is emulated. If none is, the caller may skip all methods."""
         self._below: dict[bytes, _Below] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
@@ -69,6 +71,7 @@ class EmulatedLinks:
             for sender in ("", *topology.devices, *topology.edges):
                 if (back := self._find_link_config(sender, kind)).emulated:
                     check_rate(back.down_rate)
+                    self.is_used = True
 
     def _find_link_config(self, sender: str, kind: str) -> LinkConfig:
         topology = self._config.topology

@@ -4,34 +4,41 @@
 
 Prints one JSON line when it is ready. Serves until SIGTERM or SIGINT, with `exit_with_parent` also until its parent ends.
 
-`run_node` builds a NodeLoop and runs it. Each round of this poll loop has three steps:
+`run_node` builds a NodeLoop and runs it. One event loop serves ZeroMQ, HTTP and the state machine. It calls `_step` when a socket is
+readable, a thread has a result, an HTTP request is submitted, or a Tick is due. A step
 
-    1. wait for a message, the result of a thread, or the time of the next Tick
-    2. pass each of them to the state machine as an event (`_handle`)
-    3. perform the returned instructions (`_perform`): send messages, and give slow work to the threads in workers/
+    1. passes each of these to the state machine as an event (`_handle`)
+    2. performs the returned instructions: it sends messages, and gives slow work to the threads in workers/
+    3. sets the timer for the next Tick
 
-Once a second, the Tick also carries what only the process knows, such as its memory and its traffic (`_tick`).
+About once a second, the Tick also carries what only the process knows, such as its memory and its traffic (`_tick`).
 """
 
 from __future__ import annotations
 
 import argparse
+import asyncio
 import gc
+import io
+import itertools
+import secrets
 import math
 import os
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Collection
-from contextlib import ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 import psutil
 
-from drlctl.runtime.errors import DrlctlError
+from drlctl.runtime.errors import DrlctlError, PeerLost
+from drlctl.runtime.host.event_loop import make_event_loop
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import configure, log_state
@@ -40,7 +47,7 @@ from drlctl.runtime.host.signals import Terminated, stop_on_signals
 from drlctl.runtime.inference.backend import MAX_WORKERS, Concurrency
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
-from drlctl.runtime.messages import Outcome, StatusReport
+from drlctl.runtime.messages import Cancel, Outcome, StatusReport, Submit
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.build import build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
@@ -69,9 +76,14 @@ from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Wake
 
 ThreadEvent = TypeVar("ThreadEvent", bound=Event)
 
-LONGEST_WAIT_S = 1.0
+MAX_ROUNDS = 16
+"""Most messages that one step reads from each socket before HTTP gets its turn."""
+CHORES_PERIOD_S, CHORES_SLACK_S = 0.9, 0.3
+"""Shortest time between two rounds of the periodic chores, and how long they then wait for a Tick that is due anyway."""
 SPEEDS_PERIOD_S = 0.2
 """Shortest time between two readings of the node's speeds. A device reads them only when a Tick is due, so that no request waits."""
+UNUSED_SPEEDS_PERIOD_S = 4.0
+"""The same for a device that has neither computed, measured nor loaded anything since the last reading."""
 SAVE_PERIOD_S, SAVES_PER_PERIOD = 60.0, 200
 """Longest time between two saves of a device's ledger, and least number of saves per period of its goals. A crash loses later changes."""
 SETTLING_S = 5.0
@@ -81,9 +93,31 @@ GRACE_S = 4.0
 STOPPING_WAIT_S = 0.01
 """Longest wait for events while the node stops."""
 DEVICE_NICENESS = 5
-"""A device computes with a lower priority than its poll loop. Else it reads acknowledgements late, and takes a fast link for slow."""
+"""A device computes with a lower priority than its event loop. Else it reads acknowledgements late, and takes a fast link for slow."""
 SWITCH_INTERVAL_S = 5e-4
 """Longest time for which a Python thread keeps the interpreter while others wait. It is shorter than a stage takes."""
+
+
+class HealthObserver(Protocol):
+    """Follows a node for its probes and status pages. Both methods must be quick."""
+
+    def beat(self) -> None:
+        """Called about once a second while the event loop runs."""
+
+    def update(self, status: StatusReport) -> None:
+        """Called when the node starts, when it begins to stop, and by `NodeLoop.publish_status`."""
+
+
+class Frontend(Protocol):
+    """The HTTP server of a node."""
+
+    address: str
+
+    def attach(self, node: NodeLoop) -> AbstractContextManager[asyncio.AbstractEventLoop]:
+        """Serve the node during the block, in which the node runs the server's event loop."""
+
+    def close(self) -> None:
+        """Stop serving."""
 
 
 class NodeLoop:
@@ -93,22 +127,22 @@ class NodeLoop:
         self,
         config: NodeConfig,
         fallback: Fallback | None = None,
-        on_status: Callable[[StatusReport], None] | None = None,
+        health: HealthObserver | None = None,
         on_outcome: Callable[[Outcome], None] | None = None,
         policies: PolicyStore | None = None,
         configurator: Configurator | None = None,
     ) -> None:
-        """`on_status` gets the status once a second, and when it stops; `on_outcome` each outcome, once sent. Both must be quick.
+        """`on_outcome` gets each outcome, once sent. It must be quick.
 
         `policies`: None if the node runs no learned policy. `configurator`: None if releases do not change its configuration.
         """
         self._config = config
         self._configurator = configurator
         self._clouds = CloudChoice()
-        self._on_status = on_status
+        self._health = health
         self._on_outcome = on_outcome
         self._quick: deque[events.Run | events.RunBatch] = deque()
-        """Jobs that the poll loop computes itself."""
+        """Jobs that the event loop computes itself."""
         self._announced: tuple[str, ...] = ()
         """Addresses of the edges that `_browser` has discovered on the local network."""
         self._in_keyring: tuple[str, ...] = ()
@@ -117,14 +151,21 @@ class NodeLoop:
         """The latest time of the exit; infinite until the node begins to stop."""
         self._num_stops = 0
         """Number of requests to stop. See `stop`."""
-        self._next_second_s = self._next_speeds_s = self._next_save_s = 0.0
+        self._next_chores_s = self._next_save_s = 0.0
+        self._speeds_at_s = -math.inf
+        self._has_worked = False
+        """Whether a job has ended since the speeds were read at `_speeds_at_s`."""
+        self._timer: asyncio.Handle | None = None
+        self._front_peer = secrets.token_bytes(16)
+        """The frontend's id among the peers. Peers on a socket may choose their own ids, but cannot guess this one."""
+        self._request_ids = itertools.count()
+        self._replies: dict[int, asyncio.Future[tuple[Outcome, Payload]]] = {}
+        """The frontend's requests in progress, by id."""
         self._links = EmulatedLinks(config)
         with ExitStack() as stack:
             context = stack.enter_context(Context(config.keys))
             self._waker = stack.enter_context(closing(Waker()))
             wake = self._waker.wake
-            self.local = stack.enter_context(closing(LocalLink(wake)))
-            """Takes requests from other threads of this process, without a socket."""
             self._browser = stack.enter_context(closing(Browser(make_edge_trust(config), wake))) if config.discover else None
             self._keyring = Keyring(Path(config.keys or get_keys_dir())) if config.edges_in_keyring else None
             provision = Provision(config)  # loads the models into engines, and has the store for the files of releases
@@ -249,46 +290,86 @@ class NodeLoop:
         self._num_stops += 1
         self._waker.wake()
 
-    def run(self) -> None:
-        """Process events until `stop` is called."""
+    def run(self, front: Frontend | None = None) -> None:
+        """Process events, and the requests of `front`, until `stop` is called."""
         self.machine.node.update_condition(self._read_condition(), time.perf_counter())
-        self._tick()
-        while not self._is_done():
-            longest_s = LONGEST_WAIT_S if self._stop_at_s == math.inf else STOPPING_WAIT_S
-            if self._quick or self.local.inbox:
-                wait_s = 0.0
-            else:
-                wait_s = min(self.machine.next_tick_at_s - time.perf_counter(), longest_s)
-            for endpoint in self._sockets.poller.wait(max(0.0, wait_s)):
+        with closing(make_event_loop()) if front is None else front.attach(self) as loop, self._sockets.poller.watch(loop, self._step):
+            self._loop = loop
+            self._ended: asyncio.Future[None] = loop.create_future()
+            loop.call_soon(self._step)
+            loop.call_soon(self.publish_status)
+            try:
+                loop.run_until_complete(self._ended)
+            finally:
+                for reply in self._replies.values():
+                    if not reply.done():
+                        reply.set_exception(PeerLost("the device has stopped"))
+
+    async def submit(self, submit: Submit, payload: Payload, began_at_s: float) -> tuple[Outcome, Payload]:
+        """Hand a request to the state machine, from a task of the node's event loop. Cancelling the task cancels the request.
+
+        The request gets a new id, and its deadline counts from `began_at_s`. Raises PeerLost if the node ends first.
+        """
+        if self._ended.done():
+            raise PeerLost("the device has stopped")
+        request_id = next(self._request_ids)
+        reply = self._replies[request_id] = self._loop.create_future()
+        try:
+            self._step(msgspec.structs.replace(submit, request_id=request_id, waited_s=time.perf_counter() - began_at_s), payload)
+            return await reply
+        finally:
+            del self._replies[request_id]
+            if reply.cancelled():
+                self._step(Cancel(request_id=request_id))
+
+    def _step(self, message: Submit | Cancel | None = None, payload: Payload = NO_PAYLOAD) -> None:
+        """Handle the frontend's message, if any, and all else that is ready. Then set the timer for the next step."""
+        if self._ended.done():
+            return
+        try:
+            if message is not None:
+                at_s = time.perf_counter()
+                self._handle(events.Received(source="down", peer=self._front_peer, message=message, payload=payload, num_bytes=0, at_s=at_s))
+            due_s = self._drain(self._sockets.poller.wait(0.0) if message is None else [])
+        except Exception as exc:  # noqa: BLE001  # `run` raises it; the event loop would only log it
+            self._ended.set_exception(exc)
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        wait_s = max(0.0, due_s - time.perf_counter())
+        self._timer = self._loop.call_later(math.ceil(wait_s * 1000) / 1000, self._step)
+
+    def _drain(self, readable: list[Endpoint]) -> float:
+        """Handle events until none is left, or for MAX_ROUNDS. Returns the time of the next step."""
+        for _ in range(MAX_ROUNDS):
+            for endpoint in readable:
                 self._read(endpoint)
-            self._take(self._worker.done)
-            if self.local.inbox:  # one at a time, so that each decision of a burst knows the latest acknowledgements
-                self._take_local()
-            self._take(self._inspector.done)
-            self._take(self._releases.done)
-            while self._trainer.done:
-                self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
-            if self._copier.done:  # one page at a time, so that requests do not wait
-                self._handle(msgspec.structs.replace(self._copier.done.popleft(), at_s=time.perf_counter()))
-            if self._browser is not None and self._browser.addresses is not self._announced:
-                self._announced = self._browser.addresses
-                self._tell_edges()
-            while self._delays.released:
-                self._send(self._delays.released.popleft())
             if self._quick:
+                self._has_worked = True
                 self._handle(self._worker.perform(self._quick.popleft()))
-            self._tick()
+            at_s = time.perf_counter()
+            due_s = min(self.machine.next_tick_at_s, self._next_chores_s + CHORES_SLACK_S)
+            if at_s >= due_s or (self._config.tier != "device" and at_s >= self._speeds_at_s + SPEEDS_PERIOD_S):
+                self._tick(at_s)
+                due_s = min(self.machine.next_tick_at_s, self._next_chores_s + CHORES_SLACK_S)
+            if self._num_stops:
+                due_s = min(due_s, at_s + STOPPING_WAIT_S)
+                if self._is_done():
+                    self._ended.set_result(None)
+                    break
+            readable = self._sockets.poller.wait(0.0)  # last, as `Poller.watch` requires
+            if not readable and not self._quick:
+                return due_s
+        return -math.inf
 
     def _is_done(self) -> bool:
-        """Whether the process may end. The first call after `stop` tells the nodes below."""
-        if not self._num_stops:
-            return False
+        """Whether the process may end, after `stop`. The first call tells the nodes below."""
         at_s = time.perf_counter()
         if self._stop_at_s == math.inf:
             self._stop_at_s = at_s + GRACE_S
             self._handle(events.Stop(at_s=at_s))
-            self._publish(at_s)
-        is_idle = self.machine.node.may_stop(at_s) or not self._sockets.router.num_connections
+            self.publish_status()
+        is_idle = self.machine.node.may_stop(at_s) or not (self._sockets.router.num_connections or self._replies)
         return self._num_stops > 1 or at_s >= self._stop_at_s or (is_idle and self._delays.is_done)
 
     # ------------------------------------------------------------ events
@@ -296,15 +377,31 @@ class NodeLoop:
     def _read(self, endpoint: Endpoint) -> None:
         if endpoint is self._waker:
             self._waker.clear()
+            self._read_threads()
         elif endpoint is self._parent:
             # the end of standard input means that the parent has ended; two stops end the node at once
             self._num_stops += 0 if os.read(sys.stdin.fileno(), 4096) else 2
         else:
             for event in self._sockets.read(endpoint):
-                if isinstance(event, events.Received):
+                if self._links.is_used and isinstance(event, events.Received):
                     self._links.note_message(event)
                 self._handle(event)
-                self._take(self._worker.done)  # between messages too, so that no worker idles
+
+    def _read_threads(self) -> None:
+        self._has_worked = True
+        self._take(self._worker.done)
+        self._take(self._inspector.done)
+        self._take(self._releases.done)
+        while self._trainer.done:
+            self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
+        if self._copier.done:  # one page at a time, so that requests do not wait
+            self._handle(msgspec.structs.replace(self._copier.done.popleft(), at_s=time.perf_counter()))
+            self._waker.wake()
+        if self._browser is not None and self._browser.addresses is not self._announced:
+            self._announced = self._browser.addresses
+            self._tell_edges()
+        while self._delays.released:
+            self._send(self._delays.released.popleft())
 
     def _take(self, done: deque[ThreadEvent]) -> None:
         """Handle the results of a thread."""
@@ -314,31 +411,26 @@ class NodeLoop:
     def _tell_edges(self) -> None:
         self._handle(events.Announced(addresses=(*self._in_keyring, *self._announced), at_s=time.perf_counter()))
 
-    def _take_local(self) -> None:
-        at_s = time.perf_counter()
-        submit, payload = self.local.take_next(at_s)
-        self._handle(events.Received(source="down", peer=self.local.peer, message=submit, payload=payload, num_bytes=0, at_s=at_s))
-
-    def _tick(self) -> None:
-        """Pass a Tick to the state machine if it has asked for one, a server's speeds are due, or a second has passed."""
-        at_s = time.perf_counter()
-        is_new_second = at_s >= self._next_second_s
-        wants_speeds = at_s >= self._next_speeds_s and self._config.tier != "device"
-        if not (is_new_second or wants_speeds or at_s >= self.machine.next_tick_at_s):
-            return
-        for event in (*self._sockets.report_moving(at_s), *self._links.report_moving(self.machine.node.peers.active, at_s)):
+    def _tick(self, at_s: float) -> None:
+        """Pass a Tick to the state machine, with the readings that are due."""
+        moving = self._sockets.report_moving(at_s)
+        if self._links.is_used:
+            moving += self._links.report_moving(self.machine.node.peers.active, at_s)
+        for event in moving:
             self._handle(event)
         speeds = None
-        if at_s >= self._next_speeds_s:
-            self._next_speeds_s = at_s + SPEEDS_PERIOD_S
+        is_unused = self._config.tier == "device" and not self._has_worked
+        if at_s >= self._speeds_at_s + (UNUSED_SPEEDS_PERIOD_S if is_unused else SPEEDS_PERIOD_S):
+            self._speeds_at_s = at_s
+            self._has_worked = False
             node = self.machine.node
             is_resting = isinstance(self.machine, DeviceMachine) and self.machine.is_idle
             is_needed = node.down.is_needed(at_s) or (self._config.tier == "device" and node.counters["requests"] > 0)
             speeds = self._meter.report_speeds(at_s, may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=is_needed)
-        if not is_new_second:
+        if at_s < self._next_chores_s:
             self._handle(events.Tick(at_s=at_s, speeds=speeds))
             return
-        self._next_second_s = at_s + 1.0
+        self._next_chores_s = at_s + CHORES_PERIOD_S
         condition = self._read_condition()  # first, so that it confirms no membership that is yet to be followed
         self._follow_membership(at_s)
         self._releases.tick(at_s)
@@ -355,7 +447,8 @@ class NodeLoop:
                 num_workers=self._count_workers(),
             )
         )
-        self._publish(at_s)
+        if self._health is not None:
+            self._health.beat()
         if at_s >= self._next_save_s or self._ledger.has_news:
             self._next_save_s = at_s + min(SAVE_PERIOD_S, self.machine.node.limits.goals.period_s / SAVES_PER_PERIOD)
             self._save_ledger(self._saver.submit)
@@ -365,23 +458,25 @@ class NodeLoop:
         if self._config.ledger and (self.machine.node.limits.goals.has_prices or self._ledger.tallies):
             save(msgspec.to_builtins(self._ledger))
 
-    def _publish(self, at_s: float) -> None:
-        if self._on_status is not None:
-            self._on_status(self.machine.status(0, at_s))
+    def publish_status(self) -> None:
+        """Give the node's present status to its health observer. Only the node's event loop may call it."""
+        if self._health is not None:
+            self._health.update(self.machine.status(0, time.perf_counter()))
 
     # ------------------------------------------------------------ instructions
 
     def _handle(self, event: Event) -> None:
         for instruction in self.machine.handle(event):
-            self._perform(instruction, event.at_s)
+            if not isinstance(instruction, events.Send):
+                self._perform(instruction)
+            elif self._links.is_used and (arrives_at_s := self._links.schedule_arrival_s(instruction, event.at_s)) > event.at_s:
+                self._delays.hold(instruction, arrives_at_s)
+            else:
+                self._send(instruction)
 
-    def _perform(self, instruction: Instruction, at_s: float) -> None:
+    def _perform(self, instruction: Instruction) -> None:
+        assert not isinstance(instruction, events.Send), "`_handle` sends"
         match instruction:
-            case events.Send():
-                if (arrives_at_s := self._links.schedule_arrival_s(instruction, at_s)) > at_s:
-                    self._delays.hold(instruction, arrives_at_s)
-                else:
-                    self._send(instruction)
             case events.RestartLinks(client=client):
                 self._links.restart(instruction)
                 self._delays.drop(client)
@@ -413,8 +508,10 @@ class NodeLoop:
                 self._trainer.submit(instruction)
 
     def _send(self, send: events.Send) -> None:
-        if send.peer == self.local.peer and isinstance(send.message, Outcome):
-            self.local.deliver(send.message, send.payload)
+        if send.peer == self._front_peer and isinstance(send.message, Outcome):
+            reply = self._replies.get(send.message.request_id)
+            if reply is not None and not reply.done():
+                reply.set_result((send.message, send.payload))
             is_sent = True
         else:
             is_sent = self._sockets.send(send)
@@ -429,10 +526,9 @@ def read_peak_memory_bytes() -> int:
 
     It is read from /proc if possible, because getrusage also counts the process before exec, which is the launcher.
     """
-    with suppress(OSError):
-        for line in Path("/proc/self/status").read_text(encoding="ascii").splitlines():
-            if line.startswith("VmHWM:"):
-                return int(line.split()[1]) * 1024
+    with suppress(OSError), io.FileIO("/proc/self/status") as file:
+        if peak := file.readall().partition(b"VmHWM:")[2]:
+            return int(peak.split(maxsplit=1)[0]) * 1024
     with suppress(OSError, psutil.Error):
         return int(psutil.Process().memory_info().rss)
     return 0
@@ -441,31 +537,23 @@ def read_peak_memory_bytes() -> int:
 def run_node(
     config: NodeConfig,
     fallback: Fallback | None = None,
-    on_status: Callable[[StatusReport], None] | None = None,
-    http: str = "",
+    health: HealthObserver | None = None,
+    front: Frontend | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
     policies: PolicyStore | None = None,
-    on_ready: Callable[[str, Collection[str], LocalLink], None] | None = None,
     configurator: Configurator | None = None,
 ) -> int:
-    """Run one node until it is stopped. Returns the exit code of the process.
-
-    `on_status` gets the status once a second, and `on_outcome` each outcome. `policies`: None if the node runs no learned policy.
-    `http`: address of the node's status pages, which is printed in the ready line.
-    `on_ready` gets the node's address, a view of the names of its models, and its link for other threads, before that line.
-    """
+    """Run one node until it is stopped. Returns the exit code of the process. The arguments are those of NodeLoop and its `run`."""
     require_posix()
     if config.training.networks:
         import_from_here(last=True)
-    with NodeLoop(config, fallback, on_status, on_outcome, policies, configurator) as node, stop_on_signals(node.stop):
-        if on_ready is not None:
-            on_ready(node.address, node.machine.node.models.versions.keys(), node.local)
+    with NodeLoop(config, fallback, health, on_outcome, policies, configurator) as node, stop_on_signals(node.stop):
         ready = {
             "ready": True,
             "name": config.name,
             "tier": config.tier,
             "address": node.address,
-            "http": http or None,
+            "http": front.address if front is not None else None,
             "pid": os.getpid(),
             "providers": node.list_providers(),
         }
@@ -475,7 +563,7 @@ def run_node(
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.collect()
         gc.freeze()  # objects that exist now live until the end, and the garbage collector can skip them
-        node.run()
+        node.run(front)
     gc.freeze()  # after a training job, collecting the objects of torch would delay the exit by a second
     return 0
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
@@ -23,7 +23,7 @@ from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, 
 log = logging.getLogger(__name__)
 
 DRAIN_MESSAGES = 64
-"""Most messages that are read from one socket before the others are read."""
+"""Most messages that are read from a closed connection before its end is reported."""
 REPLACE_AFTER_S = 10.0
 """A connection is replaced when its peer has been lost for this long."""
 
@@ -113,28 +113,32 @@ class NodeSockets:
         dealer = self._dealers.get((send.target, send.peer))
         return dealer is not None and dealer.send(frames)
 
-    def read(self, endpoint: Endpoint) -> Iterator[Event]:
-        """The events of an endpoint that the poller has returned. Each is read when the one before has been handled."""
+    def read(self, endpoint: Endpoint) -> list[Event]:
+        """The events for the next message or connection change of an endpoint that the poller has returned."""
         if endpoint is self.router:
-            for _ in range(DRAIN_MESSAGES):
-                if (received := self.router.recv()) is None:
-                    return
-                yield self._make_event("down", *received)
-        elif endpoint in self._by_endpoint:  # else an earlier event has closed it
-            source, address, dealer = self._by_endpoint[endpoint]
-            change = dealer.read_change() if endpoint is dealer.monitor else None
-            may_have_messages = change in (None, "closed")  # answers may have arrived before the end
-            for _ in range(DRAIN_MESSAGES if may_have_messages else 0):
-                if (frames := dealer.recv()) is None:
-                    break
-                yield self._make_event(source, address, frames)
-            if change in ("opened", "closed"):
-                yield ConnectionChanged(source=source, peer=address, change=change, at_s=time.perf_counter())
+            received = self.router.recv()
+            return [] if received is None else [self._make_event("down", *received)]
+        if endpoint not in self._by_endpoint:  # an earlier event has closed it
+            return []
+        source, address, dealer = self._by_endpoint[endpoint]
+        if endpoint is dealer:
+            frames = dealer.recv()
+            return [] if frames is None else [self._make_event(source, address, frames)]
+        change = dealer.read_change()
+        found: list[Event] = []
+        if change == "closed":  # responses may have arrived before the end
+            found += [self._make_event(source, address, frames) for frames in islice(iter(dealer.recv, None), DRAIN_MESSAGES)]
+        if change in ("opened", "closed"):
+            found.append(ConnectionChanged(source=source, peer=address, change=change, at_s=time.perf_counter()))
+        return found
 
     def report_moving(self, at_s: float) -> list[ConnectionChanged]:
         """An event for each connection on which an incomplete message makes progress. It also replaces connections that stay silent."""
-        moving = [key for key, dealer in self._dealers.items() if dealer.look(self._replace_after_s, at_s)]
-        return [ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s) for source, address in moving]
+        return [
+            ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s)
+            for (source, address), dealer in self._dealers.items()
+            if dealer.look(self._replace_after_s, at_s)
+        ]
 
     def _make_event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected | NotUnderstood:
         at_s = time.perf_counter()

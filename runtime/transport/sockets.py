@@ -3,7 +3,7 @@
     Context   opens the sockets of a process
     Router    listens, and serves many peers. A thread of its own limits what they make the process hold (guard.py)
     Dealer    connects to one router. A watched dealer has a Monitor, which reports when its connection opens and closes
-    Poller    waits until sockets, monitors, a Waker or a Descriptor are readable
+    Poller    waits until sockets, monitors, a Waker or a Descriptor are readable, or lets an event loop wait for them
 
 A message is a list of frames (frames.py). On the wire, a large frame is divided into parts of PART_BYTES.
 
@@ -25,9 +25,9 @@ import secrets
 import socket
 import threading
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import zmq
 from zmq.utils.monitor import recv_monitor_message
@@ -44,6 +44,9 @@ from drlctl.runtime.transport.frames import MAX_FRAMES, count_frame_bytes
 from drlctl.runtime.transport.guard import MAX_UNFINISHED_BYTES, ConnectionGuard, PeerAccount
 from drlctl.runtime.transport.ip_version import has_only_ipv6, needs_ipv6
 from drlctl.runtime.transport.tcp import PACKET_HEADER_BYTES, ConnectionProgress, abort, limit_unacknowledged, traffic
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 log = logging.getLogger(__name__)
 traffic_bytes = defaultdict[str, float](float)
@@ -91,6 +94,8 @@ Change = Literal["opened", "closed", "stopped", "other"]
 
 _NOW, _NOW_AND_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
 """As integers, because pyzmq's multipart functions combine enumeration members for every frame, which takes longer than sending it."""
+_send_part = zmq.backend.Socket.send
+"""The compiled method, without the Python wrapper that only draft socket types need."""
 
 
 def check_listen(address: str, keys: str = "") -> None:
@@ -568,25 +573,54 @@ class Poller:
     """Waits until at least one of its endpoints is readable."""
 
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
-        self._poller = zmq.Poller()
+        self._items: list[tuple[Any, int]] = []
+        """The handles, in the form that `zmq_poll` takes."""
         self._by_handle: dict[object, Endpoint] = {}
+        self._loop: AbstractEventLoop | None = None
         for endpoint in endpoints:
             self.add(endpoint)
 
+    @contextlib.contextmanager
+    def watch(self, loop: AbstractEventLoop, on_ready: Callable[[], None]) -> Iterator[None]:
+        """During the block, let an event loop call `on_ready` when an endpoint may have become readable.
+
+        ZeroMQ's descriptors are edge-triggered, and any use of a socket can consume the edge. So after using one, call `wait` until it
+        returns nothing, before the loop sleeps.
+        """
+        self._loop = loop
+        self._on_ready = on_ready
+        for handle in self._by_handle:
+            loop.add_reader(_get_descriptor(handle), on_ready)
+        try:
+            yield
+        finally:
+            self._loop = None
+            for handle in self._by_handle:
+                loop.remove_reader(_get_descriptor(handle))
+
     def add(self, endpoint: Endpoint) -> None:
         """Start waiting for this endpoint."""
-        self._poller.register(endpoint.handle, zmq.POLLIN)
+        self._items.append((endpoint.handle, zmq.POLLIN))
         self._by_handle[endpoint.handle] = endpoint
+        if self._loop is not None:
+            self._loop.add_reader(_get_descriptor(endpoint.handle), self._on_ready)
 
     def remove(self, endpoint: Endpoint) -> None:
         """Stop waiting for this endpoint."""
-        self._poller.unregister(endpoint.handle)
+        self._items.remove((endpoint.handle, zmq.POLLIN))
         del self._by_handle[endpoint.handle]
+        if self._loop is not None:
+            self._loop.remove_reader(_get_descriptor(endpoint.handle))
 
     def wait(self, timeout_s: float | None) -> list[Endpoint]:
         """Readable endpoints; empty after `timeout_s`, rounded up to a millisecond. None waits without a limit."""
-        timeout_ms = None if timeout_s is None else max(0, math.ceil(timeout_s * 1000))
-        return [self._by_handle[handle] for handle, _ in self._poller.poll(timeout_ms)]
+        timeout_ms = -1 if timeout_s is None else max(0, math.ceil(timeout_s * 1000))
+        flags_by_handle = dict(zmq.zmq_poll(self._items, timeout_ms))
+        return list(map(self._by_handle.__getitem__, flags_by_handle))
+
+
+def _get_descriptor(handle: Any) -> int:
+    return handle if isinstance(handle, int) else int(handle.fileno())
 
 
 def _open_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:
@@ -683,8 +717,8 @@ def _send(sock: zmq.Socket[bytes], frames: Sequence[Frame]) -> bool:
         frames = [part for frame in frames for part in _divide(frame)]
     try:
         for frame in frames[:-1]:
-            sock.send(frame, _NOW_AND_MORE, copy=len(frame) < COPY_BELOW_BYTES)
-        sock.send(frames[-1], _NOW, copy=len(frames[-1]) < COPY_BELOW_BYTES)
+            _send_part(sock, frame, _NOW_AND_MORE, copy=len(frame) < COPY_BELOW_BYTES)
+        _send_part(sock, frames[-1], _NOW, copy=len(frames[-1]) < COPY_BELOW_BYTES)
     except zmq.Again:
         return False
     except zmq.ZMQError as exc:

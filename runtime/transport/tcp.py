@@ -138,8 +138,11 @@ def traffic(fd: int) -> Traffic:
     if fd < 0 or sys.platform != "linux":
         return Traffic()
     try:
-        with _borrow(fd) as connection:
+        connection = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fd)  # `_borrow` would cost more than the system call
+        try:
             info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FORMAT.size)
+        finally:
+            connection.detach()
     except OSError:
         return Traffic()  # not TCP, or closed since
     return Traffic(*_TCP_INFO_FORMAT.unpack(info.ljust(_TCP_INFO_FORMAT.size, b"\0")))

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-from drlctl.client.client import AsyncClient, send_through
 from drlctl.fronts.http.api import InferenceApi
+from drlctl.fronts.http.device import LocalDevice
 from drlctl.fronts.http.pages import make_page_routes
 from drlctl.monitoring.http_status import Health, PagesConfig
-from drlctl.runtime.transport.local_link import LocalLink
-from drlctl.runtime.transport.sockets import from_this_host
+from drlctl.runtime.node.process import NodeLoop
 
 
 class HttpFront:
@@ -19,22 +18,19 @@ class HttpFront:
 
     def __init__(self, config: PagesConfig, health: Health, controller: str = "") -> None:
         self._api = InferenceApi()
-        self._client: AsyncClient | None = None
-        self._server = config.serve(health, make_page_routes(controller), self._api)
+        self._server = config.serve(health, make_page_routes(controller), self._api.respond)
         self.address = self._server.address
 
-    def open(self, device: str, models: Collection[str], local: LocalLink | None = None, keys: Path | None = None) -> None:
-        """Pass requests for these models to a device of this host.
-
-        `device`: the address on which it listens.  `keys`: the folder of its keys.  `local`: its link, if it runs in this process.
-        """
-        self._client = AsyncClient(from_this_host(device), keys=keys)
-        if local is not None:
-            send_through(self._client, local)
-        self._api.open(self._client, models)
+    @contextmanager
+    def attach(self, node: NodeLoop) -> Iterator[asyncio.AbstractEventLoop]:
+        """Lend the server's event loop to a device, and pass requests to it during the block."""
+        with self._server.attach(node) as loop:
+            self._api.device = LocalDevice(node)
+            try:
+                yield loop
+            finally:
+                self._api.device = None
 
     def close(self) -> None:
         """Stop serving; safe to call twice."""
         self._server.close()
-        if self._client is not None:
-            asyncio.run(self._client.aclose())

@@ -7,13 +7,12 @@ It then forwards the paths in OF_CONTROLLER to the controller, so that one addre
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack
 from functools import partial
 from urllib.parse import urlsplit
 
-from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response, StreamingResponse
-
+from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_file_route, read_packaged
 
 LIVE_PAGE = "drlctl.controller.page"
@@ -36,25 +35,25 @@ def make_page_routes(controller: str = "") -> Routes:
     }
 
 
-async def _forward(controller: str, path: str, request: Request) -> Response:
+async def _forward(controller: str, path: str, request: HttpRequest) -> HttpResponse:
     """The controller's response.  In HTTP/1.0, its body is all that follows the headers."""
     place = urlsplit(controller)
-    target = path.encode() + b"?" + request.scope["query_string"]
-    writer = None
-    try:
-        async with asyncio.timeout(ANSWER_S):
-            reader, writer = await asyncio.open_connection(place.hostname, place.port)
-            writer.write(b"GET %b HTTP/1.0\r\nHost: localhost\r\n\r\n" % target)
-            first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").splitlines()
-    except (OSError, EOFError):
-        if writer is not None:
-            writer.close()
-        return PlainTextResponse("The controller does not answer.\n", 502)
+    target = f"{path}?{request.query}".encode("latin-1")
+    with ExitStack() as undo:
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                reader, writer = await asyncio.open_connection(place.hostname, place.port)
+                undo.callback(writer.close)
+                writer.write(b"GET %b HTTP/1.0\r\nHost: localhost\r\n\r\n" % target)
+                first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").splitlines()
+        except (OSError, EOFError):
+            return HttpResponse(b"The controller does not answer.\n", 502)
+        undo.pop_all()
     kinds = [value.strip() for name, _, value in (line.partition(":") for line in lines) if name.lower() == "content-type"]
-    return StreamingResponse(_stream_body(reader, writer), int(first.split()[1]), PAGE_HEADERS, next(iter(kinds), None))
+    return HttpResponse(_stream_body(reader, writer), int(first.split()[1]), next(iter(kinds), "text/plain"), PAGE_HEADERS)
 
 
-async def _stream_body(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AsyncIterator[bytes]:
+async def _stream_body(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AsyncGenerator[bytes]:
     try:
         while part := await asyncio.wait_for(reader.read(1 << 16), ANSWER_S):
             yield part

@@ -1,0 +1,300 @@
+"""One HTTP/1.1 connection, with limits on headers, pipelined requests, unread bodies and unsent responses.
+
+httptools parses the bytes and calls the `on_` methods. One task answers the connection's requests in order. The application gets each
+request once its headers are complete, so it can refuse one without reading the body. If the client disconnects, the task is cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import ssl
+import time
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing
+from http.client import responses
+from typing import Any
+from urllib.parse import unquote
+
+import httptools
+import msgspec
+
+from drlctl.monitoring.tls import TlsSession
+
+log = logging.getLogger(__name__)
+
+MAX_HEADER_BYTES = 1 << 16
+MAX_HEADERS = 100
+"""Most headers of a request, the same limit as in Apache. A header takes 4 bytes on the wire, and 100 in memory."""
+MAX_PIPELINED = 16
+"""Most requests of a connection that wait for the response to an earlier one."""
+MAX_UNREAD_BYTES = 1 << 16
+"""A connection stops reading while more bytes than this wait for the application."""
+MAX_UNSENT_BYTES = 128 << 20
+"""Most unsent bytes of responses on all connections together, not counting the connection with the newest response."""
+MAX_CONNECTIONS = 200
+"""Beyond this number, a new connection ends an old one, so that silent clients neither use up files nor lock others out."""
+
+_UPGRADE = re.compile(rb"\r\nupgrade:[^\r]*", re.IGNORECASE)
+
+
+class HttpRequest(msgspec.Struct, kw_only=True):
+    """A request whose body may still be arriving."""
+
+    connection: HttpConnection
+    method: str
+    path: str
+    query: str
+    headers: dict[str, str]
+    """By name in lower case. Of repeated headers, the first counts."""
+    keeps_alive: bool
+    expects_continue: bool
+    """Whether the client waits for status 100 before it sends the body."""
+    unread: bytearray = bytearray()
+    """The part of the body that has arrived, and that `HttpConnection.read` has not returned yet."""
+    received_at_s: float = 0.0
+    """When the body was complete, by `perf_counter`; 0 until then."""
+
+
+class HttpResponse(msgspec.Struct, frozen=True):
+    """A response. If the body is a generator, it is streamed, and the connection ends with it."""
+
+    body: bytes | AsyncGenerator[bytes]
+    status: int = 200
+    media_type: str = "text/plain; charset=utf-8"
+    headers: Mapping[str, str] = {}
+
+
+Handler = Callable[[HttpRequest], HttpResponse | Awaitable[HttpResponse]]
+
+
+class HttpConnection(asyncio.Protocol):
+    """Serves `app` to one client. `connections` has all open connections of the server."""
+
+    def __init__(self, app: Handler, tls: ssl.SSLContext | None, connections: set[HttpConnection]) -> None:
+        self.is_trusted = False
+        """The application sets it when the client has passed its access checks."""
+        self.is_streaming = False
+        self.task: asyncio.Task[None] | None = None
+        """The task that answers `_requests`; None while there are none."""
+        self._app = app
+        self._tls = TlsSession(tls) if tls is not None else None
+        self._connections = connections
+        self._requests: deque[HttpRequest] = deque()
+        self._url = b""
+        self._headers: list[tuple[str, str]] = []
+        self._is_between_requests = True
+        self._is_answered = False
+        """Whether the response to the oldest request has begun."""
+        self._header_bytes = 0
+        """Bytes received since the last part of a body, or since the end of a request."""
+        self._unread_bytes = 0
+        self._unsent_bytes = 0
+        self._used_at_s = time.perf_counter()
+        self._progress = asyncio.Event()
+        """Wakes the task when bytes have arrived, or a response has left."""
+
+    # ------------------------------------------------------------ called by the transport
+
+    def connection_made(self, transport: Any) -> None:
+        """Keep the server within MAX_CONNECTIONS. Connections count before their TLS handshake."""
+        self._transport: asyncio.Transport = transport
+        self._host = (transport.get_extra_info("peername") or ("",))[0]
+        self._parser = httptools.HttpRequestParser(self)
+        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)  # ignores bytes after a connection's last request
+        if len(self._connections) >= MAX_CONNECTIONS:
+            self._choose_to_end().abort()
+        self._connections.add(self)
+
+    def _choose_to_end(self) -> HttpConnection:
+        """The least recently used untrusted connection of the host that has most of them. If few are untrusted, that of all idle ones."""
+        by_age = sorted(self._connections, key=lambda each: each._used_at_s)
+        strangers = [each for each in by_age if not each.is_trusted]
+        if len(strangers) < MAX_CONNECTIONS // 4:  # each new client needs time to show its token
+            return min(by_age, key=lambda each: each.task is not None and not each._is_answered)
+        by_host = Counter(each._host for each in strangers)
+        return max(strangers, key=lambda each: by_host[each._host])
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        """Cancel the request in progress, and break the reference cycles, so that the buffers are freed at once."""
+        self._connections.discard(self)
+        self._requests.clear()
+        del self._parser
+        if self.task is not None:
+            self.task.cancel()
+            self.task = None
+
+    def data_received(self, data: bytes) -> None:
+        """Parse the bytes, and start or wake the task."""
+        if self._tls is not None and not (data := self._tls.receive(data, self._transport)):
+            return
+        # The parser would skip the body of a request that offers an upgrade to HTTP/2, as Java's do.
+        if self._is_between_requests and (upgrade := _UPGRADE.search(data, 0, max(0, data.find(b"\r\n\r\n")))):
+            data = data[: upgrade.start()] + data[upgrade.end() :]
+        self._is_between_requests = False
+        self._header_bytes += len(data)
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            self.close(HttpResponse(b"The request is no valid HTTP/1.1, or has too many headers.\n", 400))
+        if self._header_bytes > MAX_HEADER_BYTES:
+            self.close(HttpResponse(b"The headers have more than %d bytes.\n" % MAX_HEADER_BYTES, 400))
+        if not self._requests or self._transport.is_closing():
+            return
+        self._unread_bytes += len(data)
+        if self._unread_bytes > MAX_UNREAD_BYTES:
+            self._transport.pause_reading()
+        if self.task is None:
+            self.task = asyncio.get_running_loop().create_task(self._serve())
+        else:
+            self._progress.set()
+
+    def pause_writing(self) -> None:
+        """Keep unsent responses within MAX_UNSENT_BYTES, by ending the other connections that have the most."""
+        while sum(each._unsent_bytes for each in self._connections) > MAX_UNSENT_BYTES:
+            max(self._connections, key=lambda each: each._unsent_bytes).abort()
+        self._unsent_bytes = self._transport.get_write_buffer_size()
+
+    def resume_writing(self) -> None:
+        """The client has read the response."""
+        self._unsent_bytes = 0
+        self._progress.set()
+
+    # ------------------------------------------------------------ called by the parser, which an exception stops
+
+    def on_url(self, part: bytes) -> None:
+        """Collect the request's target."""
+        self._url += part
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        """Collect a header."""
+        if len(self._headers) >= MAX_HEADERS:
+            raise ValueError("too many headers")
+        self._headers.append((name.lower().decode("latin-1"), value.decode("latin-1")))
+
+    def on_headers_complete(self) -> None:
+        """Queue the request. End the connection if requests pile up, or a response is still unsent."""
+        if len(self._requests) > MAX_PIPELINED or self._unsent_bytes:
+            self.abort()
+            raise ValueError("the client sends requests faster than it reads the responses")
+        url = httptools.parse_url(self._url)
+        headers = dict(reversed(self._headers))
+        request = HttpRequest(
+            connection=self,
+            method=self._parser.get_method().decode("ascii"),
+            path=unquote(url.path.decode("ascii")),
+            query=(url.query or b"").decode("latin-1"),
+            headers=headers,
+            keeps_alive=self._parser.should_keep_alive() and self._parser.get_http_version() == "1.1",
+            expects_continue=headers.get("expect", "").lower() == "100-continue",
+        )
+        self._requests.append(request)
+
+    def on_body(self, part: bytes) -> None:
+        """Collect a part of the body."""
+        self._header_bytes = 0
+        self._requests[-1].unread += part
+
+    def on_message_complete(self) -> None:
+        """Note the time from which the request's deadline counts, and expect the next request."""
+        self._requests[-1].received_at_s = self._used_at_s = time.perf_counter()
+        self._is_between_requests = True
+        self._header_bytes = 0
+        self._url = b""
+        self._headers = []
+
+    # ------------------------------------------------------------ the task
+
+    async def read(self, request: HttpRequest) -> bytearray:
+        """The next part of a request's body; empty at its end."""
+        if request.expects_continue:
+            request.expects_continue = False
+            self._write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        while not (request.unread or request.received_at_s):
+            self._resume_reading()
+            await self._wait()
+        self._resume_reading()
+        part = request.unread
+        request.unread = bytearray()
+        return part
+
+    def _resume_reading(self) -> None:
+        if len(self._requests) <= 1 and not self._transport.is_closing():
+            self._unread_bytes = 0
+            self._transport.resume_reading()
+
+    async def _wait(self) -> None:
+        self._progress.clear()
+        await self._progress.wait()
+
+    async def _serve(self) -> None:
+        try:
+            while self._requests and not self._transport.is_closing():
+                request = self._requests[0]
+                if self._unread_bytes > MAX_UNREAD_BYTES:  # only a connection that reads notices a disconnect
+                    self._resume_reading()
+                response = self._app(request)
+                await self._respond(request, response if isinstance(response, HttpResponse) else await response)
+                self._requests.popleft()
+                self._is_answered = False
+        except Exception:
+            log.exception("an HTTP request caused an error")
+            self.close(HttpResponse(b"Internal Server Error\n", 500))
+        self.task = None
+        self._resume_reading()
+
+    async def _respond(self, request: HttpRequest, response: HttpResponse) -> None:
+        withholds_body = request.expects_continue and not request.received_at_s
+        keeps_alive = request.keeps_alive and isinstance(response.body, bytes) and not withholds_body
+        self._is_answered = True
+        self._write(_encode(response, keeps_alive=keeps_alive, with_body=request.method != "HEAD"))
+        request.unread = bytearray()  # a client that does not read must not keep its body in memory
+        if not isinstance(response.body, bytes):
+            await self._stream(request, response.body)
+        while self._unsent_bytes:
+            await self._wait()
+        if not keeps_alive:
+            self.close()
+        while keeps_alive and not request.received_at_s:  # discard the body of a refused request
+            await self.read(request)
+
+    async def _stream(self, request: HttpRequest, parts: AsyncGenerator[bytes]) -> None:
+        self.is_streaming = True
+        async with aclosing(parts):
+            async for part in parts:
+                if request.method == "HEAD":
+                    return
+                self._write(part)
+                while self._unsent_bytes:
+                    await self._wait()
+
+    def _write(self, data: bytes) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(data if self._tls is None else self._tls.encrypt(data))
+
+    def close(self, error: HttpResponse | None = None) -> None:
+        """Close the connection once all data are sent. The client gets `error`, unless another response has begun."""
+        if error is not None and not self._is_answered:
+            self._write(_encode(error, keeps_alive=False, with_body=True))
+        if self._tls is not None and not self._transport.is_closing():
+            self._transport.write(self._tls.close())
+        self._transport.close()
+
+    def abort(self) -> None:
+        """Close the connection at once, and drop its unsent data."""
+        self._connections.discard(self)
+        self._transport.abort()
+
+
+def _encode(response: HttpResponse, *, keeps_alive: bool, with_body: bool) -> bytes:
+    """A response on the wire; only the headers of a streamed one."""
+    head = f"HTTP/1.1 {response.status} {responses[response.status]}\r\ncontent-type: {response.media_type}\r\n"
+    for name, value in response.headers.items():
+        head += f"{name.lower()}: {value}\r\n"
+    if not keeps_alive:
+        head += "connection: close\r\n"
+    if not isinstance(response.body, bytes):
+        return f"{head}\r\n".encode()
+    return f"{head}content-length: {len(response.body)}\r\n\r\n".encode() + (response.body if with_body else b"")
