@@ -57,7 +57,6 @@ from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.equipment import build_equipment, make_edge_trust
 from drlctl.runtime.node.provision import Provision
 from drlctl.runtime.node.sockets import NodeSockets
-from drlctl.runtime.node.workers.cache_copier import CacheCopier
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.provider_checker import check_providers
@@ -188,7 +187,6 @@ class NodeLoop:
             self._inspector = stack.enter_context(closing(Inspector(wake)))
             self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.get_busy_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
-            self._copier = stack.enter_context(closing(CacheCopier(context, wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
             self._connect()
             if config.announce and context.keyring is not None:
@@ -293,6 +291,10 @@ class NodeLoop:
     def run(self, front: Frontend | None = None) -> None:
         """Process events, and the requests of `front`, until `stop` is called."""
         self.machine.node.update_condition(self._read_condition(), time.perf_counter())
+        while self._parent is not None and self._parent in self._sockets.poller.wait(0.0):
+            self._read(self._parent)
+            if self._num_stops:  # standard input may be a file, which an event loop cannot watch
+                return
         with closing(make_event_loop()) if front is None else front.attach(self) as loop, self._sockets.poller.watch(loop, self._step):
             self._loop = loop
             self._ended: asyncio.Future[None] = loop.create_future()
@@ -394,9 +396,6 @@ class NodeLoop:
         self._take(self._releases.done)
         while self._trainer.done:
             self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
-        if self._copier.done:  # one page at a time, so that requests do not wait
-            self._handle(msgspec.structs.replace(self._copier.done.popleft(), at_s=time.perf_counter()))
-            self._waker.wake()
         if self._browser is not None and self._browser.addresses is not self._announced:
             self._announced = self._browser.addresses
             self._tell_edges()
@@ -498,8 +497,6 @@ class NodeLoop:
                 del self._engines[key]
             case events.Connect():
                 self._sockets.connect(instruction)
-            case events.CopyCache():
-                self._copier.submit(instruction)
             case events.CutOff(peer=peer):
                 self._sockets.router.cut_off(peer)
             case events.Note(text=text, details=details, level=level):
