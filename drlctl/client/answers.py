@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 
 import msgspec
 import numpy as np
@@ -15,7 +16,7 @@ from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, P
 from drlctl.runtime.inference.answers import read_class_probabilities
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
-from drlctl.runtime.messages import ANSWERED, Outcome, Status
+from drlctl.runtime.messages import ANSWERED, Decision, Outcome, Status
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.placement import describe_placement
 
@@ -129,13 +130,13 @@ def read_answer(
             answer=manifest.classes[outcome.prediction] if outcome.prediction is not None else None,
             confidence=outcome.confidence,
             classes=_list_most_likely(outputs, manifest) if is_read else (),
-            objects=_read_objects(outputs, manifest, sent, has_objects) if is_read else (),
+            objects=_read_objects(outputs, manifest, sent, has_objects) if is_read and manifest.reading.boxes else (),
             tensors={} if has_objects else _name_outputs(outputs, manifest),
             notes=sent.notes,
             model=manifest.model,
             answered_by=_name_answering_model(outcome, manifest),
             version=manifest.version,
-            computed_on=_describe_tiers(outcome, manifest),
+            computed_on=_describe_tiers(outcome.decision, outcome.exit, manifest.exit_ends) if outcome.reused == "no" else "",
             emulated=emulated,
             outcome=outcome,
         )
@@ -154,15 +155,14 @@ def _name_answering_model(outcome: Outcome, manifest: Manifest) -> str:
     return manifest.model
 
 
-def _describe_tiers(outcome: Outcome, manifest: Manifest) -> str:
+@lru_cache(maxsize=256)
+def _describe_tiers(decision: Decision | None, exit: int | None, exit_ends: tuple[int, ...]) -> str:
     """The tiers that computed the answer, as text.  The tiers after an early exit are left out."""
-    if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
+    if decision is None or exit is None:
         return ""
-    end = manifest.exit_ends[outcome.exit]
-    p, q = outcome.decision.cuts
-    return describe_placement(
-        msgspec.structs.replace(outcome.decision, cuts=(min(p, end), min(q, end)), exit=outcome.exit), manifest.exit_ends
-    )
+    end = exit_ends[exit]
+    p, q = decision.cuts
+    return describe_placement(msgspec.structs.replace(decision, cuts=(min(p, end), min(q, end)), exit=exit), exit_ends)
 
 
 def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:
@@ -174,7 +174,9 @@ def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tupl
         count = int(np.count_nonzero(shares >= MIN_LABEL_PROBABILITY))
     else:
         count = NUM_CLASSES
-    return tuple(ClassScore(manifest.classes[index], float(shares[index])) for index in np.argsort(-shares, kind="stable")[:count])
+    best = (-shares).argsort(kind="stable")[:count]
+    names = [manifest.classes[index] for index in best.tolist()]
+    return tuple(map(ClassScore, names, shares[best].tolist()))
 
 
 def _read_objects(
@@ -182,7 +184,7 @@ def _read_objects(
 ) -> tuple[FoundObject, ...]:
     """The objects that a detector has found in a picture.  A batch of several has only its tensors."""
     picture = sent.tensors[0]
-    if not manifest.reading.boxes or (sent.picture_size is None and len(picture) != 1):
+    if sent.picture_size is None and len(picture) != 1:
         return ()
     # A row of `found` is x1, y1, x2, y2, class, probability.  A picture's corners are mapped back to its size before the resizing.
     if sent.picture_size is not None:
@@ -202,5 +204,8 @@ def _read_objects(
 
 
 def _name_outputs(outputs: Sequence[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:
-    texts = {own.name for own in manifest.own_outputs if own.dtype == TEXT}
-    return {name: to_texts(tensor) if name in texts else tensor for name, tensor in zip(manifest.output_names, outputs, strict=False)}
+    named = dict(zip(manifest.output_names, outputs, strict=False))
+    for own in manifest.own_outputs:
+        if own.dtype == TEXT and own.name in named:
+            named[own.name] = to_texts(named[own.name])
+    return named

@@ -15,25 +15,24 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Self, Unpack
 
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.client.answers import Answer
-from drlctl.client.request_inputs import Data, takes_drawing
-from drlctl.client.submitter import RequestOptions, ServedModel, Submitter, check_options, check_version
+from drlctl.client.request_inputs import Data, is_quick_to_convert
+from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, Submitter, check_options, check_version
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Outcome
-from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Reply
 
 BATCH_IN_FLIGHT = 4
 """Default number of concurrent requests of a batch.  It keeps three tiers and a link busy; more would use up their deadlines in queues."""
-QUICK_BYTES = 1 << 18
-"""AsyncClient prepares a JPEG file up to this size in the event loop, and a larger one in a thread."""
 MAX_REPEATS = 2
 """How often a request is prepared again because the device no longer has its version of the model."""
 
@@ -67,28 +66,30 @@ class Client:
         Raises InvalidInput for data or options that do not fit, DeadlineMissed, Overloaded, RequestFailed for other requests without
         an answer, and PeerLost if the device is not reached.
         """
-        return self._begin(data, check_options(options))()
+        with ExitStack() as scope:
+            return self._begin(data, check_options(options), scope)()
 
     def infer_batch(self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]) -> list[Answer]:
         """Send a request for each item of a list, or each row of an array, and return the answers in their order.
 
         `in_flight`: number of requests that are under way at once.  Each deadline counts from the time when its request begins.
-        An item is read only when its turn comes.  Raises the first error of `infer`, and then sends no more.
+        An item is read only when its turn comes.  Raises the first error of `infer`, and then cancels the other requests.
         """
         options = check_options(options)
         answers = []
         under_way: deque[Callable[[], Answer]] = deque()
-        for data in _iterate_items(batch, in_flight):
-            under_way.append(self._begin(data, options))
-            if len(under_way) == in_flight:
-                answers.append(under_way.popleft()())
-        return answers + [wait() for wait in under_way]
+        with ExitStack() as scope:
+            for data in _iterate_items(batch, in_flight):
+                under_way.append(self._begin(data, options, scope))
+                if len(under_way) == in_flight:
+                    answers.append(under_way.popleft()())
+            return answers + [wait() for wait in under_way]
 
-    def _begin(self, data: Data, options: RequestOptions) -> Callable[[], Answer]:
+    def _begin(self, data: Data, options: RequestOptions, scope: ExitStack) -> Callable[[], Answer]:
         """Send a request, and return a function that waits for its answer."""
         submitter = self._submitter
         first = submitter.prepare(data, options, submitter.model(options).result(), time.perf_counter())
-        sending = submitter.send(first)
+        sending = _send(submitter, first, scope)
 
         def wait() -> Answer:
             request = first
@@ -97,7 +98,7 @@ class Client:
                 if (newer := submitter.follow(options, reply[0])) is None or not _is_refused(reply):
                     break
                 request = submitter.prepare(data, options, newer.result(), first.began_at_s)
-                reply = submitter.send(request).result()
+                reply = _send(submitter, request, scope).result()
             return request.read(reply)
 
         return wait
@@ -120,7 +121,7 @@ class Client:
             try:
                 reply = ended.get(timeout=max(0.0, due_s - time.perf_counter()) if num_sent < count else None).result()
             except queue.Empty:  # the next request is due
-                self._submitter.send(request._replace(began_at_s=due_s)).add_done_callback(ended.put)
+                self._submitter.send(replace(request, began_at_s=due_s)).add_done_callback(ended.put)
                 num_sent += 1
                 due_s += random.expovariate(rate_per_s)
             else:
@@ -139,7 +140,7 @@ class Client:
                 request = self._submitter.prepare(data, options, model, 0.0).omit_outputs()
 
     def close(self) -> None:
-        """Close the connection.  Requests that are under way raise PeerLost."""
+        """Close the connection.  Requests that are under way are cancelled, and raise PeerLost."""
         self._submitter.close()
 
     def __enter__(self) -> Self:
@@ -175,10 +176,11 @@ class AsyncClient:
     async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
         """Send a request and wait for the answer, with the arguments and errors of `Client.infer`.
 
-        Do not change the data until it returns.  If it is cancelled, the nodes still finish the request.
+        Do not change the data until it returns.  If its task is cancelled, the nodes stop working on the request.
         """
-        wait = await self._begin(data, check_options(options))
-        return await wait()
+        with ExitStack() as scope:
+            wait = await self._begin(data, check_options(options), scope)
+            return await wait()
 
     async def infer_batch(
         self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
@@ -187,19 +189,20 @@ class AsyncClient:
         options = check_options(options)
         answers = []
         under_way: deque[Callable[[], Awaitable[Answer]]] = deque()
-        for data in _iterate_items(batch, in_flight):
-            under_way.append(await self._begin(data, options))
-            if len(under_way) == in_flight:
-                answers.append(await under_way.popleft()())
-        return answers + [await wait() for wait in under_way]
+        with ExitStack() as scope:
+            for data in _iterate_items(batch, in_flight):
+                under_way.append(await self._begin(data, options, scope))
+                if len(under_way) == in_flight:
+                    answers.append(await under_way.popleft()())
+            return answers + [await wait() for wait in under_way]
 
-    async def _begin(self, data: Data, options: RequestOptions, began_at_s: float | None = None) -> Callable[[], Awaitable[Answer]]:
+    async def _begin(self, data: Data, options: RequestOptions, scope: ExitStack) -> Callable[[], Awaitable[Answer]]:
         """Send a request, and return a function that waits for its answer."""
         model = await self._fetch_model(options)
-        preparing = partial(self._submitter.prepare, data, options, model, began_at_s or time.perf_counter())
-        is_quick = _is_small_jpeg(data) and not takes_drawing(model.manifest, options.get("ink"))
+        preparing = partial(self._submitter.prepare, data, options, model, time.perf_counter())
+        is_quick = is_quick_to_convert(data, model.manifest, options.get("ink"))
         first = preparing() if is_quick else await asyncio.to_thread(preparing)
-        sending = self._submitter.send(first)
+        sending = _send(self._submitter, first, scope)
 
         async def wait() -> Answer:
             request = first
@@ -210,13 +213,13 @@ class AsyncClient:
                 request = await asyncio.to_thread(
                     self._submitter.prepare, data, options, await asyncio.wrap_future(newer), first.began_at_s
                 )
-                reply = await asyncio.wrap_future(self._submitter.send(request))
+                reply = await asyncio.wrap_future(_send(self._submitter, request, scope))
             return request.read(reply)
 
         return wait
 
     async def aclose(self) -> None:
-        """Close the connection.  Requests that are under way raise PeerLost."""
+        """Close the connection.  Requests that are under way are cancelled, and raise PeerLost."""
         await asyncio.to_thread(self._submitter.close)
 
     async def __aenter__(self) -> Self:
@@ -226,20 +229,11 @@ class AsyncClient:
         await self.aclose()
 
 
-def send_through(client: AsyncClient, local: LocalLink) -> None:
-    """Let a client in the process of its device send requests without a socket."""
-    client._submitter.use_link(local)
-
-
-async def infer_since(client: AsyncClient, data: Data, options: RequestOptions, began_at_s: float) -> Answer:
-    """Send a request with checked options, and wait for the answer.  The deadline counts from `began_at_s`, a `time.perf_counter()`."""
-    wait = await client._begin(data, options, began_at_s)
-    return await wait()
-
-
-def _is_small_jpeg(data: Data) -> bool:
-    """Whether the data is a small JPEG file.  Unless it is a drawing, only its header is read, which is quicker than using a thread."""
-    return isinstance(data, bytes | bytearray) and len(data) <= QUICK_BYTES and data.startswith(b"\xff\xd8")
+def _send(submitter: Submitter, request: PreparedRequest, scope: ExitStack) -> Future[Reply]:
+    """Send a request, which is cancelled if the caller leaves `scope` before it has ended."""
+    reply = submitter.send(request)
+    scope.callback(submitter.cancel, reply)
+    return reply
 
 
 def _is_refused(reply: Reply) -> bool:

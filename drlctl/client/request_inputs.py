@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
+import msgspec
 import numpy as np
 from numpy.typing import ArrayLike
 from PIL import Image
@@ -24,9 +25,11 @@ Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | A
 
 DRAWINGS = "digits"
 """The data set whose models expect drawings prepared by `load_drawing`."""
+QUICK_JPEG_BYTES = 1 << 18
+QUICK_TENSOR_BYTES = 1 << 20
 
 
-class RequestInput(NamedTuple):
+class RequestInput(msgspec.Struct, frozen=True):
     """The input of a request."""
 
     tensors: list[np.ndarray]
@@ -73,6 +76,19 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
     if bgr:
         raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of pictures; got {_describe(first)}")
     return RequestInput([_fit_tensor(*each, manifest) for each in zip(given, _choose_types(manifest, first), strict=True)])
+
+
+def is_quick_to_convert(data: Data, manifest: Manifest, ink: bool | None = None) -> bool:
+    """Whether an event loop may call `to_input` itself, because that only reads a small JPEG file's header or copies small tensors."""
+    if isinstance(data, bytes | bytearray):
+        return len(data) <= QUICK_JPEG_BYTES and data.startswith(b"\xff\xd8") and not takes_drawing(manifest, ink)
+    tensors = list(data.values()) if isinstance(data, dict) else [data]
+    for tensor in tensors:
+        if not isinstance(tensor, np.ndarray) or tensor.dtype.kind not in "biuf" or tensor.nbytes * len(tensors) > QUICK_TENSOR_BYTES:
+            return False
+        if tensor.dtype == np.uint8 and tensor.ndim < 4:  # a file or a camera's frame
+            return False
+    return True
 
 
 def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:

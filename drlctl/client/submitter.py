@@ -13,14 +13,15 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypedDict
+from typing import TypedDict
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.client.answers import Answer, read_answer
 from drlctl.client.inference import get_served_model, parse_decision
@@ -30,7 +31,6 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, describe_unknown_name
 from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
-from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -79,7 +79,7 @@ class RequestOptions(TypedDict, total=False):
     """Prepare a picture as a drawing of a digit; by default only for models of the data set `digits`."""
 
 
-class ServedModel(NamedTuple):
+class ServedModel(msgspec.Struct, frozen=True):
     """A model of the device, with the settings that a client needs for its requests."""
 
     manifest: Manifest
@@ -91,7 +91,7 @@ class ServedModel(NamedTuple):
     """`Multiplexer.num_breaks` when the device described the model.  After a further break, the description may be out of date."""
 
 
-class PreparedRequest(NamedTuple):
+class PreparedRequest(msgspec.Struct, frozen=True):
     """A request that is ready to be sent."""
 
     model: ServedModel
@@ -102,7 +102,7 @@ class PreparedRequest(NamedTuple):
 
     def omit_outputs(self) -> PreparedRequest:
         """The same request, but the device does not send the model's outputs back."""
-        return self._replace(submit=msgspec.structs.replace(self.submit, with_output=False))
+        return replace(self, submit=replace(self.submit, with_output=False))
 
     def read(self, reply: Reply) -> Answer:
         """The answer in the device's reply.  Raises as `read_answer`."""
@@ -120,8 +120,21 @@ def check_options(options: RequestOptions) -> RequestOptions:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
 
 
+def prepare_request(
+    data: Data, options: RequestOptions, model: ServedModel, others: Iterable[ServedModel], began_at_s: float
+) -> PreparedRequest:
+    """The request for these data and checked options.  Raises InvalidInput if they fit neither `model` nor its versions in `others`."""
+    try:
+        return _prepare(data, options, model, began_at_s)
+    except InvalidInput:
+        for other in others:
+            if other.manifest.model == model.manifest.model and other.manifest.version != model.manifest.version:
+                with suppress(InvalidInput):
+                    return _prepare(data, options, other, began_at_s)
+        raise
+
+
 def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
-    """The request for these data and checked options.  Raises InvalidInput if they do not fit the model."""
     manifest = model.manifest
     decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
     sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
@@ -166,15 +179,11 @@ class Submitter:
         self._asked_at_s = 0.0
         self._asking: dict[str, Future[ServedModel]] = {}
         """The queries that are under way, by the name that callers give."""
-        self._connection: Multiplexer | LocalLink | None = None
+        self._connection: Multiplexer | None = None
         self._connecting = threading.Lock()
         self._pid = 0
         """The process that has opened the socket; 0 if there is none."""
         self._is_closed = False
-
-    def use_link(self, local: LocalLink) -> None:
-        """Send requests to a device in this process, without a socket.  Call it before any other method."""
-        self._connection = local
 
     def model(self, options: RequestOptions, *, fresh: bool = False) -> Future[ServedModel]:
         """The model that the options name.  A thread asks the device for it at first, and again after each new connection.
@@ -210,12 +219,8 @@ class Submitter:
             check_version(manifest, wanted)
             return _prepare(data, options, model, began_at_s)
         try:
-            return _prepare(data, options, model, began_at_s)
+            return prepare_request(data, options, model, reversed(self._versions.values()), began_at_s)
         except InvalidInput:
-            for other in reversed(self._versions.values()):
-                if other.manifest.model == manifest.model and other.manifest.version != manifest.version:
-                    with suppress(InvalidInput):
-                        return _prepare(data, options, other, began_at_s)
             if self._may_ask_again:  # the data may fit a new version, which a later request can then use
                 self._ask_in_thread(options.get("model", ""))
             raise
@@ -238,7 +243,7 @@ class Submitter:
         for known in (self._models, self._versions):
             for key, model in known.copy().items():
                 if model.deadline_s != deadline_s or model.timeout_s != timeout_s:
-                    known[key] = model._replace(deadline_s=deadline_s, timeout_s=timeout_s)
+                    known[key] = replace(model, deadline_s=deadline_s, timeout_s=timeout_s)
 
     def _ask_in_thread(self, name: str) -> Future[ServedModel]:
         """Ask the device for a model's description.  Callers share a query that is under way, so none of them can cancel it."""
@@ -260,6 +265,11 @@ class Submitter:
         assert self._connection is not None, "it was made before the request's model was known"
         return self._connection.send(request.submit, request.input.tensors, request.began_at_s)
 
+    def cancel(self, reply: Future[Reply]) -> None:
+        """Cancel a request that `send` has returned, unless it has ended."""
+        assert self._connection is not None, "it has sent the request"
+        self._connection.cancel(reply)
+
     def close(self) -> None:
         """Close the connection.  Safe to call twice."""
         self._is_closed = True
@@ -278,7 +288,7 @@ class Submitter:
             # Keep the newest NUM_VERSIONS, this one last.  All get the present `num_breaks`, so that `follow` causes no new query.
             others = [(key, one) for key, one in self._versions.items() if key != version]
             self._versions = {
-                key: one._replace(num_breaks=model.num_breaks) for key, one in [*others[1 - NUM_VERSIONS :], (version, model)]
+                key: replace(one, num_breaks=model.num_breaks) for key, one in [*others[1 - NUM_VERSIONS :], (version, model)]
             }
             self._models[name] = model
         except Exception as exc:  # noqa: BLE001  # the callers get it
@@ -297,7 +307,7 @@ class Submitter:
             manifest = fetch_manifest(session, name or first)
         return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, status.timeout_s, num_breaks)
 
-    def _connect(self) -> Multiplexer | LocalLink:
+    def _connect(self) -> Multiplexer:
         with self._connecting:
             if self._connection is None:
                 self._pid = os.getpid()
@@ -321,6 +331,6 @@ def _wrap_in_future(model: ServedModel) -> Future[ServedModel]:
     return future
 
 
-def _close(connection: Multiplexer | LocalLink, pid: int) -> None:
+def _close(connection: Multiplexer, pid: int) -> None:
     if os.getpid() == pid:  # a forked process has the sockets, but not the thread
         connection.close()

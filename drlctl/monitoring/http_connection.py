@@ -83,7 +83,8 @@ class HttpConnection(asyncio.Protocol):
         self._tls = TlsSession(tls) if tls is not None else None
         self._connections = connections
         self._requests: deque[HttpRequest] = deque()
-        self._url = b""
+        self._url = bytearray()
+        self.on_url = self._url.extend
         self._headers: list[tuple[str, str]] = []
         self._is_between_requests = True
         self._is_answered = False
@@ -117,7 +118,7 @@ class HttpConnection(asyncio.Protocol):
         by_host = Counter(each._host for each in strangers)
         return max(strangers, key=lambda each: by_host[each._host])
 
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+    def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request in progress, and break the reference cycles, so that the buffers are freed at once."""
         self._connections.discard(self)
         self._requests.clear()
@@ -164,10 +165,6 @@ class HttpConnection(asyncio.Protocol):
 
     # ------------------------------------------------------------ called by the parser, which an exception stops
 
-    def on_url(self, part: bytes) -> None:
-        """Collect the request's target."""
-        self._url += part
-
     def on_header(self, name: bytes, value: bytes) -> None:
         """Collect a header."""
         if len(self._headers) >= MAX_HEADERS:
@@ -179,7 +176,7 @@ class HttpConnection(asyncio.Protocol):
         if len(self._requests) > MAX_PIPELINED or self._unsent_bytes:
             self.abort()
             raise ValueError("the client sends requests faster than it reads the responses")
-        url = httptools.parse_url(self._url)
+        url = httptools.parse_url(bytes(self._url))
         headers = dict(reversed(self._headers))
         request = HttpRequest(
             connection=self,
@@ -202,7 +199,7 @@ class HttpConnection(asyncio.Protocol):
         self._requests[-1].received_at_s = self._used_at_s = time.perf_counter()
         self._is_between_requests = True
         self._header_bytes = 0
-        self._url = b""
+        self._url.clear()
         self._headers = []
 
     # ------------------------------------------------------------ the task
@@ -250,9 +247,11 @@ class HttpConnection(asyncio.Protocol):
         keeps_alive = request.keeps_alive and isinstance(response.body, bytes) and not withholds_body
         self._is_answered = True
         self._write(_encode(response, keeps_alive=keeps_alive, with_body=request.method != "HEAD"))
-        request.unread = bytearray()  # a client that does not read must not keep its body in memory
         if not isinstance(response.body, bytes):
             await self._stream(request, response.body)
+        # A client that does not read may keep only the unsent bytes in memory.
+        request.unread.clear()
+        del response
         while self._unsent_bytes:
             await self._wait()
         if not keeps_alive:

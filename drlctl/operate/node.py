@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Callable, Collection
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from drlctl.console.exit_codes import report
 from drlctl.monitoring.systemd import is_supervised, notify_systemd
@@ -24,7 +23,6 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import Frontend, read_config_option, run_node
 from drlctl.runtime.node.workers.release_loader import Configurator
 from drlctl.runtime.protocol.policy import Fallback
-from drlctl.runtime.transport.local_link import LocalLink
 
 if TYPE_CHECKING:
     from drlctl.monitoring.http_status import Health, PagesConfig

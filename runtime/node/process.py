@@ -21,13 +21,13 @@ import asyncio
 import gc
 import io
 import itertools
-import secrets
 import math
 import os
+import secrets
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -37,9 +37,8 @@ import msgspec
 import psutil
 
 from drlctl.runtime.errors import DrlctlError, PeerLost
-from drlctl.runtime.host.event_loop import make_event_loop
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
@@ -69,8 +68,8 @@ from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.protocol.policy import Fallback, PolicyStore
 from drlctl.runtime.text import make_printable_block
 from drlctl.runtime.training.worker import TrainingWorker
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.discovery import Announcer, Browser
-from drlctl.runtime.transport.local_link import LocalLink
 from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Waker
 
 ThreadEvent = TypeVar("ThreadEvent", bound=Event)
@@ -161,6 +160,10 @@ class NodeLoop:
         self._replies: dict[int, asyncio.Future[tuple[Outcome, Payload]]] = {}
         """The frontend's requests in progress, by id."""
         self._links = EmulatedLinks(config)
+        self._open(config, fallback, policies)
+
+    def _open(self, config: NodeConfig, fallback: Fallback | None, policies: PolicyStore | None) -> None:
+        """Load the models, build the state machine, and start the threads and sockets."""
         with ExitStack() as stack:
             context = stack.enter_context(Context(config.keys))
             self._waker = stack.enter_context(closing(Waker()))
@@ -169,7 +172,7 @@ class NodeLoop:
             self._keyring = Keyring(Path(config.keys or get_keys_dir())) if config.edges_in_keyring else None
             provision = Provision(config)  # loads the models into engines, and has the store for the files of releases
             self._engines = provision.engines
-            self._releases = ReleaseLoader(config, context, provision, policies, wake, configurator)
+            self._releases = ReleaseLoader(config, context, provision, policies, wake, self._configurator)
             stack.push(self._record_stop)
             stack.callback(self._releases.close)
             equipment = build_equipment(config, provision, fallback, self._releases.first())
@@ -303,6 +306,7 @@ class NodeLoop:
             try:
                 loop.run_until_complete(self._ended)
             finally:
+                self._ended.cancel()  # no further step, even after an interrupt
                 for reply in self._replies.values():
                     if not reply.done():
                         reply.set_exception(PeerLost("the device has stopped"))
@@ -331,7 +335,9 @@ class NodeLoop:
         try:
             if message is not None:
                 at_s = time.perf_counter()
-                self._handle(events.Received(source="down", peer=self._front_peer, message=message, payload=payload, num_bytes=0, at_s=at_s))
+                self._handle(
+                    events.Received(source="down", peer=self._front_peer, message=message, payload=payload, num_bytes=0, at_s=at_s)
+                )
             due_s = self._drain(self._sockets.poller.wait(0.0) if message is None else [])
         except Exception as exc:  # noqa: BLE001  # `run` raises it; the event loop would only log it
             self._ended.set_exception(exc)

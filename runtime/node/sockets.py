@@ -17,7 +17,7 @@ from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, No
 from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
-from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
+from drlctl.runtime.transport.frames import seal, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, traffic_bytes
 
 log = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ class NodeSockets:
     def send(self, send: Send) -> bool:
         """Send a message. Returns whether a socket has accepted it."""
         try:
-            frames = send.frames
+            frames = seal(send.message, send.payload)
         except (OverflowError, TypeError, ValueError) as exc:  # a programming error must not end the node
             log.error("cannot encode %s: %s", type(send.message).__name__, exc)
             return False
@@ -155,7 +155,7 @@ class NodeSockets:
             return Rejected(at_s=at_s)
         refusal = self._permissions.find_refusal(source, message, self.router.sender if source == "down" else None)
         if not refusal:
-            return Received(source=source, message=message, payload=payload, num_bytes=count_frame_bytes(frames), at_s=at_s, peer=peer)
+            return Received(source=source, message=message, payload=payload, num_bytes=sum(map(len, frames)), at_s=at_s, peer=peer)
         request_id = getattr(message, "request_id", None)
         if source == "down" and request_id is not None:
             self.router.send(peer, to_frames(Refused(request_id=request_id, message=refusal)))

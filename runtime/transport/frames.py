@@ -23,7 +23,7 @@ from drlctl.runtime.errors import InvalidDecision, MalformedMessage
 from drlctl.runtime.messages import Message, TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.payload import IDENTITY, MAX_TENSOR_BYTES, MAX_TENSORS, Payload, check_fits, unpack
-from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, count_raw_bytes, get_dtype, make_tensor_spec, read_raw, write_raw
+from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, count_raw_bytes, get_dtype, make_tensor_spec, write_raw
 from drlctl.runtime.transport.compatibility import MAGIC, check_version, make_unknown_name_error
 
 MAX_FRAMES = 1 + MAX_TENSORS
@@ -67,10 +67,8 @@ def to_frames(message: Message, tensors: Sequence[np.ndarray] = ()) -> list[Fram
 
 def from_frames(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTES) -> tuple[Message, list[np.ndarray]]:
     """A message and its decoded tensors. Raises MalformedMessage."""
-    envelope = _open(frames, max_header_bytes)
-    if envelope.codec != IDENTITY:
-        return envelope.message, unpack(_make_payload(envelope, frames)).tensors
-    return envelope.message, [read_raw(frame, spec) for spec, frame in zip(envelope.tensors, frames[1:], strict=True)]
+    message, payload = unseal(frames, max_header_bytes)
+    return message, unpack(payload).tensors
 
 
 def seal(message: Message, payload: Payload) -> list[Frame]:
@@ -82,22 +80,13 @@ def seal(message: Message, payload: Payload) -> list[Frame]:
     return [MAGIC + _ENCODER.encode(envelope), *payload.frames]
 
 
-def unseal(frames: Sequence[Frame]) -> tuple[Message, Payload]:
-    """Invert `seal`. The tensors stay encoded.
-
-    Raises MalformedMessage; so may `unpack` later.
-    """
-    envelope = _open(frames, MAX_HEADER_BYTES)
-    return envelope.message, _make_payload(envelope, frames)
-
-
 def check_sizes(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTES) -> None:
     """Raise MalformedMessage if a message has too few or too many frames, or too many bytes."""
     if not 1 <= len(frames) <= MAX_FRAMES:
         raise MalformedMessage(f"a message must have 1..{MAX_FRAMES} frames, got {len(frames)}")
     if len(frames[0]) > max_header_bytes:
         raise MalformedMessage(f"a header must have at most {max_header_bytes} bytes, got {len(frames[0])}")
-    total = count_frame_bytes(frames[1:])
+    total = sum(map(len, frames[1:]))
     if total > MAX_TENSOR_BYTES:
         raise MalformedMessage(f"a message must have at most {MAX_TENSOR_BYTES} bytes of tensors, got {total}")
 
@@ -112,8 +101,8 @@ def count_sealed_bytes(message: Message, payload: Payload) -> int:
     return count_frame_bytes(seal(message, payload))
 
 
-def _open(frames: Sequence[Frame], max_header_bytes: int) -> _EncodedEnvelope:
-    """Decode the header of a message, and check it against the frames. Raises MalformedMessage, which may be OtherVersion."""
+def unseal(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTES) -> tuple[Message, Payload]:
+    """Invert `seal`. The tensors stay encoded. Raises MalformedMessage, which may be OtherVersion; so may `unpack` later."""
     check_sizes(frames, max_header_bytes)
     header = bytes(frames[0])
     if header[: len(MAGIC)] != MAGIC:
@@ -128,13 +117,9 @@ def _open(frames: Sequence[Frame], max_header_bytes: int) -> _EncodedEnvelope:
         raise MalformedMessage(f"the header has specifications of {len(envelope.tensors)} tensors, but {len(frames) - 1} frames follow")
     if envelope.codec != IDENTITY or envelope.headers:
         _check_encoding(envelope)
-    if envelope.codec == IDENTITY:
+    if envelope.codec == IDENTITY and envelope.tensors:
         _check_lengths(envelope, frames)
-    return envelope
-
-
-def _make_payload(envelope: _EncodedEnvelope, frames: Sequence[Frame]) -> Payload:
-    return Payload(specs=envelope.tensors, codec=envelope.codec, headers=envelope.headers, frames=tuple(frames[1:]))
+    return envelope.message, Payload(specs=envelope.tensors, codec=envelope.codec, headers=envelope.headers, frames=tuple(frames[1:]))
 
 
 def _check_lengths(envelope: _EncodedEnvelope, frames: Sequence[Frame]) -> None:

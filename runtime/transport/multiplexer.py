@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import DrlctlError, MalformedMessage, NotAllowed, OtherVersion, PeerLost
 from drlctl.runtime.keys.identity import split_address
-from drlctl.runtime.messages import Outcome, Refused, Submit
+from drlctl.runtime.messages import Cancel, Outcome, Refused, Submit
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import LATE_S, RETRY_S, make_connection_error, make_session_ids
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, Waker
@@ -72,6 +72,7 @@ class Multiplexer:
         self._ids = make_session_ids()
         self._is_closing = self._has_ended = False
         self._inbox: queue.SimpleQueue[_OpenRequest] = queue.SimpleQueue()
+        self._cancelled: deque[Future[Reply]] = deque()
         self._unsent: deque[_OpenRequest] = deque()
         self._sent: dict[int, _OpenRequest] = {}
         with contextlib.ExitStack() as stack:
@@ -86,7 +87,7 @@ class Multiplexer:
     def send(self, submit: Submit, tensors: Sequence[np.ndarray], began_at_s: float) -> Future[Reply]:
         """Send a request with a new id, as soon as there is a connection.  Its deadline counts from `began_at_s`, by `perf_counter`.
 
-        The future cannot be cancelled, and ends at most LATE_S after the timeout.  Its errors are PeerLost, NotAllowed if the key lacks
+        The future ends at most LATE_S after the timeout.  Its errors are PeerLost, NotAllowed if the key lacks
         the role, OtherVersion, and InvalidTensor for tensors that no message can carry.
         """
         reply: Future[Reply] = Future()
@@ -97,8 +98,14 @@ class Multiplexer:
             _abandon(self._take_new())
         return reply
 
+    def cancel(self, reply: Future[Reply]) -> None:
+        """Tell the device that nobody waits for a request, unless it has ended.  Its future ends with PeerLost."""
+        if not reply.done():
+            self._cancelled.append(reply)
+            self._waker.wake()
+
     def close(self) -> None:
-        """Close the connection.  Requests that are under way end with PeerLost.  Safe to call twice."""
+        """Close the connection.  Requests that are under way are cancelled, and end with PeerLost.  Safe to call twice."""
         self._is_closing = True
         self._waker.wake()
         if threading.current_thread() is not self._thread:  # the garbage collector may call it there
@@ -119,6 +126,8 @@ class Multiplexer:
                 while not self._is_closing:
                     idle_s = None if self.is_connected else FIND_EVERY_S
                     self._step(self._poller.wait(RETRY_S if self._unsent or self._sent else idle_s))
+                for request_id in self._sent:
+                    self._dealer.send(to_frames(Cancel(request_id=request_id)))
             finally:
                 self._has_ended = True
                 _abandon([*self._sent.values(), *self._unsent, *self._take_new()])
@@ -126,7 +135,10 @@ class Multiplexer:
     def _step(self, readable: list[Endpoint]) -> None:
         if self._waker in readable:
             self._waker.clear()
+            cancelled = {self._cancelled.popleft() for _ in range(len(self._cancelled))}  # first, so that none stays in the inbox
             self._unsent.extend(self._take_new())
+            if cancelled:
+                self._withdraw(cancelled)
         while self._dealer.monitor in readable and self._dealer.monitor.wait(0.0):
             change = self._dealer.read_change()
             if change == "opened":
@@ -139,6 +151,15 @@ class Multiplexer:
             self._follow_address(now_s)
         self._send_all(now_s)
         self._give_up(now_s)
+
+    def _withdraw(self, cancelled: set[Future[Reply]]) -> None:
+        self._unsent = deque(request for request in self._unsent if request.reply not in cancelled)
+        for request_id in [request_id for request_id, request in self._sent.items() if request.reply in cancelled]:
+            del self._sent[request_id]
+            self._dealer.send(to_frames(Cancel(request_id=request_id)))
+        for reply in cancelled:
+            if not reply.done():
+                reply.set_exception(PeerLost("the request was cancelled"))
 
     def _receive(self) -> None:
         while (frames := self._dealer.recv()) is not None:

@@ -40,7 +40,7 @@ from drlctl.runtime.keys.keyring import Holder, Keyring, get_keys_dir
 from drlctl.runtime.transport.authentication import Gatekeeper, read_key, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame
-from drlctl.runtime.transport.frames import MAX_FRAMES, count_frame_bytes
+from drlctl.runtime.transport.frames import MAX_FRAMES
 from drlctl.runtime.transport.guard import MAX_UNFINISHED_BYTES, ConnectionGuard, PeerAccount
 from drlctl.runtime.transport.ip_version import has_only_ipv6, needs_ipv6
 from drlctl.runtime.transport.tcp import PACKET_HEADER_BYTES, ConnectionProgress, abort, limit_unacknowledged, traffic
@@ -294,7 +294,7 @@ class Router:
                 with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
                     self._guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
             if account := self._guard.accounts.get(peer):
-                size = count_frame_bytes(frames)
+                size = sum(map(len, frames))
                 account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
             if not frames:
                 log.warning("closed a connection that sent a message of more than %d parts", MAX_PARTS)
@@ -311,7 +311,7 @@ class Router:
         """Queue a message for a peer; False if it is disconnected or its queue is full."""
         is_sent = _send(self._socket, [peer, *frames])
         if is_sent and (account := self._guard.accounts.get(peer)):
-            account.sent_bytes += count_frame_bytes(frames)
+            account.sent_bytes += sum(map(len, frames))
         return is_sent
 
     @property
@@ -409,14 +409,14 @@ class Dealer:
         frames = None if self._socket.closed else _recv(self._socket)
         if frames is not None:
             self._progress.record_received()
-            self._count(estimate_traffic(count_frame_bytes(frames)))
+            self._count(estimate_traffic(sum(map(len, frames))))
         return frames
 
     def send(self, frames: Sequence[Frame]) -> bool:
         """Queue a message; False if the peer is not connected, or its queue is full."""
         is_sent = _send(self._socket, frames)
         if is_sent:
-            size = count_frame_bytes(frames)
+            size = sum(map(len, frames))
             self._progress.record_sent(size)
             self._count(estimate_traffic(size))
         return is_sent

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import inspect
 import logging
-import socket
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-from starlette.responses import Response
 
 from drlctl.controller.daemon import STRANGER_BYTES
 from drlctl.fronts.frigate.server import MAX_OPEN_BYTES
 from drlctl.fronts.http.api import MAX_HELD_BYTES
-from drlctl.monitoring import http_server
+from drlctl.monitoring import http_connection
+from drlctl.monitoring.http_connection import HttpResponse
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.runtime.host.logs import MAX_NOTES, MAX_WARNINGS, LineBudget
 from drlctl.runtime.inference import sessions
@@ -40,10 +39,11 @@ def test_the_page_has_the_numbers_of_the_code() -> None:
         f"| {mib(guard.BUDGET_BYTES)} of unfinished, unread and unsent messages, and {mib(guard.KEY_BYTES)} for each key",
         f"protocol | {guard.MAX_STRANGERS:,} connections, {mib(node_bytes)} of traffic",
         f"also {mib(MAX_OPEN_BYTES)} of requests",
-        f"| {http_server.MAX_CONNECTIONS} connections, or {http_server.MAX_CONNECTIONS // 4} if",
-        f"| {http_server.MAX_CONNECTIONS} connections, {mib(MAX_HELD_BYTES)} of large bodies, {mib(http_server.MAX_UNSENT_BYTES)} of",
-        f"at most {http_server.MAX_HEADERS} headers with {http_server.MAX_HEADER_BYTES >> 10} KiB",
-        f"more than {http_server.MAX_PIPELINED} requests",
+        f"| {http_connection.MAX_CONNECTIONS} connections, or {http_connection.MAX_CONNECTIONS // 4} if",
+        f"| {http_connection.MAX_CONNECTIONS} connections, {mib(MAX_HELD_BYTES)} of large bodies,"
+        f" {mib(http_connection.MAX_UNSENT_BYTES)} of",
+        f"at most {http_connection.MAX_HEADERS} headers with {http_connection.MAX_HEADER_BYTES >> 10} KiB",
+        f"more than {http_connection.MAX_PIPELINED} requests",
         f"at most {MAX_WARNINGS} warnings",
         f"and {MAX_NOTES:,} other lines",
         f"every {1000 * guard.CHECK_S:g} ms, and every {1000 * guard.TRUSTED_CHECK_S:g} ms",
@@ -67,16 +67,13 @@ def test_checks_are_rarer_while_all_peers_are_trusted(tmp_path: Path, monkeypatc
 
 
 def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 8)
-    trusted: set[object] = set()
-    with http_server._Listener("127.0.0.1", 0, (), trusted) as listener, ExitStack() as stack:
-        for is_trusted in [True] * 8 + [False] * 8:
-            stack.enter_context(socket.create_connection(listener.getsockname()))
-            connection, client = listener.accept()
-            stack.enter_context(connection)
-            if is_trusted:
-                trusted.add(client)
-        assert [client in trusted for client in listener._accepted.values()] == [True] * 6 + [False] * 2
+    monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 8)
+    connections: set[http_connection.HttpConnection] = set()
+    for is_trusted in [True] * 8 + [False] * 8:
+        connection = http_connection.HttpConnection(Mock(), None, connections)
+        connection.connection_made(Mock(get_extra_info=lambda _: ("127.0.0.1", 1)))
+        connection.is_trusted = is_trusted
+    assert sorted(connection.is_trusted for connection in connections) == [False] * 2 + [True] * 6
 
 
 def test_a_strangers_body_is_thrown_away() -> None:
@@ -92,7 +89,7 @@ def test_a_strangers_body_is_thrown_away() -> None:
 
 def test_a_connection_ends_if_it_sends_more_and_does_not_read() -> None:
     body = bytes(20_000_000)
-    with closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/large": lambda _: Response(body)})) as pages, connect(pages) as deaf:
+    with closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/large": lambda _: HttpResponse(body)})) as pages, connect(pages) as deaf:
         deaf.sendall(make_request("/large"))
         deaf.recv(1)
         deaf.sendall(make_request("/livez", "Connection: close"))

@@ -1,11 +1,13 @@
 """The addresses below /v2, which pass requests to a device.  They follow the Open Inference Protocol, which Triton's clients speak.
 
 GET  /v2                                    the server
-GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if it also reaches its device
+GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if its device also runs
 GET  /v2/models                             the names of the models; not in the protocol
 POST /v2/repository/index                   the same, as Triton lists them
 GET  /v2/models/NAME[/versions/V]           its inputs and outputs; also with /ready and /config
 POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a picture or WAV file as the whole body
+
+It runs in the device's event loop.  Large inputs and outputs are converted in threads, so that decisions do not wait for them.
 """
 
 from __future__ import annotations
@@ -13,27 +15,28 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from functools import lru_cache
-from importlib import metadata as installed
+from functools import lru_cache, partial
 from typing import Any
+from urllib.parse import parse_qsl
 
 import msgspec
-from starlette.datastructures import QueryParams
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
 
-from drlctl.client.answers import Answer, DeadlineMissed, InputRefused, Overloaded
-from drlctl.client.client import AsyncClient, infer_since
-from drlctl.client.submitter import RequestOptions
+from drlctl.client.answers import DeadlineMissed, InputRefused, Overloaded
+from drlctl.client.client import MAX_REPEATS
+from drlctl.client.request_inputs import Data, is_quick_to_convert
+from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
+from drlctl.fronts.http.device import LocalDevice
 from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, describe_model, encode_outputs, read_request
 from drlctl.fronts.summary import report_computation, report_findings
+from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, UnknownModel, describe_unknown_name, find_similar_name
-from drlctl.runtime.messages import ANSWERED
-from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
+from drlctl.runtime.host.software import SOFTWARE_VERSION
+from drlctl.runtime.messages import ANSWERED, Outcome
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, pack, unpack
 
 JSON_LENGTH = "inference-header-content-length"
 """The header with the length of the JSON before binary tensors."""
@@ -51,10 +54,13 @@ BODY_S = 60.0
 """Longest time for receiving a request's body."""
 QUICK_JSON_BYTES = 1 << 14
 """JSON that is longer than this is parsed in a thread, one request after the other."""
+QUICK_OUTPUT_BYTES = 1 << 14
+"""Outputs that are larger than this are converted to a response in a thread."""
 
 _READER = ThreadPoolExecutor(1, "json")
 _INDEX = "/v2/repository/index"
-_MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?P<version>[^/]+))?(?:/(?P<action>ready|config|infer))?")
+_MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?:1|(?P<version>[^/]+)))?(?:/(?P<action>ready|config|infer))?")
+"""Version 1 means any version, because clients of numbered repositories ask for it."""
 _STATUSES = ((DeadlineMissed, 504), (Overloaded, 503), (InvalidInput, 400), (PeerError, 503), (DrlctlError, 500))
 
 
@@ -67,78 +73,59 @@ class _Refusal(Exception):
 
 
 class InferenceApi:
-    """Answers the requests of one event loop.  Until `open` is called, the models are not ready."""
+    """Answers the requests of one event loop.  While `device` is None, the models are not ready."""
 
     def __init__(self) -> None:
-        self._client: AsyncClient | None = None
-        self._models: Collection[str] = ()
+        self.device: LocalDevice | None = None
         self._held_bytes = 0
 
-    def open(self, client: AsyncClient, models: Collection[str]) -> None:
-        """Pass requests for these models to the client from now on.  A release may change them.  Any thread may call it."""
-        self._models = models
-        self._client = client
-
-    async def __call__(self, request: Request) -> Response:
+    async def respond(self, request: HttpRequest) -> HttpResponse:
         """The response to a request below /v2.  Failures have the JSON `{"error": text}`."""
+        path = request.path.removesuffix("/")
+        match = _MODEL_PATH.fullmatch(path)
+        body = bytearray()
         try:
-            return await self._respond(request)
+            if match is None or match["action"] != "infer" or request.method != "POST" or (device := self.device) is None:
+                return self._describe(request.method, path, match)
+            await self._receive(request, body)
+            return await _infer(device, match, request, body)
         except _Refusal as exc:
             return make_api_error(exc.status, str(exc))
         except DrlctlError as exc:
             return make_api_error(next(status for kind, status in _STATUSES if isinstance(exc, kind)), str(exc))
+        finally:
+            self._held_bytes -= len(body)
 
-    async def _respond(self, request: Request) -> Response:
-        path = request.scope["path"].removesuffix("/")
-        match = _MODEL_PATH.fullmatch(path)
+    def _describe(self, method: str, path: str, match: re.Match[str] | None) -> HttpResponse:
+        """The response to any request that causes no inference."""
         is_inference = match is not None and match["action"] == "infer"
         if match is None and path not in ("/v2", "/v2/health/live", "/v2/health/ready", "/v2/models", _INDEX):
             raise _Refusal(404, "expected /v2, /v2/health/live, /v2/health/ready, /v2/models, or /v2/models/NAME with /ready or /infer")
-        if request.method not in (allowed := ("POST",) if is_inference or path == _INDEX else ("GET", "HEAD")):
-            return make_api_error(405, f"expected {allowed[0]}, got {request.method}", {"Allow": ", ".join(allowed)})
+        if method not in (allowed := ("POST",) if is_inference or path == _INDEX else ("GET", "HEAD")):
+            return make_api_error(405, f"expected {allowed[0]}, got {method}", {"Allow": ", ".join(allowed)})
         if path == "/v2":
-            return _respond_json(
-                {"name": "drlctl", "version": installed.version("drlctl"), "extensions": ["binary_tensor_data", "classification"]}
-            )
+            return _respond_json({"name": "drlctl", "version": SOFTWARE_VERSION, "extensions": ["binary_tensor_data", "classification"]})
         if path == "/v2/health/live":
             return _respond_json({"live": True})
-        if self._client is None:
-            raise _Refusal(503, "the device is starting")
-        if match is None:
-            return await self._describe_all(self._client, path)
-        version = match["version"] if match["version"] not in (None, "1") else ""  # clients of numbered repositories ask for version 1
-        manifest = await self._fetch_manifest(self._client, match["name"], version, fresh=match["action"] in (None, "config"))
-        if is_inference:
-            body = bytearray()
-            try:
-                await self._receive(request, body)
-                return await _infer(self._client, manifest, version, request, body)
-            finally:
-                self._held_bytes -= len(body)
-        if match["action"] == "ready":
-            return await _report_readiness(self._client, manifest.model)
-        return _respond_json(describe_config(manifest) if match["action"] else describe_model(manifest))
-
-    async def _describe_all(self, client: AsyncClient, path: str) -> Response:
+        if self.device is None:
+            raise _Refusal(503, "the device is starting or stopping")
         if path == "/v2/models":
-            return _respond_json({"models": list(self._models)})
-        # The index needs this check too: it raises unless the device is reached.
-        readiness = await _report_readiness(client, "")
+            return _respond_json({"models": self.device.model_names})
         if path == _INDEX:
-            return _respond_json([{"name": name, "version": "1", "state": "READY"} for name in self._models])
-        return readiness
+            return _respond_json([{"name": name, "version": "1", "state": "READY"} for name in self.device.model_names])
+        if match is not None:
+            manifest = _find_model(self.device, match).manifest
+            if match["action"] != "ready":
+                return _respond_json(describe_config(manifest) if match["action"] else describe_model(manifest))
+        return _respond_json({"ready": True})
 
-    async def _fetch_manifest(self, client: AsyncClient, name: str, version: str, *, fresh: bool) -> Manifest:
-        """The manifest of a model.  `fresh`: ask the device again, because a client without requests does not hear of a new release."""
-        if name not in self._models:
-            raise _Refusal(404, describe_unknown_name("model", name[:100], list(self._models)))
-        try:
-            return await client.describe(name, version, fresh=fresh)
-        except UnknownModel as exc:
-            raise _Refusal(404, str(exc)) from exc
-
-    async def _receive(self, request: Request, body: bytearray) -> None:
+    async def _receive(self, request: HttpRequest, body: bytearray) -> None:
         """Fill the body, and count it for the limit of memory."""
+        if request.received_at_s and "content-encoding" not in request.headers:  # it has arrived with the headers
+            self._check_room(0, len(request.unread))
+            self._held_bytes += len(request.unread)
+            body += request.unread
+            return
         self._check_room(0, _read_length(request, "content-length") or 0)
         try:
             async with asyncio.timeout(BODY_S):
@@ -148,8 +135,6 @@ class InferenceApi:
                     body += part
         except TimeoutError as exc:
             raise _Refusal(408, f"the body has not arrived within {BODY_S:g} s") from exc
-        except ClientDisconnect as exc:
-            raise _Refusal(400, "the connection ended within the body") from exc
         except zlib.error as exc:
             raise _Refusal(400, f"cannot decompress the body: {exc}") from exc
 
@@ -160,76 +145,77 @@ class InferenceApi:
             raise _Refusal(503, f"unfinished requests hold {self._held_bytes / 1e6:.0f} MB, which is all that may wait")
 
 
-def _read_parts(request: Request) -> AsyncIterator[bytes]:
+async def _read_parts(request: HttpRequest) -> AsyncIterator[bytes | bytearray]:
+    """The decompressed body in small parts, between which the limits are checked.  Raises zlib.error."""
     encoding = request.headers.get("content-encoding", "identity")
     if encoding not in ("identity", "gzip", "deflate"):
         raise _Refusal(415, f"a compressed body must have gzip or deflate, got {encoding[:100]!r}")
     if encoding == "identity":
-        return request.stream()
-    return _decompress(request.stream())
-
-
-async def _decompress(parts: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-    """Small parts, between which the limits are checked and other requests go on.  Raises zlib.error."""
+        while part := await request.connection.read(request):
+            yield part
+        return
     unpacker = zlib.decompressobj(zlib.MAX_WBITS + 32)  # with the header of either gzip or zlib
-    async for part in parts:
-        rest = part
-        while not unpacker.eof and (plain := unpacker.decompress(rest, SMALL_BODY_BYTES)):
+    while rest := bytes(await request.connection.read(request)):
+        while not unpacker.eof and (plain := await asyncio.to_thread(unpacker.decompress, rest, SMALL_BODY_BYTES)):
             yield plain
             rest = unpacker.unconsumed_tail
-            await asyncio.sleep(0)
     if not unpacker.eof:
         raise zlib.error("it is incomplete")
 
 
-async def _report_readiness(client: AsyncClient, model: str) -> Response:
-    await client.describe(model)  # only for its errors; "" is the device's first model
-    if not client.is_connected:
-        raise _Refusal(503, "the device is not reached")
-    return _respond_json({"ready": True})
+def _find_model(device: LocalDevice, path: re.Match[str]) -> ServedModel:
+    try:
+        return device.find_model(path["name"], path["version"] or "")
+    except UnknownModel as exc:
+        raise _Refusal(404, str(exc)) from exc
 
 
-async def _infer(client: AsyncClient, manifest: Manifest, version: str, request: Request, body: bytearray) -> Response:
-    """Answer an inference request.  If `version` is empty, any may answer: during a rollout also another one than in `manifest`."""
-    options = _read_query(request.scope["query_string"], manifest.model).copy()
-    if version:
-        options["version"] = version
+async def _infer(device: LocalDevice, path: re.Match[str], request: HttpRequest, body: bytearray) -> HttpResponse:
+    """Answer an inference request.  Unless its path names a version, any may answer."""
+    model = _find_model(device, path)
+    options = _read_query(request.query, path["name"])
+    asked, data = await _parse_body(request, body, model.manifest)
+    if asked is not None:
+        options = options | {"tensors": True}
+        if asked.parameters:
+            options |= _read_options(asked.parameters, path["name"], is_query=False)
+    for _ in range(1 + MAX_REPEATS):
+        others = [] if path["version"] else device.list_rollout_versions(path["name"])
+        prepare = partial(prepare_request, data, options, model, others, request.received_at_s)
+        prepared = prepare() if is_quick_to_convert(data, model.manifest) else await asyncio.to_thread(prepare)
+        outcome, outputs = await device.submit(prepared.submit, pack(prepared.input.tensors), request.received_at_s)
+        if outcome.status != "bad_input" or not outcome.next_version or path["version"]:
+            break
+        model = _find_model(device, path)  # a release has replaced the version while a thread prepared the input
+    if sum(map(len, outputs.frames)) <= QUICK_OUTPUT_BYTES:
+        return _build_response(prepared, outcome, outputs, asked)
+    return await asyncio.to_thread(_build_response, prepared, outcome, outputs, asked)
+
+
+async def _parse_body(request: HttpRequest, body: bytearray, manifest: Manifest) -> tuple[InferenceRequest | None, Data]:
+    """The JSON of a request, and its input.  An image or WAV file has no JSON."""
     json_bytes = _read_length(request, JSON_LENGTH)
-    if json_bytes is None and not body[:1024].lstrip().startswith(b"{"):  # no JSON, so the body is a picture or WAV file
+    if json_bytes is None and not body[:1024].lstrip().startswith(b"{"):
         if not body:
             raise InvalidInput("the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or JSON with `inputs`")
         if request.headers.get("content-type", "").startswith("multipart/"):
             raise _Refusal(415, "forms are not supported; send the file as the whole body, such as with `curl --data-binary @photo.jpg`")
-        answer = await infer_since(client, body, options, request.state.received_at_s)
-        return _respond_to_file(answer, await _find_manifest(answer, manifest, client))
-    options["tensors"] = True
+        return None, body
     json_bytes = len(body) if json_bytes is None else json_bytes
     if json_bytes > len(body):
         raise InvalidInput(f"Inference-Header-Content-Length is {json_bytes}, but the body has {len(body)} bytes")
     if json_bytes > MAX_JSON_BYTES:
         raise _Refusal(413, f"the JSON has at most {MAX_JSON_BYTES} bytes; send large tensors as binary data")
     parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
-    is_quick = json_bytes <= QUICK_JSON_BYTES
-    asked, data = read_request(*parts) if is_quick else await asyncio.wrap_future(_READER.submit(read_request, *parts))
-    options |= _read_options(asked.parameters or {}, manifest.model, is_query=False)
-    try:
-        answer = await infer_since(client, data, options, request.state.received_at_s)
-    except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
-        answer = exc.answer
-        if not answer.tensors:
-            raise
-    return _respond_with_tensors(answer, await _find_manifest(answer, manifest, client), asked)
-
-
-async def _find_manifest(answer: Answer, expected: Manifest, client: AsyncClient) -> Manifest:
-    if answer.version == expected.version:
-        return expected
-    return await client.describe(answer.model, answer.version)
+    # Binary numbers need no parsing, but binary texts do.
+    if len(body) <= QUICK_JSON_BYTES or (json_bytes <= QUICK_JSON_BYTES and b'"BYTES"' not in body[:json_bytes]):
+        return read_request(*parts)
+    return await asyncio.wrap_future(_READER.submit(read_request, *parts))
 
 
 @lru_cache(maxsize=32)
-def _read_query(query: bytes, model: str) -> RequestOptions:
-    return _read_options(QueryParams(query), model, is_query=True)
+def _read_query(query: str, model: str) -> RequestOptions:
+    return _read_options(dict(parse_qsl(query, keep_blank_values=True)), model, is_query=True)
 
 
 def _read_options(given: Mapping[str, Any], model: str, *, is_query: bool) -> RequestOptions:
@@ -246,31 +232,34 @@ def _read_options(given: Mapping[str, Any], model: str, *, is_query: bool) -> Re
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
 
 
-def _read_length(request: Request, header: str) -> int | None:
+def _read_length(request: HttpRequest, header: str) -> int | None:
     text = request.headers.get(header)
     if text is not None and not (text.isascii() and text.isdigit() and len(text) < 20):
         raise InvalidInput(f"the header {header} must be a number of bytes, got {text[:100]!r}")
     return int(text) if text is not None else None
 
 
-def _name_model(answer: Answer) -> dict[str, object]:
-    return {"model_name": answer.model, "model_version": answer.version}
-
-
-def _respond_to_file(answer: Answer, manifest: Manifest) -> Response:
-    return _respond_json({**_name_model(answer), **report_findings(answer, manifest), "parameters": report_computation(answer)})
-
-
-def _respond_with_tensors(answer: Answer, manifest: Manifest, asked: InferenceRequest) -> Response:
+def _build_response(prepared: PreparedRequest, outcome: Outcome, payload: Payload, asked: InferenceRequest | None) -> HttpResponse:
+    """The findings for a file, or the tensors that the JSON has `asked` for.  Raises RequestFailed."""
+    manifest = prepared.model.manifest
+    try:
+        answer = prepared.read((outcome, unpack(payload).tensors))
+    except InputRefused as exc:  # tensors may be NaN, as from the untouched model; perf_analyzer's random inputs cause that
+        answer = exc.answer
+        if asked is None or not answer.tensors:
+            raise
+    named = {"model_name": answer.model, "model_version": answer.version}
+    if asked is None:
+        return _respond_json({**named, **report_findings(answer, manifest), "parameters": report_computation(answer)})
     outputs = encode_outputs(answer.tensors, asked, manifest)
     warning = {"warning": answer.outcome.message} if answer.outcome.status not in ANSWERED else {}
     same_id = {"id": asked.id} if asked.id is not None else {}
-    described = {**_name_model(answer), **same_id, "outputs": outputs.described, "parameters": report_computation(answer) | warning}
+    described = {**named, **same_id, "outputs": outputs.described, "parameters": report_computation(answer) | warning}
     if not outputs.binary:
         return _respond_json(described)
     text = msgspec.json.encode(described)
-    return Response(b"".join([text, *outputs.binary]), headers={JSON_LENGTH: str(len(text))}, media_type="application/octet-stream")
+    return HttpResponse(b"".join([text, *outputs.binary]), headers={JSON_LENGTH: str(len(text))}, media_type="application/octet-stream")
 
 
-def _respond_json(value: object) -> Response:
-    return Response(msgspec.json.encode(value) + b"\n", media_type="application/json")
+def _respond_json(value: object) -> HttpResponse:
+    return HttpResponse(msgspec.json.encode(value) + b"\n", media_type="application/json")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from operator import attrgetter
 
 import msgspec
 import numpy as np
@@ -49,7 +50,7 @@ def check_fits(tensors: Sequence[np.ndarray]) -> None:
     """Raise InvalidTensor if the tensors are too many or too large for one message."""
     if len(tensors) > MAX_TENSORS:
         raise InvalidTensor(f"one message carries at most {MAX_TENSORS} tensors, got {len(tensors)}: concatenate them, or cut elsewhere")
-    num_bytes = sum(tensor.nbytes for tensor in tensors)
+    num_bytes = sum(map(attrgetter("nbytes"), tensors))
     if num_bytes > MAX_TENSOR_BYTES:
         shapes = ", ".join(f"{tensor.dtype}{list(tensor.shape)}" for tensor in tensors)
         raise InvalidTensor(f"{shapes} is {num_bytes} bytes; one message carries at most {MAX_TENSOR_BYTES}: send smaller tensors")
@@ -62,9 +63,9 @@ def pack(tensors: Sequence[np.ndarray], codec: str = IDENTITY) -> Payload:
     """
     started_s = time.perf_counter()
     check_fits(tensors)
-    specs = tuple(make_tensor_spec(tensor) for tensor in tensors)
+    specs = tuple(map(make_tensor_spec, tensors))
     if codec == IDENTITY:
-        frames = tuple(write_raw(np.asarray(tensor, order="C")) for tensor in tensors)
+        frames = tuple(map(write_raw, map(np.ascontiguousarray, tensors)))
         return Payload(specs=specs, frames=frames, encode_s=time.perf_counter() - started_s)
     encode = find_codec(codec).encode
     encoded = [encode(tensor) for tensor in tensors]

@@ -5,17 +5,22 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 from msgspec.structs import replace
 
+from drlctl.fronts.http.front import HttpFront
+from drlctl.monitoring.http_status import PagesConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.progress import ignore_progress
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.workflows.modelling.building import add_model
 from tests.drlctl.client.test_right_answers import write_detector
+from tests.drlctl.monitoring.test_http_status import Healthy
 from tests.drlctl.operate.test_own_models import add, node
 from tests.runtime.node.test_process import serving
 
@@ -41,3 +46,10 @@ def device(models: dict[str, Path]) -> Iterator[str]:
     """The address of a device with both models and a frame filter."""
     with serving(device_config(models)) as running:
         yield running.address
+
+
+@contextlib.contextmanager
+def serving_http(config: NodeConfig) -> Iterator[tuple[str, NodeLoop]]:
+    """HOST:PORT of a device's HTTP API, and the device."""
+    with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as front, serving(config, front=front) as running:
+        yield urlsplit(front.address).netloc, running

@@ -22,15 +22,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.fronts.http import api
-from drlctl.fronts.http.front import HttpFront
-from drlctl.monitoring import http_server
-from drlctl.monitoring.http_status import PagesConfig
+from drlctl.monitoring import http_connection
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.keys.keyring import read_token
 from tests.drlctl.controller.test_page import browser  # noqa: F401  # a fixture
+from tests.drlctl.fronts.conftest import device_config, serving_http
 from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
 from tests.drlctl.monitoring.test_http_status import Healthy, certificate  # noqa: F401  # a fixture
 from tests.drlctl.processes import daemon, run_joined, until, up
@@ -44,12 +43,10 @@ X = {"name": "x", "shape": [1, 3], "datatype": "FP32"}
 
 
 @pytest.fixture(scope="module")
-def front(device: str) -> Iterator[str]:
+def front(models: dict[str, Path]) -> Iterator[str]:
     """HOST:PORT of a front."""
-    with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as running:
-        assert ask(urlsplit(running.address).netloc, "/v2/health/ready")[0] == 503
-        running.open(device, ["tomatoes", "net"])
-        yield urlsplit(running.address).netloc
+    with serving_http(device_config(models)) as (place, _):
+        yield place
 
 
 @pytest.fixture
@@ -178,11 +175,11 @@ def test_an_offer_of_http_2_is_ignored(front: str) -> None:
 
 
 @pytest.mark.parametrize("ends_with", ["idle connections", "the server"])
-def test_a_request_under_way_gets_a_response(device: str, ends_with: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_under_way_gets_a_response(models: dict[str, Path], ends_with: str, monkeypatch: pytest.MonkeyPatch) -> None:
     body = json.dumps(GOOD).encode()
-    with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as running, contextlib.ExitStack() as stack:
-        running.open(device, ["net"])
-        place = "127.0.0.1", urlsplit(running.address).port
+    with contextlib.ExitStack() as running, contextlib.ExitStack() as stack:
+        address, _ = running.enter_context(serving_http(device_config(models)))
+        place = "127.0.0.1", int(address.partition(":")[2])
         client = stack.enter_context(socket.create_connection(place, LIMIT_S))
         client.sendall(
             f"POST {NUMBERS} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\nExpect: 100-continue\r\n\r\n".encode()
@@ -192,8 +189,8 @@ def test_a_request_under_way_gets_a_response(device: str, ends_with: str, monkey
             running.close()
             assert client.recv(100).startswith(b"HTTP/1.1 503")
             return
-        monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 10)  # more would overflow the kernel's queue, and wait for a second
-        first, *_ = (stack.enter_context(socket.create_connection(place, LIMIT_S)) for _ in range(http_server.MAX_CONNECTIONS))
+        monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 10)  # more would overflow the kernel's queue, and wait for a second
+        first, *_ = (stack.enter_context(socket.create_connection(place, LIMIT_S)) for _ in range(http_connection.MAX_CONNECTIONS))
         assert first.recv(1) == b""
         client.sendall(body)
         assert client.recv(100).startswith(b"HTTP/1.1 200")

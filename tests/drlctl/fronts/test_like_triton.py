@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import ast
-import contextlib
 from collections.abc import Iterator
 from typing import Any
-from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
@@ -15,21 +13,18 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from msgspec.structs import replace
 
-from drlctl.fronts.http.front import HttpFront
 from drlctl.fronts.inference_protocol import MAX_BATCH_SIZE
-from drlctl.monitoring.http_status import PagesConfig
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
+from tests.drlctl.fronts.conftest import serving_http
 from tests.drlctl.fronts.pictures import LIMIT_S
 from tests.drlctl.fronts.test_http import ask
-from tests.drlctl.monitoring.test_http_status import Healthy
 from tests.drlctl.operate.test_own_models import node
 from tests.runtime.models import onnx_files
-from tests.runtime.node.test_process import serving
 from tests.triton import run_triton, skip_without_triton
 
 triton = pytest.importorskip("tritonclient.http", reason="needs the extra `dev`")
@@ -67,11 +62,9 @@ def places(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]
     port = find_free_port()
     with (
         run_triton(files, port, max_batch_size=MAX_BATCH_SIZE, classes=CLASSES),
-        serving(replace(node("device", folder), model_dirs=tuple(built))) as device,
-        contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as front,
+        serving_http(replace(node("device", folder), model_dirs=tuple(built))) as (place, _),
     ):
-        front.open(device.address, list(files))
-        yield f"127.0.0.1:{port}", urlsplit(front.address).netloc
+        yield f"127.0.0.1:{port}", place
 
 
 @st.composite

@@ -1,17 +1,20 @@
-"""Tests of the HTTP server's thread."""
+"""Tests of the HTTP server and its connections."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
+import random
 import urllib.request
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
-from starlette.responses import StreamingResponse
 
+from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_server import HttpServer
+from tests.drlctl.monitoring.test_http_status import certificate, connect, from_file, make_request, read_all  # noqa: F401  # a fixture
 
 
 def test_it_stops_without_an_error_while_a_page_follows_a_stream(caplog: pytest.LogCaptureFixture) -> None:
@@ -20,9 +23,64 @@ def test_it_stops_without_an_error_while_a_page_follows_a_stream(caplog: pytest.
         await asyncio.Event().wait()
 
     with (
-        contextlib.closing(HttpServer("127.0.0.1:0", StreamingResponse(endless()), None, (), set())) as server,
+        contextlib.closing(HttpServer("127.0.0.1:0", lambda _: HttpResponse(endless()))) as server,
         urllib.request.urlopen(server.address, timeout=30) as stream,
     ):
         assert stream.readline() == b"first\n"
         server.close()
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+async def echo(request: HttpRequest) -> HttpResponse:
+    if request.path == "/bug":
+        raise ZeroDivisionError
+    body = request.path.encode() + request.headers.get("x", "").encode()
+    while part := await request.connection.read(request):
+        body += part
+    return HttpResponse(body)
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+def test_a_large_body_arrives_whole(certificate: Path, has_tls: bool) -> None:  # noqa: F811
+    used = certificate if has_tls else None
+    body = random.randbytes(3_000_000)
+    with contextlib.closing(HttpServer("127.0.0.1:0", echo, from_file(used))) as server, connect(server, used) as connection:
+        connection.sendall(make_request("/", f"Content-Length: {len(body)}", "Connection: close") + body)
+        assert read_all(connection).endswith(b"\r\n\r\n/" + body)
+
+
+LAST = make_request("/last", "Connection: close")
+EXCHANGES = {
+    "HTTP/1.0": (b"GET /a%20b HTTP/1.0\r\n\r\n", [(200, b"/a b")]),
+    "HEAD": (b"HEAD /a HTTP/1.1\r\n\r\n" + LAST, [(200, b""), (200, b"/last")]),
+    "trailers": (
+        make_request("/a", "Transfer-Encoding: chunked") + b"1\r\nb\r\n0\r\nX: y\r\n\r\n" + LAST,
+        [(200, b"/ab"), (200, b"/last")],
+    ),
+    "after the last request": (LAST + make_request("/a"), [(200, b"/last")]),
+    "a bug": (make_request("/bug") + LAST, [(500, b"Internal Server Error\n")]),
+}
+
+
+@pytest.mark.parametrize("name", EXCHANGES)
+def test_requests_on_one_connection_stay_apart(name: str) -> None:
+    sent, expected = EXCHANGES[name]
+    with contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server, connect(server) as connection:
+        connection.sendall(sent)
+        responses = read_all(connection).split(b"HTTP/1.1 ")[1:]
+    assert [(int(response[:3]), response.partition(b"\r\n\r\n")[2]) for response in responses] == expected
+
+
+@pytest.mark.parametrize("other", ["Content-Length: 6", "Transfer-Encoding: chunked"])
+def test_a_body_with_two_lengths_is_refused(other: str) -> None:
+    with contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server, connect(server) as connection:
+        connection.sendall(make_request("/", "Content-Length: 5", other) + b"0\r\n\r\n")
+        assert read_all(connection).startswith(b"HTTP/1.1 400")
+
+
+@pytest.mark.slow
+def test_a_body_that_nobody_reads_is_not_buffered() -> None:
+    with contextlib.closing(HttpServer("127.0.0.1:0", lambda _: asyncio.Future())) as server, connect(server) as connection:
+        connection.settimeout(0.5)
+        with pytest.raises(TimeoutError):
+            connection.sendall(make_request("/", "Content-Length: 30000000") + bytes(30_000_000))

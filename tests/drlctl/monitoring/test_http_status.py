@@ -18,9 +18,9 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from starlette.responses import Response, StreamingResponse
 
-from drlctl.monitoring import http_server
+from drlctl.monitoring import http_connection, tls
+from drlctl.monitoring.http_connection import HttpResponse
 from drlctl.monitoring.http_status import HttpStatus, PagesConfig
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import make_keys
@@ -45,8 +45,8 @@ class Healthy:
         return b"up 1\n"
 
 
-def from_file(certificate: Path | None) -> http_server.LoadCertificate | None:
-    return certificate and (lambda tls: tls.load_cert_chain(certificate))
+def from_file(certificate: Path | None) -> tls.LoadCertificate | None:
+    return certificate and (lambda context: context.load_cert_chain(certificate))
 
 
 @contextlib.contextmanager
@@ -138,7 +138,7 @@ def test_https(certificate: Path, tmp_path: Path) -> None:
 def test_silent_clients_lock_nobody_out(certificate: Path, monkeypatch: pytest.MonkeyPatch, with_certificate: bool) -> None:
     """However many there are.  Each new connection ends the oldest, also one that has not finished its TLS handshake."""
     with contextlib.ExitStack() as stack, serving(certificate=certificate if with_certificate else None) as pages:
-        monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 10)  # only now, so that the kernel's queue still holds all of them
+        monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 10)  # only now, so that the kernel's queue still holds all of them
         host, port = pages.address.rpartition("/")[2].split(":")
         silent = [stack.enter_context(socket.create_connection((host, int(port)), LIMIT_S)) for _ in range(30)]
         silent[-1].sendall(b"GET /sta")
@@ -162,7 +162,7 @@ def shake_hands(pages: HttpStatus, trusted: str, name: str) -> None:
 @pytest.mark.parametrize("can_write", [True, False])
 def test_a_client_keeps_its_trust_when_the_address_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_write: bool) -> None:
     make_keys(tmp_path)
-    monkeypatch.setattr(http_server, "RENEW_S", 1e-6)
+    monkeypatch.setattr(tls, "RENEW_S", 1e-6)
     with contextlib.closing(PagesConfig(address="127.0.0.1:0", keys=tmp_path, hosts=("hub",)).serve(Healthy())) as pages:
         trusted = (tmp_path / "http.crt").read_text()
         assert "PRIVATE" not in trusted
@@ -232,11 +232,11 @@ def test_many_short_headers_are_refused() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_unread_responses_share_one_budget(certificate: Path, monkeypatch: pytest.MonkeyPatch, has_tls: bool) -> None:
-    monkeypatch.setattr(http_server, "MAX_UNSENT_BYTES", 1_000_000)
+    monkeypatch.setattr(http_connection, "MAX_UNSENT_BYTES", 1_000_000)
     used = certificate if has_tls else None
     body = bytes(20_000_000)
     with (
-        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), "", from_file(used), {"/large": lambda _: Response(body)})) as pages,
+        contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), "", from_file(used), {"/large": lambda _: HttpResponse(body)})) as pages,
         connect(pages, used) as deaf,
         connect(pages, used) as honest,
     ):
@@ -257,7 +257,7 @@ def test_a_stream_ends_with_its_connection_although_a_request_waits_behind_it() 
         finally:
             ended.set()
 
-    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/events": lambda _: StreamingResponse(stream())})) as pages:
+    with contextlib.closing(HttpStatus("127.0.0.1:0", Healthy(), more={"/events": lambda _: HttpResponse(stream())})) as pages:
         with connect(pages) as connection:
             connection.sendall(2 * make_request("/events"))
             connection.recv(1)
@@ -269,7 +269,7 @@ def test_strangers_displace_neither_a_holder_of_the_token_nor_another_host(monke
         holder = stack.enter_context(connect(pages))
         holder.sendall(make_request("/status", f"Authorization: Bearer {TOKEN}"))
         holder.recv(1)
-        monkeypatch.setattr(http_server, "MAX_CONNECTIONS", 10)
+        monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 10)
         newcomer = stack.enter_context(connect(pages, source="127.0.0.2"))
         crowd = [stack.enter_context(connect(pages)) for _ in range(20)]
         assert read_all(crowd[10]) == b""

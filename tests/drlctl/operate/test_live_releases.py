@@ -86,7 +86,7 @@ def site(tmp_path: Path, versions: tuple[Built, Built]) -> Path:
 
 
 def joined(
-    site: Path, tier: str, controller: str, upstream: str = "", name: str = "", **more: Any
+    site: Path, tier: str, controller: str, upstream: str = "", name: str = "", front: HttpFront | None = None, **more: Any
 ) -> contextlib.AbstractContextManager[NodeLoop]:
     config = NodeConfig(
         name=name or tier,
@@ -97,7 +97,7 @@ def joined(
         store_dir=str(site.parent / tier),
         **more,
     )
-    return serving(config, PolicyLoader(config))
+    return serving(config, PolicyLoader(config), front)
 
 
 def red_picture() -> bytes:
@@ -117,10 +117,9 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
     with contextlib.ExitStack() as stack:
         controller = stack.enter_context(daemon(site))
         edge = stack.enter_context(joined(site, "edge", controller.address))
-        device = stack.enter_context(joined(site, "device", controller.address, edge.address))
-        busy, idle = (stack.enter_context(Client(device.address, keys=keys)) for _ in range(2))
         front = stack.enter_context(contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), NodeHealth())))
-        front.open(device.address, device.machine.node.models.versions.keys(), device.local, keys)
+        device = stack.enter_context(joined(site, "device", controller.address, edge.address, front=front))
+        busy, idle = (stack.enter_context(Client(device.address, keys=keys)) for _ in range(2))
         answers: list[tuple[str, str | None]] = []
 
         def ask() -> None:

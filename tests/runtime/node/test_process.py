@@ -10,14 +10,16 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
+import msgspec
 import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.process import NodeLoop
+from drlctl.runtime.node.process import DEVICE_NICENESS, Frontend, NodeLoop
 from drlctl.runtime.protocol.policy import PolicyStore
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
@@ -57,12 +59,13 @@ def test_paths_count_from_the_configuration_s_folder(tmp_path: Path) -> None:
 
 
 @contextmanager
-def serving(config: NodeConfig, policies: PolicyStore | None = None) -> Iterator[NodeLoop]:
+def serving(config: NodeConfig, policies: PolicyStore | None = None, front: Frontend | None = None) -> Iterator[NodeLoop]:
     """A running node in its own thread."""
     with NodeLoop(config, policies=policies) as node:
-        thread = threading.Thread(target=node.run, name="node")
+        thread = threading.Thread(target=node.run, args=(front,), name="node")
         thread.start()
         try:
+            wait_until(lambda: front is None or node.machine.node.memory_bytes > 0, "the first tick")
             yield node
         finally:
             node.stop()
@@ -141,3 +144,38 @@ def test_an_invalid_controller_address_is_refused_at_the_start(digits_model: Pat
     with pytest.raises(InvalidConfig, match="garbage"):
         NodeLoop(config(digits_model, controller="garbage"))
     assert not [thread for thread in threading.enumerate() if thread.name in {"compute", "delay-line"}]
+
+
+@pytest.mark.timed
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority for each thread")
+def test_a_device_computes_with_a_lower_priority_than_its_loop(digits_model: Path, images: np.ndarray, context: Context) -> None:
+    before = set(threading.enumerate())
+    with serving(config(digits_model)) as device, Session(context, device.address) as session:
+        session.infer("digits-cnn", images[0], 30.0)
+        threads = {thread.name: thread.native_id or 0 for thread in set(threading.enumerate()) - before}
+        loop, worker = (os.getpriority(os.PRIO_PROCESS, threads[name]) for name in ("node", "compute-0"))
+    assert (loop, worker) == (os.nice(0), min(loop + DEVICE_NICENESS, 19))
+
+
+def test_an_error_in_the_event_loop_ends_the_node(digits_model: Path) -> None:
+    health = Mock(beat=Mock(side_effect=ZeroDivisionError))
+    with NodeLoop(config(digits_model), health=health) as node, pytest.raises(ZeroDivisionError):
+        node.run()
+
+
+def test_a_child_ends_at_once_if_its_standard_input_is_an_empty_file(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    health = Mock()
+    with Path(os.devnull).open("rb") as empty:
+        monkeypatch.setattr(sys, "stdin", empty)
+        with NodeLoop(msgspec.structs.replace(config(digits_model), exit_with_parent=True), health=health) as node:
+            node.run()
+    health.beat.assert_not_called()
+
+
+def test_a_burst_of_messages_is_read_without_a_timer(digits_model: Path, context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    """ZeroMQ signals a burst only once, and one step reads only a part of it."""
+    monkeypatch.setattr("drlctl.runtime.node.process.CHORES_PERIOD_S", 3600.0)
+    with serving(config(digits_model)) as node, Session(context, node.address) as session:
+        for sequence in range(500):
+            session.send(Pong(sequence=sequence, nodes=(NodeTelemetry(tier="edge"),)))
+        wait_until(lambda: node.machine.node.counters["unexpected"] == 500, "all messages")

@@ -1,0 +1,48 @@
+"""The device whose event loop serves the HTTP API. Its models and limits are read from its state machine, so they are always current."""
+
+from __future__ import annotations
+
+from drlctl.client.submitter import DEADLINE_S, ServedModel
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.errors import UnknownModel, describe_unknown_name
+from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.process import NodeLoop
+
+
+class LocalDevice:
+    """Only tasks of the node's event loop may use it."""
+
+    def __init__(self, node: NodeLoop) -> None:
+        assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
+        self.submit = node.submit
+        self._node = node.machine.node
+        self._policies = node.machine.decider.policies
+        self._is_emulated = self._node.identity.slowdown > 1 or self._node.identity.has_emulated_link
+
+    @property
+    def model_names(self) -> tuple[str, ...]:
+        """The models of the release in use."""
+        return self._node.models.names
+
+    def find_model(self, name: str, version: str) -> ServedModel:
+        """A model in this version; if that is empty, in the one that the next request should use. Raises UnknownModel."""
+        hosted = self._policies.find_next_model(name) or self._node.models.in_use.get(name)
+        if hosted is None:
+            raise UnknownModel(describe_unknown_name("model", name[:100], self.model_names))
+        manifest = hosted.manifest
+        if version not in ("", hosted.version):
+            held = self._find_held(name)
+            if version not in held:
+                raise UnknownModel(f"the device has only version {hosted.version} of {name}")
+            manifest = held[version]
+        limits = self._node.limits
+        return ServedModel(manifest, self._is_emulated, limits.deadline_s or DEADLINE_S, limits.timeout_s, num_breaks=0)
+
+    def list_rollout_versions(self, name: str) -> list[ServedModel]:
+        """All versions of a model that the device serves during a rollout; empty at other times."""
+        if not self._node.models.other_versions:
+            return []
+        return [self.find_model(name, version) for version in self._find_held(name)]
+
+    def _find_held(self, name: str) -> dict[str, Manifest]:
+        return {hosted.version: hosted.manifest for release in self._node.releases.held if (hosted := release.models.get(name))}

@@ -1,0 +1,150 @@
+"""Tests of the event loop that a device shares with its HTTP API, and of callers that go away."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import http.client
+import json
+import queue
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import numpy as np
+import pytest
+
+from drlctl.client.client import AsyncClient, Client
+from drlctl.fronts.http import api
+from drlctl.fronts.http.front import HttpFront
+from drlctl.monitoring.http_status import PagesConfig
+from drlctl.runtime.errors import PeerLost
+from drlctl.runtime.messages import Cancel, Submit
+from drlctl.runtime.node.process import NodeLoop
+from drlctl.runtime.protocol.events import Event, Received
+from drlctl.runtime.protocol.policy import RequestLimits
+from tests.drlctl.fronts.conftest import device_config, serving_http
+from tests.drlctl.fronts.pictures import LIMIT_S, as_png, tomato
+from tests.drlctl.fronts.test_http import GOOD, NUMBERS, PICTURES, ask
+from tests.drlctl.monitoring.test_http_status import Healthy
+from tests.runtime.node.test_process import serving
+
+pytestmark = pytest.mark.timed
+
+ROW = np.float32([[1, 2, 3]])
+
+
+class MuteDevice(NamedTuple):
+    """A device that answers no request. Its Submit and Cancel messages go to `heard`."""
+
+    place: str
+    node: NodeLoop
+    heard: queue.SimpleQueue[Any]
+
+    def hear(self) -> Any:
+        return self.heard.get(timeout=LIMIT_S)
+
+
+@pytest.fixture
+def mute(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> Iterator[MuteDevice]:
+    with serving_http(device_config(models)) as (place, node):
+        device = MuteDevice(place, node, queue.SimpleQueue())
+        handle = node.machine.handle
+
+        def intercept(event: Event) -> Any:
+            if isinstance(event, Received) and isinstance(event.message, Submit | Cancel):
+                device.heard.put(event.message)
+                return []
+            return handle(event)
+
+        monkeypatch.setattr(node.machine, "handle", intercept)
+        yield device
+
+
+@contextlib.contextmanager
+def post(place: str, path: str, padding_bytes: int = 0) -> Iterator[http.client.HTTPConnection]:
+    with contextlib.closing(http.client.HTTPConnection(place, timeout=LIMIT_S)) as connection:
+        connection.request("POST", path, json.dumps(GOOD) + " " * padding_bytes)
+        yield connection
+
+
+@pytest.mark.parametrize("padding_bytes", [0, 100_000, 2_000_000])
+def test_an_http_disconnect_cancels_the_request(mute: MuteDevice, padding_bytes: int) -> None:
+    with post(mute.place, NUMBERS, padding_bytes):
+        submit = mute.hear()
+    assert mute.hear() == Cancel(request_id=submit.request_id)
+
+
+def test_a_cancelled_task_cancels_all_its_requests(mute: MuteDevice) -> None:
+    async def cancel_batch() -> None:
+        async with AsyncClient(mute.node.address) as client:
+            task = asyncio.create_task(client.infer_batch([ROW, ROW], model="net", deadline_s=LIMIT_S))
+            submits = [await asyncio.to_thread(mute.hear) for _ in range(2)]
+            task.cancel()
+            cancels = {await asyncio.to_thread(mute.hear) for _ in submits}
+            assert cancels == {Cancel(request_id=submit.request_id) for submit in submits}
+
+    asyncio.run(cancel_batch())
+
+
+def test_a_closed_client_cancels_its_requests(mute: MuteDevice) -> None:
+    with ThreadPoolExecutor() as pool, Client(mute.node.address) as client:
+        waiting = pool.submit(client.infer, ROW, model="net", deadline_s=LIMIT_S)
+        submit = mute.hear()
+    assert mute.hear() == Cancel(request_id=submit.request_id)
+    assert isinstance(waiting.exception(), PeerLost)
+
+
+def test_the_slo_has_a_timeout_and_a_callers_deadline_is_hard(mute: MuteDevice, monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = RequestLimits(deadline_s=1.0, timeout_s=5.0)
+    monkeypatch.setattr(type(mute.node.machine.node), "limits", property(lambda _: limits), raising=False)
+    with post(mute.place, NUMBERS), post(mute.place, f"{NUMBERS}?deadline_s=3"):
+        submits = [mute.hear(), mute.hear()]
+    assert {(submit.deadline_s, submit.grace_s) for submit in submits} == {(1.0, 4.0), (3.0, 0.0)}
+    assert all(submit.waited_s > 0 for submit in submits)
+
+
+def test_no_request_waits_for_a_device_that_has_stopped(mute: MuteDevice) -> None:
+    with post(mute.place, NUMBERS) as connection:
+        mute.hear()
+        mute.node.stop()
+        assert connection.getresponse().status == 503
+
+
+def test_probes_follow_a_device_that_starts_and_hangs(models: dict[str, Path]) -> None:
+    with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as front:
+        place = urlsplit(front.address).netloc
+        assert [ask(place, f"/v2/health/{probe}")[0] for probe in ("live", "ready")] == [200, 503]
+        with serving(device_config(models), front=front) as node, contextlib.ExitStack() as stack:
+            assert ask(place, "/v2/health/ready")[0] == 200
+            released = threading.Event()
+            stack.callback(released.set)
+            node._loop.call_soon_threadsafe(released.wait)
+            probe = stack.enter_context(contextlib.closing(http.client.HTTPConnection(place, timeout=0.3)))
+            probe.request("GET", "/livez")
+            with pytest.raises(TimeoutError):
+                probe.getresponse()
+
+
+@pytest.mark.parametrize(
+    ("step", "path", "body"),
+    [("read_request", NUMBERS, json.dumps(GOOD) + " " * api.QUICK_JSON_BYTES), ("prepare_request", PICTURES, as_png(tomato()))],
+    ids=["large JSON", "PNG"],
+)
+def test_only_quick_inputs_are_converted_in_the_loop(
+    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, step: str, path: str, body: Any
+) -> None:
+    convert = getattr(api, step)
+    in_loop = []
+
+    def note_thread(*arguments: Any) -> Any:
+        in_loop.append(threading.current_thread().name == "node")
+        return convert(*arguments)
+
+    monkeypatch.setattr(api, step, note_thread)
+    with serving_http(device_config(models)) as (place, _):
+        assert [ask(place, NUMBERS, GOOD)[0], ask(place, path, body)[0]] == [200, 200]
+    assert in_loop == [True, False]
