@@ -206,12 +206,12 @@ def up(home: Path, *arguments: object) -> Iterator[Up]:
 
 
 @contextlib.contextmanager
-def run_joined(controller: DaemonProcess, tier: str, *options: str) -> Iterator[Process]:
+def run_joined(controller: DaemonProcess, tier: str, *options: str, program: tuple[str, ...] = ("-m", "drlctl")) -> Iterator[Process]:
     """Run `drlctl join` with a new token."""
     token, _ = issue_token(controller.site, tier, 3600.0)
     with tempfile.TemporaryDirectory() as folder:
         own = ["--folder", folder, "--name", tier, "--listen", f"tcp://127.0.0.1:{find_free_port()}", "--http", ""]
-        process = Process([sys.executable, "-m", "drlctl", "join", token, "--exit-with-parent", *own, *options], tier)
+        process = Process([sys.executable, *program, "join", token, "--exit-with-parent", *own, *options], tier)
         try:
             yield process
         finally:

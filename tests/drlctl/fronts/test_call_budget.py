@@ -1,0 +1,75 @@
+"""Test of what an offloaded request costs a device, in Python calls, which do not depend on the host's speed."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import io
+import json
+import os
+import signal
+import time
+from collections import Counter
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from PIL import Image
+
+from drlctl.operate.founding import prepare_site
+from drlctl.operate.publishing import publish
+from tests.drlctl.fronts import counting_device
+from tests.drlctl.fronts.pictures import LIMIT_S
+from tests.drlctl.operate.test_live_releases import Built, versions  # noqa: F401  # a fixture
+from tests.drlctl.processes import daemon, run_joined, until
+
+pytestmark = [pytest.mark.timed, pytest.mark.long]
+
+MAX_CALLS = 400
+RATE_PER_S = 4
+NUM_REQUESTS = 40
+
+
+def send_requests(connection: http.client.HTTPConnection, count: int) -> set[str]:
+    """Send JPEG files at RATE_PER_S, and return the tiers that computed them."""
+    tiers = set()
+    began_at_s = time.monotonic()
+    for index in range(count):
+        Image.effect_noise((64, 64), 50).convert("RGB").save(file := io.BytesIO(), "jpeg")
+        connection.request("POST", "/v2/models/net/infer", file.getvalue())
+        tiers.add(json.load(connection.getresponse())["parameters"]["computed_on"])
+        time.sleep(max(0.0, began_at_s + (index + 1) / RATE_PER_S - time.monotonic()))
+    return tiers
+
+
+def take_calls(pid: int, file: Path) -> Counter[str]:
+    file.unlink(missing_ok=True)
+    os.kill(pid, signal.SIGUSR1)
+    until(file.exists, LIMIT_S)
+    return Counter(json.loads(file.read_text()))
+
+
+def test_an_offloaded_request_stays_within_the_call_budget(
+    versions: tuple[Built, Built],  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """On a joined site with default features. The count includes all threads and all periodic work."""
+    file = tmp_path / "calls.json"
+    monkeypatch.setenv("CALLS", str(file))
+    prepare_site(tmp_path / "site")
+    publish(tmp_path / "site", [versions[0].folder])
+    with (
+        daemon(tmp_path / "site") as controller,
+        run_joined(controller, "edge"),
+        run_joined(controller, "device", "--http", "127.0.0.1:0", program=(counting_device.__file__,)) as device,
+        contextlib.closing(http.client.HTTPConnection(urlsplit(device.ready["http"]).netloc, timeout=LIMIT_S)) as connection,
+    ):
+        until(lambda: send_requests(connection, NUM_REQUESTS // 2) == {"edge"}, LIMIT_S)
+        take_calls(device.ready["pid"], file)
+        assert send_requests(connection, NUM_REQUESTS) == {"edge"}
+        calls = take_calls(device.ready["pid"], file)
+    assert any(name.endswith("http_connection.py") for name in calls), "the event loop's calls are counted"
+    by_file = "\n".join(f"{number / NUM_REQUESTS:6.1f} {name}" for name, number in calls.most_common(40))
+    calls_per_request = calls.total() / NUM_REQUESTS
+    assert calls_per_request <= MAX_CALLS, by_file
