@@ -13,7 +13,7 @@ from drlctl.envs.scenario import Scenario
 
 
 class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
-    """Devices that share servers.  They act in the order in which their requests arrive, so one may act several times in a row.
+    """Devices that share servers.  Each acts whenever its dispatcher asks for a decision, so one may act several times in a row.
 
     Agents are `device`, `device-1` and so on.  Their spaces are those of OffloadEnv, and `infos[agent]["action_mask"]` has the mask.
     An agent's reward is minus the cost of its own requests that have ended, so the sum over all agents is minus the cost of the fleet.

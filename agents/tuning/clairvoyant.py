@@ -10,6 +10,7 @@ Source: the rollout algorithm, Bertsekas, Tsitsiklis, Wu, "Rollout algorithms fo
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,6 +35,13 @@ _BLOCK = 128
 """Number of episodes that are simulated at once."""
 
 
+class ClairvoyantPlan(NamedTuple):
+    """The clairvoyant actions, [seeds, requests] each.  The two orders differ, because a device may ask about a later request first."""
+
+    by_step: NDArray[np.int64]
+    by_request: NDArray[np.int64]
+
+
 def find_clairvoyant_actions(
     scenario: Scenario,
     profile: Profile,
@@ -41,8 +49,8 @@ def find_clairvoyant_actions(
     *,
     decisions: Sequence[Decision] | None = None,
     split: str = "validation",
-) -> NDArray[np.int64]:
-    """The clairvoyant choice for each request, [seeds, requests]: indices into `decisions` (default: the catalogue).
+) -> ClairvoyantPlan:
+    """The clairvoyant choice for each request, as indices into `decisions` (default: the catalogue).
 
     It does not know which answers will be wrong, only how likely that is.
     `scenario` should have tuned `queue_factors` (agents/tuning/queue_factors.py).  Raises InvalidConfig for a scenario that only the
@@ -55,16 +63,17 @@ def find_clairvoyant_actions(
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
     rule = QueuePrice(cost_model)
     blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]
-    return np.concatenate([_find_block_actions(setup, rule, block) for block in blocks])
+    plans = [_plan_block(setup, rule, block) for block in blocks]
+    return ClairvoyantPlan(*np.concatenate(plans, axis=1))
 
 
-def _find_block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> NDArray[np.int64]:
-    """The clairvoyant choices, [seeds, requests].  Each episode runs in several equal environments, and copy c tries the c-th best."""
+def _plan_block(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) -> ClairvoyantPlan:
+    """Plan these episodes at once.  Each runs in several equal environments, and copy c tries the c-th best candidate."""
     num_tried = min(NUM_TRIED, len(rule.decisions))
     envs = np.arange(len(seeds) * num_tried)  # [N]; the copies of an episode are adjacent
     episode, rank = np.divmod(envs, num_tried)  # [N] each: the episode of an environment, and which copy of it that is
     batch = EpisodeBatch(setup, len(envs))
-    chosen = []
+    plan = ClairvoyantPlan(*np.zeros((2, len(seeds), batch.num_requests), np.int64))
     batch.start(Pool(setup, seeds), episode, episode)  # both the workload and the links are those of the episode
     while not batch.over:
         raw = batch.observe()
@@ -75,9 +84,10 @@ def _find_block_actions(setup: Setup, rule: QueuePrice, seeds: Sequence[int]) ->
         costs = np.where(allowed, _run_rollout(batch.copy(), rule, tried), np.inf)
         best_rank = costs.reshape(len(seeds), num_tried).argmin(axis=1)  # [seeds]
         winners = tried[rank == best_rank[episode]]  # [seeds] the decision of each episode's cheapest copy
-        chosen.append(winners)
+        plan.by_step[:, batch.index] = winners
+        plan.by_request[episode, batch.asked["id"]] = winners[episode]
         batch.decide(winners[episode])  # all copies take it, so they stay equal
-    return np.stack(chosen, axis=1)
+    return plan
 
 
 def _run_rollout(batch: EpisodeBatch, rule: QueuePrice, first: np.ndarray) -> FloatArray:

@@ -54,6 +54,8 @@ class DeviceSteps(OffloadWrapper):
 
     def _begin(self) -> None:
         self._step_of[:] = -1
+        self._latest_step = np.full((self.num_envs, self._offload_env.scenario.topology.num_devices), -1)
+        """[N, devices] the latest recorded step of each device in this episode; -1 for none."""
         self._fleet_costs: list[NDArray[Any]] = []
         """For each step, [N]: the price of the time that other devices lose."""
         self._previous_steps: list[NDArray[np.int64]] = []
@@ -69,17 +71,19 @@ class DeviceSteps(OffloadWrapper):
     def step(self, actions: NDArray[np.int64]) -> VectorStep:
         """Decide one request in every environment, and record the step."""
         ids = self._offload_env.sim.request_ids  # request k of device d has the id d * requests per device + k
-        # So the device's previous request is `ids - 1`, unless this is its first.
-        self._previous_steps.append(np.where(ids % self._requests_per_device > 0, self._step_of[self._envs, ids - 1], -1))
+        devices = ids // self._requests_per_device
+        self._previous_steps.append(self._latest_step[self._envs, devices])
+        self._latest_step[self._envs, devices] = len(self._fleet_costs)
         self._step_of[self._envs, ids] = len(self._fleet_costs)
         raw = self._offload_env.raw
         objective = self._offload_env.cost_model.objective
         per_s = price_delay(objective, objective.miss + objective.error, raw.deadline_s)
         self._fleet_costs.append(per_s * self._fleet_price.estimate_lost_s(raw, self._fleet_price.factors)[actions, self._envs])
-        result = super().step(actions)
+        features, rewards, terminated, truncated, infos = super().step(actions)
+        self._latest_step[terminated] = -1
         ended = self._offload_env.ended
         self._ended.append((self._step_of[ended.env, ended.request], ended.env, ended.cost))
-        return result
+        return features, rewards, terminated, truncated, infos
 
     def take_steps(self) -> SortedSteps:
         """The steps since the last call, at least one."""

@@ -44,11 +44,8 @@ from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 
 
-def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
-    """The next request of a device arrives. The device refuses it if too many are in flight, or if its energy is used up.
-
-    `more_bytes`: the bytes by which its picture file is larger than the mean.
-    """
+def on_arrival(world: World, node: int) -> SimulatedRequest:
+    """The next request of the workload arrives. Its device refuses it if too many are in flight, or if its energy is used up."""
     env = world.env
     constants = env.constants
     device = world.devices[node]
@@ -61,7 +58,8 @@ def on_arrival(world: World, node: int, more_bytes: float) -> SimulatedRequest:
     request = _allocate_request(world, node)
     request.arrival_s = env.now_s
     request.expires_at_s[DEVICE] = request.arrival_s + constants.deadline_s
-    request.more_bytes = more_bytes
+    request.arrival = env.next_arrival
+    env.next_arrival += 1
     request.duration_s = constants.base_s
     has_energy = not accounts.is_used_up(hops.update_accounts(world, node).energy)
     request.is_open = has_energy and device.num_open < constants.max_in_flight
@@ -305,7 +303,9 @@ def _compute_backup(world: World, request: SimulatedRequest) -> None:
         world.backups_s, _get_backlog_s(world, request) / factor, (request.expires_at_s[DEVICE] - env.now_s) / factor
     )
     request.backup_path = constants.first_backup + index
-    work_s = factor * (world.backups_s[index] + constants.decode_s + constants.decode_s_per_byte * request.more_bytes)
+    work_s = factor * (
+        world.backups_s[index] + constants.decode_s + constants.decode_s_per_byte * world.arrivals[request.arrival].more_bytes
+    )
     if workers.offer_job(world, request.nodes[DEVICE], request.place, work_s, request.expires_at_s[DEVICE]):
         return
     if request.is_held[UPLINK]:  # the device has refused the backup, but the answer from above may still come

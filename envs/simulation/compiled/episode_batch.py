@@ -59,7 +59,6 @@ class EpisodeBatch:
         self.job = JobRun(setup.job, num_envs) if setup.job is not None else None
         """The training job beside the requests."""
         self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
-        self._no_arrival_s = np.full(num_envs, np.inf)
         self._zeros = np.zeros(num_envs, np.int64)
         """Zeros [N], for indices that are unused or that select the only row."""
         self._ended = np.empty(0, make_dtype(EndedRequest))
@@ -71,13 +70,11 @@ class EpisodeBatch:
         self._forks: Worlds | None = None
         """Scratch copy of the state, which `compute_pending_cost` runs to the end."""
         self.worlds = Worlds(
-            **dict.fromkeys(("envs", "devices", "nodes", "hops", "timers")),  # None until `start`
+            **dict.fromkeys(("envs", "devices", "nodes", "hops", "timers", "rates", "arrivals", "background_s")),  # None until `start`
             requests=np.zeros((num_envs, FIRST_SIZE), make_dtype(SimulatedRequest)),
             events=np.zeros((num_envs, FIRST_SIZE), make_dtype(ScheduledEvent)),
             jobs=np.zeros((num_envs, num_nodes, FIRST_SIZE), make_dtype(QueuedJob)),
             transfers=np.zeros((num_envs, num_hops, FIRST_SIZE), make_dtype(NumberedTransfer)),
-            rates=np.empty(0),
-            background_s=np.empty(0),
             backups_s=setup.backups_s,
         )
 
@@ -88,10 +85,6 @@ class EpisodeBatch:
         """
         self.index = 0
         """Number of decided requests in each environment."""
-        # These three are [requests, N], in the order of arrival.
-        self._arrival_s = np.ascontiguousarray(pool.arrival_s[workloads].T)
-        self._order = np.ascontiguousarray(pool.order[workloads].T)
-        self._examples = np.ascontiguousarray(np.take_along_axis(pool.examples[workloads], pool.order[workloads], axis=1).T)
         # Devices, nodes and timers start alike in all environments.  Taking their only row N times makes N copies.
         only_row = self._zeros
         self.worlds = self.worlds._replace(
@@ -101,25 +94,28 @@ class EpisodeBatch:
             hops=_take_rows(pool.hops, links),
             timers=_take_rows(self._timers[None], only_row),
             rates=pool.rates,
+            arrivals=pool.arrivals.ravel(),
             background_s=pool.background_s,
         )
+        self.worlds.envs["next_arrival"] = workloads * pool.arrivals.shape[1]
         self.worlds.envs["next_background"] = pool.first_background[workloads]
         if self.job is not None:
-            self.job.start(self.worlds.envs, self._arrival_s[-1], [pool.other_clients[row] for row in links], tau)
+            last_s = pool.arrivals["at_s"][workloads, self.num_requests - 1]
+            self.job.start(self.worlds.envs, last_s, [pool.other_clients[row] for row in links], tau)
         compile_loop().start_all(self.worlds, self.job is not None)
         self._advance(self._zeros)
 
     @property
     def at_s(self) -> np.ndarray:
-        """Arrival times of the observed requests, [N]."""
-        at_s: np.ndarray = self._arrival_s[self.index]
+        """Times of the observations, [N]."""
+        at_s: np.ndarray = self._turn.at_s
         return at_s
 
     @property
-    def request_ids(self) -> np.ndarray:
-        """Ids of the observed requests (envs/workload.py), [N]."""
-        ids: np.ndarray = self._order[self.index]
-        return ids
+    def asked(self) -> np.ndarray:
+        """The DrawnArrival records of the observed requests, [N]."""
+        asked: np.ndarray = self.worlds.arrivals.take(self._turn.asked)
+        return asked
 
     @property
     def over(self) -> bool:
@@ -127,11 +123,11 @@ class EpisodeBatch:
         return self.index == self.num_requests
 
     def observe(self) -> RawState:
-        """The devices' observations of the requests that have arrived last.  Call it once per request."""
+        """The devices' observations of the requests that they ask about.  Call it once per request."""
         setup = self.setup
         topology = setup.scenario.topology
         # The loop has written all numbers of an observation in one row.  CONTENTION, MACHINES and so on mark where each group begins.
-        rows = np.ascontiguousarray(self._observed.T)
+        rows = np.ascontiguousarray(self._turn.observed.T)
         raw = RawState(rows[:CONTENTION])
         raw.contention = rows[CONTENTION:MACHINES] if len(setup.connections) > 2 else None  # two hops: one device, edge and cloud
         raw.machines = rows[MACHINES:PRICES] if topology.has_named_nodes or topology.has_direct_route else None
@@ -140,19 +136,19 @@ class EpisodeBatch:
             raw.max_similarity = rows[MAY_SEND]  # a device without traffic left is kept from sending, as by a privacy limit
         if not setup.profile.has_cloud:
             _hide_cloud(raw)
-        raw.file_bytes = setup.file_bytes[self._examples[self.index]] if setup.file_bytes is not None else None
+        raw.file_bytes = setup.file_bytes[self.asked["example"]] if setup.file_bytes is not None else None
         raw.job = self.job.observe(self.at_s, *rows[OF_JOB:]) if self.job is not None else None
         return raw
 
     def decide(self, actions: np.ndarray) -> EndedBatch:
-        """Execute actions, and simulate up to the arrival of the next requests, or to the end of all after the last ones.
+        """Execute actions, and simulate until a device asks again, or after the last decision until all requests have ended.
 
         Raises InvalidDecision unless there is one valid action for each environment.
         """
         setup = self.setup
         if actions.shape != (self.num_envs,) or actions.min() < 0 or actions.max() >= setup.num_actions:  # compiled code checks no index
             raise InvalidDecision(f"expected {self.num_envs} actions in 0..{setup.num_actions - 1}, got {actions}")
-        exit_paths = setup.answers.find_exit_paths(actions, self._examples[self.index])
+        exit_paths = setup.answers.find_exit_paths(actions, self.asked["example"])
         self.index += 1
         return self._price_ended(self._advance(exit_paths))
 
@@ -162,7 +158,7 @@ class EpisodeBatch:
         forks = self._forks
         if forks is None or any(getattr(forks, name).shape != getattr(worlds, name).shape for name in STATE):
             forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in STATE})
-        forks = forks._replace(rates=worlds.rates, background_s=worlds.background_s)
+        forks = forks._replace(rates=worlds.rates, arrivals=worlds.arrivals, background_s=worlds.background_s)
         compile_loop().fork_all(worlds, forks)
         ended = self._price_ended(self._run(forks, self._make_turn(self.num_requests, self._zeros))[1])
         return np.bincount(ended.env, ended.cost, self.num_envs)
@@ -175,17 +171,15 @@ class EpisodeBatch:
         return other
 
     def _advance(self, exit_paths: np.ndarray) -> np.ndarray:
-        turn = self._make_turn(self.index, exit_paths)
-        self._observed = turn.observed
-        self.worlds, ended = self._run(self.worlds, turn)
+        self._turn = self._make_turn(self.index, exit_paths)
+        self.worlds, ended = self._run(self.worlds, self._turn)
         return ended
 
-    def _make_turn(self, index: int, exit_paths: np.ndarray) -> Turn:
-        """The input of the loop's next run, which lasts until request `index` arrives.  After the last request, until all have ended."""
-        arriving = self._no_arrival_s, self._zeros, self._zeros
-        if index < self.num_requests:
-            arriving = self._arrival_s[index], self._order[index], self._examples[index]
-        return Turn(index, exit_paths, *self.setup.demands, *arriving, self.setup.more_bytes, observed=np.zeros((self.num_envs, SIZE)))
+    def _make_turn(self, num_decided: int, exit_paths: np.ndarray) -> Turn:
+        num = self.num_envs
+        return Turn(
+            num_decided, exit_paths, *self.setup.demands, asked=np.zeros(num, np.int64), at_s=np.zeros(num), observed=np.zeros((num, SIZE))
+        )
 
     def _run(self, worlds: Worlds, turn: Turn) -> tuple[Worlds, np.ndarray]:
         """Run the loop, and grow its lists when needed.  Returns the worlds and the records of the requests that have ended."""

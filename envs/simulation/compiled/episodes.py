@@ -20,16 +20,18 @@ from drlctl.envs.simulation.compiled.state import (
     TRAINER,
     DeviceState,
     Direction,
+    DrawnArrival,
     Environment,
     Hop,
     LocalSteps,
     NodeWorkers,
+    make_dtype,
     pack_records,
 )
 from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import compute_time_zero_s, draw_first_pings_s
 from drlctl.envs.simulation.variation import draw_episode_scenario
-from drlctl.envs.workload import draw_all_requests, draw_background
+from drlctl.envs.workload import DrawnRequests, draw_all_requests, draw_background
 from drlctl.runtime.accounts import Accounts, set_goals
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.emulation import make_line
@@ -58,12 +60,8 @@ class Pool:
         episodes = [(draw_episode_scenario(setup.scenario, setup.profile, seed, varied_share), seed) for seed in seeds]
         drawn = [draw_all_requests(each.workload, seed, setup.answers.num_examples, num_devices) for each, seed in episodes]
         arrival_s = np.array([requests.arrival_s for requests in drawn])
-        self.order = arrival_s.argsort(axis=1, kind="stable")
-        """[P, S] the ids of the requests in the order of their arrival."""
-        self.arrival_s = np.take_along_axis(arrival_s, self.order, axis=1)
-        """[P, S] the arrival times, in rising order."""
-        self.examples = np.array([requests.example for requests in drawn])
-        """[P, S] the index of each request's example, by request id."""
+        self.arrivals = np.stack([_sort_arrivals(requests, setup.more_bytes) for requests in drawn])
+        """[P, S + 1] the DrawnArrival records."""
         last_s = arrival_s[:, setup.scenario.workload.num_requests - 1].tolist()  # the first device sends the background load
         jobs = [
             np.append(draw_background(each.background, seed, until_s), np.inf)
@@ -139,6 +137,17 @@ class Pool:
         self._rates.append(rates)
         self._num_rates += len(rates)
         return Direction(make_line(link), trace, self._num_rates - len(rates), len(rates))
+
+
+def _sort_arrivals(requests: DrawnRequests, more_bytes: np.ndarray) -> np.ndarray:
+    """The DrawnArrival records of an episode in order of arrival, followed by one with an infinite time."""
+    ids = requests.arrival_s.argsort(kind="stable")
+    arrivals = np.zeros(len(ids) + 1, make_dtype(DrawnArrival))
+    arrivals["at_s"] = np.append(requests.arrival_s[ids], np.inf)
+    arrivals["id"][:-1] = ids
+    arrivals["example"][:-1] = requests.example[ids]
+    arrivals["more_bytes"] = more_bytes[arrivals["example"]]
+    return arrivals
 
 
 def _make_recent_jobs(topology: Topology) -> RecentJobs:

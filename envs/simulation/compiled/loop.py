@@ -3,9 +3,9 @@
 `EpisodeBatch` calls `advance_all` for each decision. In every environment, `_advance` then takes these steps:
 
 1. `_decide` applies the decision to the request that was observed last.
-2. `_run` handles timers, events and background requests in the order of their times, until the next request arrives.
+2. `_run` handles timers, events, arrivals and background requests in the order of their times, until a device asks for a decision.
 3. `_take_ended` writes the outcomes of the requests that have ended.
-4. `_observe` lets the next request arrive, and writes its observation.
+4. `_observe` writes the observation of the request that the device asks about.
 
 Lists have a fixed size here. If one might overflow, `advance_all` returns early with that reason. The caller grows the list, and calls it
 again to go on. A fork is a copy of the environments, in which `EpisodeBatch.compute_pending_cost` runs the unfinished requests to the end.
@@ -21,7 +21,7 @@ Nodes are numbered tier by tier, so a node below `len(world.devices)` is a devic
 from __future__ import annotations
 
 import math
-from collections.abc import MutableSequence, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, routing, servers, state, workers
@@ -34,7 +34,6 @@ from drlctl.envs.simulation.compiled.state import (
     TRAINER,
     UPLINK,
     WAN,
-    Constants,
     Demand,
     EndedRequest,
     ScheduledEvent,
@@ -49,12 +48,12 @@ from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, AGGREGATED = 1, 2, 4, 8, 16
 """The reasons for an early return, as bits. AGGREGATED: a training round has ended, and the caller must set the work of the next."""
-_DEADLINE, _TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER = range(7)
+_DEADLINE, _TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER, _ARRIVAL = range(8)
 """The kinds of things that the loop handles. Of two that are due at the same time, the one with the smaller number comes first.
 
-_EVENT is a message or another entry of the heap `world.events`, and _BACKGROUND a request of another user. The rest are timers of a node:
-a request expires (_DEADLINE), a heartbeat is due (_TICK), an answer from above is overdue (_HEDGE), the local steps of a training round
-end (_STEPS), or a computation ends (_WORKER).
+_EVENT is an entry of the heap `world.events`, _ARRIVAL a request of the workload, and _BACKGROUND one of another user. The rest are timers
+of a node: a request expires (_DEADLINE), a heartbeat is due (_TICK), an answer from above is overdue (_HEDGE), the local steps of a
+training round end (_STEPS), or a computation ends (_WORKER).
 """
 
 
@@ -65,7 +64,7 @@ def start_all(worlds: Worlds, has_job: bool) -> None:
 
 
 def advance_all(worlds: Worlds, turn: Turn, ended: Any, num_ended: int) -> tuple[int, int]:
-    """Carry out the decisions, simulate until the next requests arrive, and observe those.
+    """Carry out the decisions, simulate until a device asks again, and observe its request.
 
     Appends the requests that have ended to the first `num_ended` of `ended`. Returns the reasons for an early return, and the new number.
     Each environment does all of this at once, while its state is in the processor's cache.
@@ -73,7 +72,7 @@ def advance_all(worlds: Worlds, turn: Turn, ended: Any, num_ended: int) -> tuple
     all_reasons = 0
     for index in range(len(worlds.envs)):
         # After an early return, skip the environments that have already observed their next request.
-        if worlds.envs[index].num_arrived <= turn.num_decided:
+        if worlds.envs[index].num_observed <= turn.num_decided:
             reasons, num_ended = _advance(get_world(worlds, index), turn, index, ended, num_ended)
             all_reasons |= reasons
     return all_reasons, num_ended
@@ -99,6 +98,7 @@ def get_world(worlds: Worlds, index: int) -> World:
         worlds.jobs[index],
         worlds.transfers[index],
         worlds.rates,
+        worlds.arrivals,
         worlds.background_s,
         worlds.backups_s,
     )
@@ -116,38 +116,33 @@ def _start(world: World, has_job: bool) -> None:
 
 
 def _advance(world: World, turn: Turn, index: int, ended: Any, num_ended: int) -> tuple[int, int]:
-    if world.env.undecided != NO_REQUEST:
+    env = world.env
+    if env.asked != NO_REQUEST:
         _decide(world, turn.exit_paths[index], turn.demands, turn.per_file_byte)
-    reasons = _run(world, turn.arrival_s[index])
+    reasons = _run(world)
     if reasons:
         return reasons, num_ended
     num_ended = _take_ended(world, index, ended, num_ended)
-    if turn.arrival_s[index] < math.inf:
-        example = turn.examples[index]
-        _observe(world, turn.ids[index] // world.env.constants.requests_per_device, example, turn.more_bytes[example], turn.observed[index])
+    if env.asked != NO_REQUEST:
+        _observe(world, world.requests[env.asked], turn, index)
     return 0, num_ended
 
 
-def _observe(world: World, node: int, example: int, more_bytes: float, observed: MutableSequence[float]) -> None:
+def _observe(world: World, request: SimulatedRequest, turn: Turn, index: int) -> None:
     env = world.env
-    if world.devices[node].num_arrived:
-        gap_s = env.now_s - world.devices[node].arrived_at_s
-    else:
-        gap_s = env.constants.deadline_s
-    request = device.on_arrival(world, node, more_bytes)
-    request.example = example
-    env.num_arrived += 1
-    env.undecided = request.place
+    env.num_observed += 1
+    turn.asked[index] = request.arrival
+    turn.at_s[index] = env.now_s - env.zero_s
     routing.choose(world, request)
-    observation.observe(world, request, gap_s, observed)
-    _plan(world, node)
+    observation.observe(world, request, turn.observed[index])
 
 
 def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_byte: Sequence[Demand]) -> None:
     """Give the observed request the demand of its exit path, adjusted to the size of its file and to the machines of its route."""
     env = world.env
-    request = world.requests[env.undecided]
-    env.undecided = NO_REQUEST
+    request = world.requests[env.asked]
+    env.asked = NO_REQUEST
+    more_bytes = world.arrivals[request.arrival].more_bytes
     # The direct route to the cloud has its own copy of all exit paths, from `first_direct` on.
     request.exit_path = exit_path + (env.constants.first_direct if routing.is_direct(world, request.nodes[EDGE]) else 0)
     if demands[request.exit_path].top > DEVICE and accounts.is_used_up(world.devices[request.nodes[DEVICE]].balance.traffic):
@@ -160,11 +155,11 @@ def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_by
     for tier in range(len(mean.work_s)):
         demand.has_job[tier] = mean.has_job[tier]
         demand.has_stages[tier] = mean.has_stages[tier]
-        usual_s = mean.work_s[tier] + per_byte.work_s[tier] * request.more_bytes
+        usual_s = mean.work_s[tier] + per_byte.work_s[tier] * more_bytes
         demand.work_s[tier] = usual_s * world.nodes[request.nodes[tier]].time_factor
     request.edge_s = demand.work_s[EDGE] / routing.get_time_factor(world, request.nodes[EDGE])
     for hop in range(len(mean.sent_bytes)):
-        demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * request.more_bytes
+        demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * more_bytes
     if request.is_open:
         schedule(world, state.DECIDED, request.hops[UPLINK], request.place, env.now_s + env.constants.base_s)
     else:  # the device has not admitted it
@@ -177,20 +172,20 @@ def _take_ended(world: World, index: int, ended: Sequence[EndedRequest], num: in
         request = world.requests[env.first_ended]
         env.first_ended = request.following
         ended[num].env = index
-        _describe(env.constants, request, ended[num])
+        _describe(world, request, ended[num])
         num += 1
         release(world, request.place)
     return num
 
 
-def _describe(constants: Constants, request: SimulatedRequest, ended: EndedRequest) -> None:
+def _describe(world: World, request: SimulatedRequest, ended: EndedRequest) -> None:
     has_backup = request.backup_path >= 0
-    ended.id = request.nodes[DEVICE] * constants.requests_per_device + request.number
-    ended.example = request.example
+    ended.id = world.arrivals[request.arrival].id
+    ended.example = world.arrivals[request.arrival].example
     ended.decided_path = request.exit_path
     ended.final_path = request.backup_path if has_backup else request.exit_path
     ended.duration_s = request.duration_s
-    ended.latency_s = request.duration_s if request.is_answered else constants.deadline_s
+    ended.latency_s = request.duration_s if request.is_answered else world.env.constants.deadline_s
     ended.miss = 1.0 - request.is_answered
     ended.joules = request.joules
     ended.uplink_bytes = request.demand.sent_bytes[UPLINK] * request.was_sent
@@ -218,9 +213,10 @@ def _fork(world: World, fork: World) -> None:
     for hop in range(len(world.hops)):
         _copy(world.transfers[hop], fork.transfers[hop], world.hops[hop].num_transfers)
     fork.env.steps.last_s = -math.inf  # the training job counts as over
-    fork.env.undecided = NO_REQUEST
-    if env.undecided != NO_REQUEST and world.requests[env.undecided].is_open:
-        request = fork.requests[env.undecided]
+    fork.env.next_arrival = len(world.arrivals) - 1  # its time is infinite
+    fork.env.asked = NO_REQUEST
+    if env.asked != NO_REQUEST and world.requests[env.asked].is_open:
+        request = fork.requests[env.asked]
         device.remove_open(fork, request)
         _plan(fork, request.nodes[DEVICE])
 
@@ -233,26 +229,23 @@ def _copy(source: Any, target: Any, num: int) -> None:
 # ---------------------------------------------------------------- its loop
 
 
-def _run(world: World, arrival_s: float) -> int:
-    """Simulate until `arrival_s`, or if that is infinite until all requests have ended. Returns the reasons for an early return, or 0."""
+def _run(world: World) -> int:
+    """Simulate until a device asks for a decision, or all requests have ended. Returns the reasons for an early return, or 0."""
     env = world.env
-    until_s = env.zero_s + arrival_s
-    while until_s < math.inf or env.num_open:
+    while env.asked == NO_REQUEST and (env.num_open or world.arrivals[env.next_arrival].at_s < math.inf):
         reasons = _find_stop_reasons(world)
         if reasons:
             return reasons
         what, at_s = _find_next(world)
-        if at_s > until_s:
-            env.now_s = until_s
-            if env.num_places == len(world.requests):  # the arriving request may need a new place
-                return MORE_REQUESTS
-            return 0
         env.now_s = max(env.now_s, at_s)
         node = world.timers[1].node  # the root of the tree is the earliest timer
         if what == _EVENT:
             event = take_event(world)
             node = _on_event(world, event)
             release(world, event.request)
+        elif what == _ARRIVAL:
+            node = world.arrivals[env.next_arrival].id // env.constants.requests_per_device
+            env.asked = device.on_arrival(world, node).place
         elif what == _BACKGROUND:
             node = len(world.devices)  # the first edge
             servers.on_background(world, node)
@@ -274,17 +267,19 @@ def _find_stop_reasons(world: World) -> int:
         reasons = MORE_EVENTS
     else:
         reasons = 0
+    reasons |= MORE_REQUESTS if env.num_places == len(world.requests) else 0
     reasons |= MORE_JOBS if env.most_jobs + env.most_open >= len(world.jobs[0]) else 0
     reasons |= MORE_TRANSFERS if env.most_transfers + env.constants.most_routes > len(world.transfers[0]) else 0
     return reasons | (AGGREGATED if env.steps.is_aggregated else 0)
 
 
 def _find_next(world: World) -> tuple[int, float]:
-    """The kind and the time of the next timer, event or background request."""
+    """The kind and the time of the next timer, event, arrival or background request."""
     env = world.env
     first = world.timers[1].what, world.timers[1].at_s
     if env.num_events:
         first = _pick_earlier(first, _EVENT, world.events[1].at_s)
+    first = _pick_earlier(first, _ARRIVAL, env.zero_s + world.arrivals[env.next_arrival].at_s)
     return _pick_earlier(first, _BACKGROUND, env.zero_s + world.background_s[env.next_background])
 
 

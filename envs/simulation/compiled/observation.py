@@ -48,8 +48,8 @@ CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (len(RAW_FIELDS) + before
 """
 
 
-def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableSequence[float]) -> None:
-    """Write the observation of a newly arrived request into `raw`, which is SIZE zeros. `gap_s`: time since the device's last request."""
+def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]) -> None:
+    """Write the observation of a request into `raw`, which is SIZE zeros."""
     env = world.env
     node = request.nodes[DEVICE]
     state = world.devices[node]
@@ -65,6 +65,8 @@ def observe(world: World, request: SimulatedRequest, gap_s: float, raw: MutableS
     _observe_links(world, hop, raw)
     reaches_edge = routing.is_usable(world, hop, request)
     _observe_servers(world, request, reaches_edge, raw)
+    gap_s = env.now_s - state.observed_at_s if state.trends.num_requests else env.constants.deadline_s
+    state.observed_at_s = env.now_s
     _observe_trends(state.trends, gap_s, raw)
     _observe_contention(world.hops[hop], state.trends, raw)
     _observe_machines(world, request, reaches_edge, raw)

@@ -1,7 +1,7 @@
 """The compiled simulator: N episodes of one scenario that advance together, by one decision per step.
 
 For the features that it models (envs/simulation/supported.py), it gives the same latencies as the event-driven simulator.  A step decides
-the next request of any device, so all environments end together.
+the request that a device asks about next, which need not be the oldest.  Every request takes one step, so all environments end together.
 
 Drawing an episode is slow, so `reset` draws a pool of them.  The environments first play the episodes of their seeds.  Each later episode
 takes its workload from one random episode of the pool, and its links from another.
@@ -150,13 +150,18 @@ class VectorSim:
 
     @property
     def at_s(self) -> np.ndarray:
-        """[N] arrival times of the observed requests, in seconds since the start of the episode."""
+        """[N] times of the observations, in seconds since the start of the episode."""
         return self._batch.at_s
+
+    @property
+    def arrival_s(self) -> np.ndarray:
+        """[N] arrival times of the observed requests, which may have waited on their devices since."""
+        return self._batch.asked["at_s"]
 
     @property
     def request_ids(self) -> np.ndarray:
         """[N] ids of the observed requests (envs/workload.py)."""
-        return self._batch.request_ids
+        return self._batch.asked["id"]
 
     @property
     def pending_cost(self) -> np.ndarray:

@@ -88,6 +88,19 @@ class Demand:
 
 
 @dataclass(slots=True)
+class DrawnArrival:
+    """A request of the workload."""
+
+    at_s: float
+    """Time since the start of the episode."""
+    id: int
+    """The request's id in its episode (envs/workload.py)."""
+    example: int
+    more_bytes: float
+    """Bytes by which the request's picture file is larger than the mean."""
+
+
+@dataclass(slots=True)
 class SimulatedRequest:
     """A request, from its arrival until no node has it. Events and jobs refer to it by its `place` in `World.requests`."""
 
@@ -104,10 +117,9 @@ class SimulatedRequest:
     """The indices of the uplink and wan hops on the request's route."""
     edge_s: float
     """The request's compute time on the usual edge. `demand` has the times on the actual nodes of its route."""
+    arrival: int
+    """The request's index in `World.arrivals`."""
     arrival_s: float
-    example: int
-    more_bytes: float
-    """Bytes by which the request's picture file is larger than the mean."""
     expires_at_s: Annotated[list[float], 3]
     demand: Demand
     exit_path: int
@@ -375,6 +387,7 @@ class DeviceState:
     next_hedge_at_s: float = math.inf
     arrivals_per_s: float = 0.0
     arrived_at_s: float = -math.inf
+    observed_at_s: float = 0.0
     used_at_s: float = math.inf
     radio_free_at_s: float = -math.inf
     heartbeat_joules: float = 0.0
@@ -395,11 +408,13 @@ class Environment:
     """All events so far, which gives each its `order`. `num_events` counts only those in the heap."""
     next_background: int = 0
     """Index into `World.background_s`, where each episode ends with an infinite time."""
+    next_arrival: int = 0
+    """Index into `World.arrivals`, where each episode also ends with an infinite time."""
 
     num_open: int = 0
-    num_arrived: int = 0
-    undecided: int = NO_REQUEST
-    """The request that was observed last, until its decision."""
+    num_observed: int = 0
+    asked: int = NO_REQUEST
+    """The request for which a device asks the agent. The loop stops until it is decided."""
     first_ended: int = NO_REQUEST
     first_free: int = NO_REQUEST
     num_places: int = 0
@@ -428,6 +443,7 @@ class World(NamedTuple):
     transfers: list[list[NumberedTransfer]]
     """For each hop, the unacknowledged payloads, the oldest first."""
     rates: Sequence[float]
+    arrivals: Sequence[DrawnArrival]
     background_s: Sequence[float]
     backups_s: Sequence[float]
     """The usual device's time for each backup decision, from the most accurate to the fastest."""
@@ -446,6 +462,7 @@ class Worlds(NamedTuple):
     jobs: Any
     transfers: Any
     rates: Any
+    arrivals: Any
     background_s: Any
     backups_s: Any
 
@@ -459,12 +476,10 @@ class Turn(NamedTuple):
     """[N] the exit paths of the decisions, as indices into `demands` and `per_file_byte`."""
     demands: Any
     per_file_byte: Any
-    arrival_s: Any
-    """[N] arrival times of the next requests, which `ids` and `examples` describe. Infinite: no request comes, and all others end."""
-    ids: Any
-    examples: Any
-    more_bytes: Any
-    """For each example, the bytes by which its picture file is larger than the mean."""
+    asked: Any
+    """[N] output: the observed requests, as indices into `Worlds.arrivals`."""
+    at_s: Any
+    """[N] output: the times of the observations, since the start of the episode."""
     observed: Any
     """[N, observation.SIZE] zeros, into which the loop writes the observations of the next requests."""
 

@@ -31,8 +31,7 @@ class EventSim:
     `expected_error`: a wrong answer counts by its probability.  `varied_share`: the share of episodes with other links and loads than
     the scenario's.  Arguments, methods and errors are those of VectorSim, the compiled simulator, with these differences:
 
-    Every episode has its own seed, so `pool_size` has no effect.  Requests come in the order in which the devices need decisions, which can
-    differ from that of their arrival.  `pending_cost` is the sum of the predictions.
+    Every episode has its own seed, so `pool_size` has no effect.  `pending_cost` is the sum of the predictions.
     """
 
     def __init__(

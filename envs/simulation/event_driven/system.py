@@ -20,7 +20,7 @@ class EventSystem:
 
     For the same seed, arrivals, inputs, link rates, jitter and background load are those of the live system.
 
-    The caller decides the requests of all devices, in the order of their arrival.  Their ids are those of envs/workload.py.
+    The caller decides the requests of all devices, in the order in which those ask.  Their ids are those of envs/workload.py.
     Raises InvalidProfile if the profile does not fit the scenario.
     """
 

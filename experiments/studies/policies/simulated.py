@@ -74,15 +74,15 @@ class Clairvoyant:
     def reset(self, seed: int) -> None:
         """Start the episode of this seed; for `choose`, also those of the next seeds."""
         self._episode = self._seeds.index(seed)
-        self._requests = iter(self._plan[self._episode :].T)  # the plan has indices of `decisions`, [episodes, requests]
+        self._steps = iter(self._plan.by_step[self._episode :].T)
 
     def decide(self, observation: Observation) -> Decision:
         """The planned decision."""
-        return self.decisions[int(self._plan[self._episode, observation.request_id])]
+        return self.decisions[int(self._plan.by_request[self._episode, observation.request_id])]
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """The planned decisions for the next request of each episode."""
-        return next(self._requests)[: len(raw)]
+        return next(self._steps)[: len(raw)]
 
 
 def choose_simulator(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
@@ -165,7 +165,7 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
     for number in range(sim.num_requests):
         if number % STEPS_PER_REPORT == 0:
             progress(f"compiled simulator: {evaluated.name}", number / sim.num_requests)
-        columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.at_s
+        columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.arrival_s
         actions = policy.choose(raw)
         tau_rows = job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None
         step = sim.step(actions, tau_rows)

@@ -29,7 +29,7 @@ def test_a_single_request_gets_its_best_decision() -> None:
     scenario, profile = _short(1)
     few = build_catalogue_costs(scenario, profile).decisions[::3]
     held_out = HeldOut(scenario, profile, few, 6)
-    actions = find_clairvoyant_actions(scenario, profile, range(900_000, 900_006), decisions=few)
+    actions = find_clairvoyant_actions(scenario, profile, range(900_000, 900_006), decisions=few).by_step
     bound = held_out.costs(lambda _: actions[:, 0])
     np.testing.assert_allclose(bound, simulate_fixed_costs(held_out).min(axis=0))
 
@@ -38,7 +38,7 @@ def test_the_bound_is_below_the_rule_that_it_improves() -> None:
     """With knowledge of what comes, the clairvoyant pays less than the queue price on the same episodes."""
     scenario, profile = _short(60)
     held_out = HeldOut(scenario, profile, None, 6)
-    actions = iter(find_clairvoyant_actions(scenario, profile, range(900_000, 900_006)).T)
+    actions = iter(find_clairvoyant_actions(scenario, profile, range(900_000, 900_006)).by_step.T)
     bound = held_out.costs(lambda _: next(actions))
     assert bound.mean() < 0.95 * held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean()
 
