@@ -1,8 +1,9 @@
 """The compiled simulator: an event loop for devices, their edges and a cloud, which numba compiles. It runs N environments in turn.
 
-    simulator.py --> episode_batch.py --> loop.py --> device.py, servers.py --> hops.py, workers.py --> state.py
+    simulator.py --> episode_batch.py --> loop.py --> device.py --> dispatcher.py --> pipeline.py --> hops.py, workers.py --> state.py
+                                                  --> servers.py ------------------->
 
-From loop.py on, the code is plain Python on the records of state.py, and only compiler.py imports numba. TCP, link estimates, heartbeats,
-admission and hedging are the functions of the nodes themselves. The rest follows runtime/node, without caches, tenants and batches.
-Nodes expect computations to take their usual time, and here their true time is known.
+From loop.py on, the code is plain Python on the records of state.py, and only compiler.py imports numba. TCP, link estimates, heartbeats
+and the rules of runtime/latency.py are the functions of the nodes themselves. The rest follows runtime/node, without caches, tenants,
+batches, circuit breakers and late work.
 """

@@ -11,10 +11,25 @@ from pathlib import Path
 from types import FunctionType
 from typing import Any, NamedTuple
 
-from drlctl.envs.simulation.compiled import device, events, hops, local_steps, loop, observation, routing, servers, state, workers
-from drlctl.runtime import accounts, routes
+from drlctl.envs.simulation.compiled import (
+    attempts,
+    device,
+    dispatcher,
+    estimator,
+    events,
+    failover,
+    hops,
+    local_steps,
+    loop,
+    observation,
+    pipeline,
+    routing,
+    servers,
+    state,
+    workers,
+)
+from drlctl.runtime import accounts, latency, routes
 from drlctl.runtime.energy import radio
-from drlctl.runtime.node.device import hedging
 from drlctl.runtime.protocol import admission
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.reports import trends
@@ -23,8 +38,9 @@ from drlctl.runtime.transport import rate_filter, tcp_model
 log = logging.getLogger(__name__)
 
 MODULES = (
-    *(loop, device, servers, observation, routing, local_steps, hops, workers, events, state),
-    *(accounts, admission, contention, heartbeat, hedging, link_estimate, radio, rate_filter, routes, tcp_model, trends),
+    *(loop, device, servers, observation, routing, dispatcher, failover, pipeline, estimator),
+    *(local_steps, hops, workers, events, attempts, state),
+    *(accounts, admission, contention, heartbeat, latency, link_estimate, radio, rate_filter, routes, tcp_model, trends),
 )
 """Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
@@ -35,6 +51,8 @@ SPECIAL: dict[object, dict[str, Any]] = {
     hops.get_transfers: {"_nrt": True},
 }
 """Functions that need other options, because they return a tuple with a record, or a part of an array."""
+NOT_INLINED = (estimator.update, dispatcher.start, pipeline.send, pipeline.cancel, hops.send_probe)
+"""Long functions with several callers. Copies of them would lengthen the compilation by more than they save."""
 
 
 class CompiledLoop(NamedTuple):
@@ -53,9 +71,8 @@ def compile_loop() -> CompiledLoop:
     for module in MODULES:  # without inlining, each call copies the World, and the loop takes twice as long
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
-                register_jitable(no_cfunc_wrapper=True, **OPTIONS | {"forceinline": module is not accounts} | SPECIAL.get(function, {}))(
-                    function
-                )
+                is_inlined = module is not accounts and function not in NOT_INLINED
+                register_jitable(no_cfunc_wrapper=True, forceinline=is_inlined, **OPTIONS | SPECIAL.get(function, {}))(function)
     digest = _hash_sources()
     return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
 

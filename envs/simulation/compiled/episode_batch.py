@@ -33,6 +33,7 @@ from drlctl.envs.simulation.compiled.state import (
     NumberedTransfer,
     QueuedJob,
     ScheduledEvent,
+    SimulatedAttempt,
     SimulatedRequest,
     Turn,
     Worlds,
@@ -41,11 +42,17 @@ from drlctl.envs.simulation.compiled.state import (
 )
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import TauSpec
-from drlctl.runtime.node.device.routes import UNKNOWN_LINK, UNKNOWN_NODE
+from drlctl.runtime.node.device.routes import UNKNOWN_LINK
 
 FIRST_SIZE = 16
-"""Initial length of the lists of requests, events, jobs and transfers.  A list doubles when it is too short."""
-_GROWN = {loop.MORE_REQUESTS: "requests", loop.MORE_EVENTS: "events", loop.MORE_JOBS: "jobs", loop.MORE_TRANSFERS: "transfers"}
+"""Initial length of the lists of requests, attempts, events, jobs and transfers.  A list doubles when it is too short."""
+_GROWN = {
+    loop.MORE_REQUESTS: "requests",
+    loop.MORE_ATTEMPTS: "attempts",
+    loop.MORE_EVENTS: "events",
+    loop.MORE_JOBS: "jobs",
+    loop.MORE_TRANSFERS: "transfers",
+}
 
 
 class EpisodeBatch:
@@ -59,6 +66,7 @@ class EpisodeBatch:
         self.job = JobRun(setup.job, num_envs) if setup.job is not None else None
         """The training job beside the requests."""
         self._price: OwnPrice = own_price or partial(price_terms, setup.scenario.objective)
+        self._waiting_per_s = 0.0 if own_price else setup.scenario.objective.latency_per_s
         self._zeros = np.zeros(num_envs, np.int64)
         """Zeros [N], for indices that are unused or that select the only row."""
         self._ended = np.empty(0, make_dtype(EndedRequest))
@@ -70,11 +78,15 @@ class EpisodeBatch:
         self._forks: Worlds | None = None
         """Scratch copy of the state, which `compute_pending_cost` runs to the end."""
         self.worlds = Worlds(
-            **dict.fromkeys(("envs", "devices", "nodes", "hops", "timers", "rates", "arrivals", "background_s")),  # None until `start`
+            **dict.fromkeys(
+                ("envs", "devices", "nodes", "hops", "timers", "size_errors", "rates", "arrivals", "background_s")
+            ),  # None until `start`
             requests=np.zeros((num_envs, FIRST_SIZE), make_dtype(SimulatedRequest)),
+            attempts=np.zeros((num_envs, FIRST_SIZE), make_dtype(SimulatedAttempt)),
             events=np.zeros((num_envs, FIRST_SIZE), make_dtype(ScheduledEvent)),
             jobs=np.zeros((num_envs, num_nodes, FIRST_SIZE), make_dtype(QueuedJob)),
             transfers=np.zeros((num_envs, num_hops, FIRST_SIZE), make_dtype(NumberedTransfer)),
+            demands=setup.demands,
             backups_s=setup.backups_s,
         )
 
@@ -93,6 +105,7 @@ class EpisodeBatch:
             nodes=_take_rows(pool.nodes[None], only_row),
             hops=_take_rows(pool.hops, links),
             timers=_take_rows(self._timers[None], only_row),
+            size_errors=np.zeros((self.num_envs, len(pool.devices), max(self.setup.demands["size_key"].max(), 0) + 1)),
             rates=pool.rates,
             arrivals=pool.arrivals.ravel(),
             background_s=pool.background_s,
@@ -153,15 +166,19 @@ class EpisodeBatch:
         return self._price_ended(self._advance(exit_paths))
 
     def compute_pending_cost(self) -> np.ndarray:
-        """[N] cost of the decided requests that have not ended, if no further requests come and the training job pauses."""
+        """[N] cost of the decided requests that have not ended, if no further requests come and the training job pauses.
+
+        Undecided requests count with the latency that they have so far, unless the price is the user's own.
+        """
         worlds = self.worlds
         forks = self._forks
         if forks is None or any(getattr(forks, name).shape != getattr(worlds, name).shape for name in STATE):
             forks = self._forks = worlds._replace(**{name: np.empty_like(getattr(worlds, name)) for name in STATE})
         forks = forks._replace(rates=worlds.rates, arrivals=worlds.arrivals, background_s=worlds.background_s)
-        compile_loop().fork_all(worlds, forks)
+        waited_s = np.empty(self.num_envs)
+        compile_loop().fork_all(worlds, forks, waited_s)
         ended = self._price_ended(self._run(forks, self._make_turn(self.num_requests, self._zeros))[1])
-        return np.bincount(ended.env, ended.cost, self.num_envs)
+        return np.bincount(ended.env, ended.cost, self.num_envs) + self._waiting_per_s * waited_s
 
     def copy(self) -> EpisodeBatch:
         """Environments in the same state, which go on by themselves.  They must have no training job."""
@@ -177,9 +194,7 @@ class EpisodeBatch:
 
     def _make_turn(self, num_decided: int, exit_paths: np.ndarray) -> Turn:
         num = self.num_envs
-        return Turn(
-            num_decided, exit_paths, *self.setup.demands, asked=np.zeros(num, np.int64), at_s=np.zeros(num), observed=np.zeros((num, SIZE))
-        )
+        return Turn(num_decided, exit_paths, asked=np.zeros(num, np.int64), at_s=np.zeros(num), observed=np.zeros((num, SIZE)))
 
     def _run(self, worlds: Worlds, turn: Turn) -> tuple[Worlds, np.ndarray]:
         """Run the loop, and grow its lists when needed.  Returns the worlds and the records of the requests that have ended."""
@@ -226,8 +241,6 @@ def _double(array: np.ndarray) -> np.ndarray:
 
 def _hide_cloud(raw: RawState) -> None:
     """Make the observations those of a device whose edge has no node above."""
-    raw.cloud_reachable = 0.0
-    raw.cloud_age_s = UNKNOWN_NODE.age_s
     raw.wan_rate_bytes_per_s = UNKNOWN_LINK.rate_bytes_per_s
     raw.wan_delay_s = UNKNOWN_LINK.delay_s
     raw.wan_age_s = UNKNOWN_LINK.age_s

@@ -117,6 +117,7 @@ class Pool:
         )
         hops = hops[[rows[kind] for kind in kinds]]
         hops["lower"], hops["upper"] = self._ends
+        hops["leads_to_cloud"] = [upper == "cloud" for _, upper in connections]
         hops["link"] = [by_link[link.name] for link in links]
         # A hop's owner is the first hop from the same lower node over the same link.
         firsts: dict[tuple[str, str], int] = {}

@@ -9,22 +9,24 @@ Events at the same time keep the order in which they were scheduled.
 
 from __future__ import annotations
 
-from drlctl.envs.simulation.compiled.state import NO_REQUEST, ScheduledEvent, World
+from drlctl.envs.simulation.compiled import attempts
+from drlctl.envs.simulation.compiled.state import NONE, ScheduledEvent, World
 
 
 def use(world: World, request: int) -> None:
-    """Count one more reference to a request, from an event or a job."""
-    if request != NO_REQUEST:
+    """Count one more reference to a request."""
+    if request != NONE:
         world.requests[request].num_users += 1
 
 
 def release(world: World, request: int) -> None:
     """Drop one reference to a request. After the last one, its slot joins the linked list of free slots."""
-    if request == NO_REQUEST:
+    if request == NONE:
         return
     released = world.requests[request]
     released.num_users -= 1
     if not released.num_users:
+        attempts.free_all(world, released)
         released.following = world.env.first_free
         world.env.first_free = request
 
@@ -63,7 +65,7 @@ def schedule(world: World, kind: int, hop: int, request: int, at_s: float) -> Sc
     event.kind = kind
     event.hop = hop
     event.request = request
-    event.transfer = -1  # it neither carries nor acknowledges a payload
+    event.transfer = NONE  # it neither carries nor acknowledges a payload
     use(world, request)
     return event
 

@@ -11,28 +11,29 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from drlctl.envs.simulation.compiled.events import schedule
+from drlctl.envs.simulation.compiled.events import release, schedule
 from drlctl.envs.simulation.compiled.state import (
     EDGE,
-    NO_REQUEST,
+    LOCAL,
+    NONE,
     PING,
     PROBE,
     RESULT,
-    WORK,
+    UPSTREAM,
     AboveReport,
+    DeviceState,
     Direction,
+    Environment,
     Hop,
     NumberedTransfer,
     QueueReport,
     ScheduledEvent,
-    SimulatedRequest,
     World,
 )
 from drlctl.runtime import accounts
-from drlctl.runtime.protocol.admission import compute_max_wait_s
-from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
+from drlctl.runtime.energy.radio import LONGEST_IDLE_S, compute_wake_cost
+from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
-from drlctl.runtime.routes import estimate_min_answer_s
 from drlctl.runtime.transport import tcp_model
 
 
@@ -55,39 +56,53 @@ def get_transfers(world: World, index: int) -> Sequence[NumberedTransfer]:
 def queue_payload(world: World, direction: Direction, num_bytes: int, request: int, at_s: float) -> float:
     """Queue a payload, and return when it arrives."""
     period_s = world.hops[0].heartbeat.period_s  # the same for all hops
-    number = world.requests[request].number if request != NO_REQUEST else -1
+    number = world.requests[request].number if request != NONE else -1
     return tcp_model.send_payload(direction.line, direction.trace, get_rates(world, direction), float(num_bytes), number, period_s, at_s)
 
 
 # ---------------------------------------------------------------- up
 
 
-def expect_ack(world: World, index: int, num_bytes: int) -> int:
-    """Add a transfer for a payload that is sent up now. Returns its number, which the acknowledgement repeats."""
-    now_s = world.env.now_s
-    hop = world.hops[index]
-    owner = world.hops[hop.owner]
-    transfer = world.transfers[hop.owner][owner.num_transfers]
-    transfer.due_at_s = now_s + link_estimate.estimate_until_ack_s(hop.estimate, get_transfers(world, index), num_bytes, now_s)
+def add_transfer(world: World, index: int, number: int, num_bytes: int, due_at_s: float, reply_at_s: float) -> None:
+    """Add the transfer of a payload that is sent up now."""
+    owner = world.hops[world.hops[index].owner]
+    transfer = world.transfers[owner.owner][owner.num_transfers]
     transfer.num_bytes = num_bytes
-    transfer.sent_at_s = now_s
-    transfer.number = owner.num_sent
+    transfer.sent_at_s = world.env.now_s
+    transfer.due_at_s = due_at_s
+    transfer.reply_at_s = reply_at_s
+    transfer.number = number
     transfer.hop = index
     owner.num_transfers += 1
-    owner.num_sent += 1
     world.env.most_transfers = max(world.env.most_transfers, owner.num_transfers)
-    return transfer.number
+
+
+def expect_ack(world: World, index: int, num_bytes: int) -> int:
+    """Add the transfer of a probe or an update, which is acknowledged at once. Returns its number, which the acknowledgement repeats."""
+    now_s = world.env.now_s
+    hop = world.hops[index]
+    hop.num_sent += 1
+    due_at_s = now_s + link_estimate.estimate_until_ack_s(hop.estimate, get_transfers(world, index), num_bytes, now_s)
+    add_transfer(world, index, NONE - hop.num_sent, num_bytes, due_at_s, 0.0)
+    return NONE - hop.num_sent
+
+
+def expect_queue(world: World, index: int) -> tuple[float, float]:
+    """The bytes that have not left over a hop's link yet, and how late the next acknowledgement is."""
+    return link_estimate.expect_queue(world.hops[index].estimate, get_transfers(world, index), world.env.now_s)
 
 
 def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -> ScheduledEvent:
     """Send a payload to the upper node of a hop."""
-    hop = world.hops[index]
-    number = expect_ack(world, index, num_bytes)
     charge_traffic(world, index, accounts.estimate_traffic(num_bytes))
-    at_s = queue_payload(world, get_way_up(world, index), num_bytes, request, world.env.now_s + hop.overhead_s)
-    event = schedule(world, kind, index, request, at_s)
-    event.transfer = number
-    return event
+    at_s = queue_payload(world, get_way_up(world, index), num_bytes, request, world.env.now_s + world.hops[index].overhead_s)
+    return schedule(world, kind, index, request, at_s)
+
+
+def send_control(world: World, index: int, kind: int, request: int) -> ScheduledEvent:
+    """Send a message without a payload to the upper node of a hop."""
+    up = get_way_up(world, index)
+    return schedule(world, kind, index, request, tcp_model.send_control(up.line, up.trace, get_rates(world, up), world.env.now_s))
 
 
 def charge_traffic(world: World, index: int, num_bytes: float) -> None:
@@ -107,101 +122,88 @@ def update_accounts(world: World, node: int) -> accounts.Accounts:
     return device.balance
 
 
-def get_sent_bytes(request: SimulatedRequest, tier: int) -> int:
-    """Size of the work that a tier sends up."""
-    return int(request.demand.sent_bytes[tier] + 0.5)
-
-
-def estimate_above_s(hop: Hop, tier: int, request: SimulatedRequest) -> float:
-    """Least seconds from when a tier has sent a request up until its answer is back."""
-    work_s = request.demand.work_s
-    if request.demand.top > tier + 1:  # `top` is the tier that answers
-        return estimate_min_answer_s(hop.estimate.delay_s, work_s[tier + 1], hop.above.wan_delay_s, work_s[tier + 2])
-    return estimate_min_answer_s(hop.estimate.delay_s, work_s[tier + 1], 0.0, 0.0)
-
-
-def estimate_remainder_s(world: World, tier: int, request: SimulatedRequest) -> float:
-    """Least seconds that a request needs after its stages on a tier."""
-    if request.demand.top == tier:
+def transmit(env: Environment, device: DeviceState, duration_s: float) -> float:
+    """The joules of the promotion and the tail that a transmission adds."""
+    if not env.constants.radio_has_memory:
         return 0.0
-    hop = world.hops[request.hops[tier]]
-    return link_estimate.estimate_sending_s(hop.estimate, get_sent_bytes(request, tier), world.env.now_s) + estimate_above_s(
-        hop, tier, request
-    )
-
-
-def send_work(world: World, tier: int, request: SimulatedRequest) -> bool:
-    """Send a request up from a tier. False if it would wait too long for the link."""
-    now_s = world.env.now_s
-    index = request.hops[tier]
-    estimate = world.hops[index].estimate
-    transfers = get_transfers(world, index)
-    expires_at_s = request.expires_at_s[tier]
-    slack_s = expires_at_s - now_s - estimate_remainder_s(world, tier, request)
-    wait_s = link_estimate.estimate_until_sent_s(estimate, transfers, now_s)
-    if tier == EDGE:
-        contention.add_job(world.hops[index].jobs, wait_s + get_sent_bytes(request, tier) / estimate.rate_bytes_per_s, now_s)
-    if wait_s > compute_max_wait_s(slack_s):
-        return False
-    budget_s = link_estimate.compute_budget_s(estimate, transfers, get_sent_bytes(request, tier), expires_at_s, now_s)
-    # The event's `time_s` carries the time budget to the upper node.
-    send_up(world, index, WORK, request.place, get_sent_bytes(request, tier)).time_s = budget_s
-    request.is_held[tier] = True  # this tier now waits for the answer
-    return True
+    start_s = max(env.now_s, device.radio_free_at_s)
+    promotion_s, joules = compute_wake_cost(env.constants.radio, min(start_s - device.radio_free_at_s, LONGEST_IDLE_S))
+    device.radio_free_at_s = start_s + promotion_s + duration_s
+    return float(joules)
 
 
 def send_probe(world: World, index: int) -> None:
     """Send a ping with a payload to measure the rate."""
-    send_up(world, index, PROBE, NO_REQUEST, PROBE_WIRE_BYTES)
+    number = expect_ack(world, index, PROBE_WIRE_BYTES)
+    send_up(world, index, PROBE, NONE, PROBE_WIRE_BYTES).transfer = number
 
 
-def is_lost(world: World, index: int) -> bool:
-    """Update a hop's heartbeat at a tick that is due, and return whether the upper node is lost now."""
+def tick(world: World, index: int) -> int:
+    """At a tick that is due: notice a silent upper node, ping and probe. Returns the number of messages."""
     now_s = world.env.now_s
     hop = world.hops[index]
     beat = hop.heartbeat
-    is_waiting = beat.is_reachable and (world.hops[hop.owner].num_transfers > 0 or beat.rest_s == 0)
+    is_waiting = beat.rest_s == 0
+    for transfer in get_transfers(world, index):
+        is_waiting |= transfer.hop == index
     up = get_way_up(world, index)
     # A slow transfer that makes progress counts as a sign of life.
-    if is_waiting and tcp_model.is_moving(up.line, up.trace, get_rates(world, up), beat.timeout_s, now_s):
+    if beat.is_reachable and is_waiting and tcp_model.is_moving(up.line, up.trace, get_rates(world, up), beat.timeout_s, now_s):
         heartbeat.on_progress(beat, hop.estimate, now_s)
-    if not heartbeat.is_silent(beat, now_s):
-        return False
-    heartbeat.on_loss(beat, hop.estimate)
-    return True
+    if heartbeat.is_silent(beat, now_s):
+        heartbeat.on_loss(beat, hop.estimate)
+    if now_s < beat.next_ping_at_s:
+        return 0
+    heartbeat.on_ping(beat, hop.estimate, now_s)
+    for transfer in get_transfers(world, index):
+        if transfer.hop == index:  # the Pong will acknowledge it
+            transfer.reply_at_s = min(transfer.reply_at_s, now_s + 2 * hop.estimate.delay_s)
+    ping = send_control(world, index, PING, NONE)
+    ping.time_s = now_s
+    ping.was_alone = not world.hops[hop.owner].num_transfers
+    charge_traffic(world, index, accounts.HEARTBEAT_BYTES)
+    if ping.was_alone and heartbeat.take_probe(beat, hop.estimate, now_s):
+        send_probe(world, index)
+        return 2
+    return 1
 
 
-def ping(world: World, index: int) -> int:
-    """At a tick: ping and probe if that is due. Returns the number of messages."""
-    now_s = world.env.now_s
-    hop = world.hops[index]
-    beat = hop.heartbeat
-    num_sent = 0
-    if now_s >= beat.next_ping_at_s:
-        heartbeat.on_ping(beat, hop.estimate, now_s)
-        up = get_way_up(world, index)
-        event = schedule(world, PING, index, NO_REQUEST, tcp_model.send_control(up.line, up.trace, get_rates(world, up), now_s))
-        event.time_s = now_s
-        event.was_alone = not world.hops[hop.owner].num_transfers
-        charge_traffic(world, index, accounts.HEARTBEAT_BYTES)
-        num_sent = 1
-        if event.was_alone and heartbeat.take_probe(beat, hop.estimate, now_s):
-            send_probe(world, index)
-            num_sent = 2
-    if not beat.is_reachable:
-        _forget_transfers(world, index)
-    return num_sent
+def forget_transfers(world: World, index: int, before_s: float) -> None:
+    """Stop waiting for the acknowledgements of a hop's payloads that were sent before this time."""
+    transfers = get_transfers(world, index)
+    for place in range(len(transfers) - 1, -1, -1):
+        if transfers[place].hop == index and transfers[place].sent_at_s < before_s:
+            _remove_transfer(world, index, place)
 
 
-def _forget_transfers(world: World, index: int) -> None:
+def forget_transfer(world: World, index: int, number: int) -> None:
+    """Stop waiting for the acknowledgement of one payload."""
+    place = find_transfer(world, index, number)
+    if place != NONE:
+        _remove_transfer(world, index, place)
+
+
+def find_transfer(world: World, index: int, number: int) -> int:
+    """The position of a hop's payload in `get_transfers`, or NONE."""
+    for place, transfer in enumerate(get_transfers(world, index)):
+        if transfer.number == number and transfer.hop == index:
+            return place
+    return NONE
+
+
+def _remove_transfer(world: World, index: int, place: int) -> None:
     owner = world.hops[index].owner
     transfers = world.transfers[owner]
-    num_kept = 0
-    for place in range(world.hops[owner].num_transfers):
-        if transfers[place].hop != index:
-            transfers[num_kept] = transfers[place]
-            num_kept += 1
-    world.hops[owner].num_transfers = num_kept
+    world.hops[owner].num_transfers -= 1
+    for later in range(place, world.hops[owner].num_transfers):
+        transfers[later] = transfers[later + 1]
+
+
+def has_server(hop: Hop, tier: int) -> bool:
+    """Whether the last Pong on a hop has reported on the EDGE or the CLOUD."""
+    if hop.leads_to_cloud:
+        return tier != EDGE and hop.pong_at_s > 0
+    return hop.pong_at_s > 0 if tier == EDGE else hop.above.reaches_cloud
 
 
 def list_node_hops(world: World, node: int) -> range:
@@ -217,7 +219,7 @@ def restart(world: World, node: int) -> None:
     for index in list_node_hops(world, node):
         hop = world.hops[index]
         link_estimate.forget_rate(hop.estimate)
-        _forget_transfers(world, index)
+        forget_transfers(world, index, math.inf)
         hop.pings_from_s = world.env.now_s
         send_probe(world, index)
 
@@ -250,29 +252,49 @@ def note_message(hop: Hop, at_s: float) -> None:
     heartbeat.on_progress(hop.heartbeat, hop.estimate, at_s)
 
 
-def on_ack(world: World, index: int, number: int) -> None:
-    """Remove the transfer with this number, and update the link estimates. A number without a transfer, such as -1, has no effect."""
-    hop = world.hops[index]
-    owner = world.hops[hop.owner]
-    transfers = world.transfers[hop.owner]
-    for place in range(owner.num_transfers):
-        if transfers[place].number == number:
-            link_estimate.on_ack(hop.estimate, transfers[place], world.env.now_s)
-            owner.num_transfers -= 1
-            for later in range(place, owner.num_transfers):
-                transfers[later] = transfers[later + 1]
-            for other in list_node_hops(world, hop.lower):
-                if other != index and world.hops[other].owner == hop.owner:
-                    link_estimate.share_rate(hop.estimate, world.hops[other].estimate)
-            return
-
-
-def on_report(world: World, hop: Hop, event: ScheduledEvent, is_pong: bool) -> None:
-    """Store the report that an Ack or a Pong carries."""
-    copy_queue(event.queue, hop.queue)
-    hop.queue_at_s = event.at_s
-    if not is_pong:
+def on_ack(world: World, index: int, number: int, at_s: float) -> None:
+    """Remove the transfer with this number, if there is one. `at_s`: when an immediate acknowledgement came, or would have come."""
+    place = find_transfer(world, index, number)
+    if place == NONE:
         return
+    hop = world.hops[index]
+    transfer = world.transfers[hop.owner][place]
+    if at_s >= transfer.sent_at_s:
+        link_estimate.on_ack(hop.estimate, transfer, at_s)
+        for other in list_node_hops(world, hop.lower):
+            if other != index and world.hops[other].owner == hop.owner:
+                link_estimate.share_rate(hop.estimate, world.hops[other].estimate)
+    _remove_transfer(world, index, place)
+
+
+def on_receipt(world: World, event: ScheduledEvent) -> None:
+    """Take in the delayed acknowledgements and the queue report of a reply or a Pong."""
+    hop = world.hops[event.hop]
+    num_bytes = world.env.constants.result_bytes if event.kind == RESULT else 0
+    empty_at_s = link_estimate.date_receipt(hop.estimate, event.sent_at_s, num_bytes, event.at_s)
+    place = event.first_arrival
+    while place != NONE:
+        arrived = world.attempts[place]
+        place = arrived.next_arrival
+        at_s = empty_at_s - (event.sent_at_s - arrived.arrived_at_s)
+        on_ack(world, event.hop, world.requests[arrived.request].arrival, at_s)
+        sent = arrived.downstream
+        while sent != NONE:  # a receipt names only the request, so it also counts for a later attempt on this hop
+            if world.attempts[sent].hop == event.hop and LOCAL <= world.attempts[sent].state <= UPSTREAM:
+                world.attempts[sent].acknowledged_at_s = at_s
+            sent = world.attempts[sent].sibling
+        release(world, arrived.request)
+    if empty_at_s >= hop.queue_at_s:
+        copy_queue(event.queue, hop.queue)
+        hop.queue_at_s = empty_at_s
+    if event.kind == RESULT:
+        charge_traffic(world, event.hop, accounts.estimate_traffic(num_bytes))
+        link_estimate.on_answer(hop.estimate, num_bytes, empty_at_s, event.at_s)
+
+
+def on_pong(world: World, event: ScheduledEvent) -> None:
+    """Store the reports that only a Pong carries, and measure the link."""
+    hop = world.hops[event.hop]
     hop.pong_at_s = event.at_s
     hop.above.mean_jobs = event.above.mean_jobs
     hop.above.others_share = event.above.others_share
@@ -281,14 +303,18 @@ def on_report(world: World, hop: Hop, event: ScheduledEvent, is_pong: bool) -> N
     if world.nodes[hop.upper].tier == EDGE:
         _copy_above(event.above, hop.above)
     # Only the Pong of a recent ping without a payload measures the round trip. Its `time_s` is when the ping was sent.
-    if event.transfer < 0 and event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):
+    if event.transfer != NONE:
+        on_ack(world, event.hop, event.transfer, event.at_s)
+    elif event.time_s >= max(hop.pings_from_s, event.at_s - LONGEST_ROUND_TRIP_S):
         link_estimate.on_pong(hop.estimate, event.at_s - event.time_s, event.was_alone)
+        forget_transfers(world, event.hop, event.time_s)
 
 
 def copy_queue(source: QueueReport, target: QueueReport) -> None:
     """Copy a report."""
     target.backlog_s = source.backlog_s
     target.num_waiting = source.num_waiting
+    target.pace = source.pace
 
 
 def _copy_above(source: AboveReport, target: AboveReport) -> None:

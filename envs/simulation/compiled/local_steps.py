@@ -15,7 +15,7 @@ import math
 
 from drlctl.envs.simulation.compiled import hops, workers
 from drlctl.envs.simulation.compiled.events import schedule
-from drlctl.envs.simulation.compiled.state import AGGREGATION, NO_REQUEST, TRAINER, UPDATE_ACK, WEIGHTS, World
+from drlctl.envs.simulation.compiled.state import AGGREGATION, NONE, TRAINER, UPDATE_ACK, WEIGHTS, World
 
 
 def on_weights(world: World) -> None:
@@ -34,9 +34,9 @@ def on_steps_done(world: World) -> None:
     if env.now_s <= steps.last_s:
         uplink = world.hops[TRAINER]
         steps.transfer = hops.expect_ack(world, TRAINER, steps.up_bytes)
-        arrives_at_s = hops.queue_payload(world, uplink.up, steps.up_bytes, NO_REQUEST, env.now_s)
-        schedule(world, UPDATE_ACK, TRAINER, NO_REQUEST, arrives_at_s + uplink.up.line.delay_s).transfer = steps.transfer
-        schedule(world, AGGREGATION, TRAINER, NO_REQUEST, max(arrives_at_s, steps.others_at_s) + steps.aggregation_s)
+        arrives_at_s = hops.queue_payload(world, uplink.up, steps.up_bytes, NONE, env.now_s)
+        schedule(world, UPDATE_ACK, TRAINER, NONE, arrives_at_s + uplink.up.line.delay_s).transfer = steps.transfer
+        schedule(world, AGGREGATION, TRAINER, NONE, max(arrives_at_s, steps.others_at_s) + steps.aggregation_s)
 
 
 def on_aggregation(world: World) -> None:
@@ -45,5 +45,5 @@ def on_aggregation(world: World) -> None:
     steps = env.steps
     if env.now_s <= steps.last_s:
         steps.is_aggregated = True
-        steps.lands_at_s = hops.queue_payload(world, steps.down, steps.down_bytes, NO_REQUEST, env.now_s)
-        schedule(world, WEIGHTS, TRAINER, NO_REQUEST, steps.lands_at_s)
+        steps.lands_at_s = hops.queue_payload(world, steps.down, steps.down_bytes, NONE, env.now_s)
+        schedule(world, WEIGHTS, TRAINER, NONE, steps.lands_at_s)

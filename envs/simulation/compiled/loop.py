@@ -14,7 +14,6 @@ again to go on. A fork is a copy of the environments, in which `EpisodeBatch.com
 A hop is the connection from a `lower` node to an `upper` one. A `Demand` has the work and the bytes that a request needs on its way.
 A request is open from its admission until it ends. Its `place` is its index in `world.requests`.
 An exit path is a decision together with the exit at which the request leaves the network. Each has an index, and a `Demand`.
-A backup is a computation on the device that stands in for the answer from above.
 Nodes are numbered tier by tier, so a node below `len(world.devices)` is a device.
 """
 
@@ -24,17 +23,13 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from drlctl.envs.simulation.compiled import device, hops, local_steps, observation, routing, servers, state, workers
+from drlctl.envs.simulation.compiled import attempts, device, hops, local_steps, observation, pipeline, routing, servers, state, workers
 from drlctl.envs.simulation.compiled.events import release, schedule, set_timer, take_event
 from drlctl.envs.simulation.compiled.state import (
-    CLOUD,
     DEVICE,
-    EDGE,
-    NO_REQUEST,
+    NONE,
     TRAINER,
-    UPLINK,
     WAN,
-    Demand,
     EndedRequest,
     ScheduledEvent,
     SimulatedRequest,
@@ -44,16 +39,16 @@ from drlctl.envs.simulation.compiled.state import (
 )
 from drlctl.envs.system import PREPARE_S
 from drlctl.runtime import accounts
-from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import heartbeat
 
-MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, AGGREGATED = 1, 2, 4, 8, 16
+MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, MORE_ATTEMPTS, AGGREGATED = 1, 2, 4, 8, 16, 32
 """The reasons for an early return, as bits. AGGREGATED: a training round has ended, and the caller must set the work of the next."""
-_DEADLINE, _TICK, _EVENT, _BACKGROUND, _HEDGE, _STEPS, _WORKER, _ARRIVAL = range(8)
+_STEPS, _WORKER, _ARRIVAL, _TICK, _EVENT, _BACKGROUND = range(6)
 """The kinds of things that the loop handles. Of two that are due at the same time, the one with the smaller number comes first.
 
 _EVENT is an entry of the heap `world.events`, _ARRIVAL a request of the workload, and _BACKGROUND one of another user. The rest are timers
-of a node: a request expires (_DEADLINE), a heartbeat is due (_TICK), an answer from above is overdue (_HEDGE), the local steps of a
-training round end (_STEPS), or a computation ends (_WORKER).
+of a node: the local steps of a training round end (_STEPS), a computation ends (_WORKER), or a deadline, a heartbeat or a timer of
+the dispatcher is due (_TICK).
 """
 
 
@@ -78,11 +73,14 @@ def advance_all(worlds: Worlds, turn: Turn, ended: Any, num_ended: int) -> tuple
     return all_reasons, num_ended
 
 
-def fork_all(worlds: Worlds, forks: Worlds) -> None:
-    """Copy the state in use into `forks`, whose lists have the same sizes. A fork pauses the job and has only the decided requests."""
+def fork_all(worlds: Worlds, forks: Worlds, waited_s: Any) -> None:
+    """Copy the state in use into `forks`, whose lists have the same sizes. A fork pauses the job and has only the decided requests.
+
+    Writes into `waited_s` [N] how long the undecided ones have waited in total.
+    """
     for index in range(len(worlds.envs)):
         forks.envs[index] = worlds.envs[index]
-        _fork(get_world(worlds, index), get_world(forks, index))
+        waited_s[index] = _fork(get_world(worlds, index), get_world(forks, index))
 
 
 def get_world(worlds: Worlds, index: int) -> World:
@@ -94,10 +92,13 @@ def get_world(worlds: Worlds, index: int) -> World:
         worlds.hops[index],
         worlds.timers[index],
         worlds.requests[index],
+        worlds.attempts[index],
         worlds.events[index],
         worlds.jobs[index],
         worlds.transfers[index],
+        worlds.size_errors[index],
         worlds.rates,
+        worlds.demands,
         worlds.arrivals,
         worlds.background_s,
         worlds.backups_s,
@@ -108,22 +109,22 @@ def get_world(worlds: Worlds, index: int) -> World:
 
 
 def _start(world: World, has_job: bool) -> None:
-    schedule(world, state.START, 0, NO_REQUEST, world.env.zero_s - PREPARE_S)
+    schedule(world, state.START, 0, NONE, world.env.zero_s - PREPARE_S)
     if has_job:
-        schedule(world, state.WEIGHTS, TRAINER, NO_REQUEST, world.env.zero_s)
+        schedule(world, state.WEIGHTS, TRAINER, NONE, world.env.zero_s)
     for node in range(len(world.nodes)):
         _plan(world, node)
 
 
 def _advance(world: World, turn: Turn, index: int, ended: Any, num_ended: int) -> tuple[int, int]:
     env = world.env
-    if env.asked != NO_REQUEST:
-        _decide(world, turn.exit_paths[index], turn.demands, turn.per_file_byte)
+    if env.asked != NONE:
+        _decide(world, turn.exit_paths[index])
     reasons = _run(world)
     if reasons:
         return reasons, num_ended
     num_ended = _take_ended(world, index, ended, num_ended)
-    if env.asked != NO_REQUEST:
+    if env.asked != NONE:
         _observe(world, world.requests[env.asked], turn, index)
     return 0, num_ended
 
@@ -137,38 +138,24 @@ def _observe(world: World, request: SimulatedRequest, turn: Turn, index: int) ->
     observation.observe(world, request, turn.observed[index])
 
 
-def _decide(world: World, exit_path: int, demands: Sequence[Demand], per_file_byte: Sequence[Demand]) -> None:
-    """Give the observed request the demand of its exit path, adjusted to the size of its file and to the machines of its route."""
+def _decide(world: World, exit_path: int) -> None:
+    """Send the device the decision for the observed request."""
     env = world.env
     request = world.requests[env.asked]
-    env.asked = NO_REQUEST
-    more_bytes = world.arrivals[request.arrival].more_bytes
-    # The direct route to the cloud has its own copy of all exit paths, from `first_direct` on.
-    request.exit_path = exit_path + (env.constants.first_direct if routing.is_direct(world, request.nodes[EDGE]) else 0)
-    if demands[request.exit_path].top > DEVICE and accounts.is_used_up(world.devices[request.nodes[DEVICE]].balance.traffic):
+    env.asked = NONE
+    demand = world.demands[exit_path]
+    request.exit_path = demand.cloud_path if world.hops[request.hop].leads_to_cloud else exit_path
+    if demand.top > DEVICE and accounts.is_used_up(world.devices[request.node].balance.traffic):
         request.exit_path = env.constants.first_backup  # the budget for traffic is spent, so the device computes
-    mean = demands[request.exit_path]
-    per_byte = per_file_byte[request.exit_path]
-    demand = request.demand
-    demand.top = mean.top
-    demand.is_unsure = mean.is_unsure
-    for tier in range(len(mean.work_s)):
-        demand.has_job[tier] = mean.has_job[tier]
-        demand.has_stages[tier] = mean.has_stages[tier]
-        usual_s = mean.work_s[tier] + per_byte.work_s[tier] * more_bytes
-        demand.work_s[tier] = usual_s * world.nodes[request.nodes[tier]].time_factor
-    request.edge_s = demand.work_s[EDGE] / routing.get_time_factor(world, request.nodes[EDGE])
-    for hop in range(len(mean.sent_bytes)):
-        demand.sent_bytes[hop] = mean.sent_bytes[hop] + per_byte.sent_bytes[hop] * more_bytes
     if request.is_open:
-        schedule(world, state.DECIDED, request.hops[UPLINK], request.place, env.now_s + env.constants.base_s)
+        schedule(world, state.DECIDED, request.hop, request.place, env.now_s + env.constants.base_s)
     else:  # the device has not admitted it
         device.add_ended(world, request)
 
 
 def _take_ended(world: World, index: int, ended: Sequence[EndedRequest], num: int) -> int:
     env = world.env
-    while env.first_ended != NO_REQUEST:
+    while env.first_ended != NONE:
         request = world.requests[env.first_ended]
         env.first_ended = request.following
         ended[num].env = index
@@ -179,31 +166,35 @@ def _take_ended(world: World, index: int, ended: Sequence[EndedRequest], num: in
 
 
 def _describe(world: World, request: SimulatedRequest, ended: EndedRequest) -> None:
-    has_backup = request.backup_path >= 0
     ended.id = world.arrivals[request.arrival].id
     ended.example = world.arrivals[request.arrival].example
-    ended.decided_path = request.exit_path
-    ended.final_path = request.backup_path if has_backup else request.exit_path
+    ended.decided_path = ended.final_path = request.exit_path
     ended.duration_s = request.duration_s
     ended.latency_s = request.duration_s if request.is_answered else world.env.constants.deadline_s
     ended.miss = 1.0 - request.is_answered
     ended.joules = request.joules
-    ended.uplink_bytes = request.demand.sent_bytes[UPLINK] * request.was_sent
-    ended.wan_bytes = request.demand.sent_bytes[WAN] * (request.is_answered and not has_backup)
+    ended.uplink_bytes = request.uplink_bytes
     ended.is_answered = request.is_answered
-    ended.is_decided = request.is_decided
-    ended.was_sent = request.was_sent
-    ended.has_computed = request.busy_s > 0
-    ended.is_late_cascade = has_backup and request.demand.is_unsure
+    ended.is_decided = request.first_attempt != NONE
+    ended.is_late_cascade = request.is_unsure
+    ended.wan_bytes = 0.0
+    ended.has_computed = False
+    if ended.is_decided:
+        last = world.attempts[request.last_attempt]
+        ended.final_path = last.path
+        ended.has_computed = last.busy_s > 0
+        if last.end == state.RESULT and not world.hops[last.hop].leads_to_cloud:
+            ended.wan_bytes = attempts.count_bytes(world, last, WAN)
 
 
-def _fork(world: World, fork: World) -> None:
+def _fork(world: World, fork: World) -> float:
     env = world.env
     _copy(world.devices, fork.devices, len(world.devices))
     _copy(world.nodes, fork.nodes, len(world.nodes))
     _copy(world.hops, fork.hops, len(world.hops))
     _copy(world.timers, fork.timers, len(world.timers))
     _copy(world.requests, fork.requests, env.num_places)
+    _copy(world.attempts, fork.attempts, env.num_attempts)
     _copy(world.events, fork.events, env.num_events + 1)
     for node in range(len(world.nodes)):
         queue = world.nodes[node]  # its running jobs are before position `first`, and the waiting ones from there on
@@ -212,13 +203,18 @@ def _fork(world: World, fork: World) -> None:
             fork.jobs[node][place] = world.jobs[node][place]
     for hop in range(len(world.hops)):
         _copy(world.transfers[hop], fork.transfers[hop], world.hops[hop].num_transfers)
+    for node in range(len(world.devices)):
+        _copy(world.size_errors[node], fork.size_errors[node], len(world.size_errors[node]))
     fork.env.steps.last_s = -math.inf  # the training job counts as over
     fork.env.next_arrival = len(world.arrivals) - 1  # its time is infinite
-    fork.env.asked = NO_REQUEST
-    if env.asked != NO_REQUEST and world.requests[env.asked].is_open:
-        request = fork.requests[env.asked]
-        device.remove_open(fork, request)
-        _plan(fork, request.nodes[DEVICE])
+    fork.env.asked = NONE
+    waited_s = 0.0
+    for place in range(env.num_places):
+        request = fork.requests[place]
+        if request.is_open and request.exit_path == NONE:
+            waited_s += env.now_s - request.arrival_s
+            device.remove_open(fork, request)
+    return waited_s
 
 
 def _copy(source: Any, target: Any, num: int) -> None:
@@ -232,44 +228,70 @@ def _copy(source: Any, target: Any, num: int) -> None:
 def _run(world: World) -> int:
     """Simulate until a device asks for a decision, or all requests have ended. Returns the reasons for an early return, or 0."""
     env = world.env
-    while env.asked == NO_REQUEST and (env.num_open or world.arrivals[env.next_arrival].at_s < math.inf):
+    while env.asked == NONE and (env.num_open or world.arrivals[env.next_arrival].at_s < math.inf):
         reasons = _find_stop_reasons(world)
         if reasons:
             return reasons
-        what, at_s = _find_next(world)
-        env.now_s = max(env.now_s, at_s)
-        node = world.timers[1].node  # the root of the tree is the earliest timer
-        if what == _EVENT:
-            event = take_event(world)
-            node = _on_event(world, event)
-            release(world, event.request)
-        elif what == _ARRIVAL:
-            node = world.arrivals[env.next_arrival].id // env.constants.requests_per_device
-            env.asked = device.on_arrival(world, node).place
-        elif what == _BACKGROUND:
-            node = len(world.devices)  # the first edge
-            servers.on_background(world, node)
-        else:
-            _on_timer(world, node, what)
-        _plan(world, node)
+        if env.settling == NONE:
+            env.settling = _handle_next(world)
+        elif not _take_step(world, env.settling):
+            _plan(world, env.settling)
+            env.settling = NONE
     return 0
+
+
+def _handle_next(world: World) -> int:
+    """Advance to the next thing that is due, handle it, and return the node at which it happened."""
+    env = world.env
+    what, at_s = _find_next(world)
+    env.now_s = max(env.now_s, at_s)
+    node = world.timers[1].node  # the root of the tree is the earliest timer
+    if what == _EVENT:
+        event = take_event(world)
+        node = _on_event(world, event)
+        release(world, event.request)
+    elif what == _ARRIVAL:
+        node = world.arrivals[env.next_arrival].id // env.constants.requests_per_device
+        device.on_arrival(world, node)
+    elif what == _BACKGROUND:
+        node = len(world.devices)  # the first edge
+        servers.on_background(world, node)
+    elif what == _WORKER:
+        attempt = workers.finish_job(world, node)
+        if attempt != NONE:
+            pipeline.on_computed(world, world.attempts[attempt])
+    elif what == _TICK:
+        _on_tick(world, node)
+    else:
+        local_steps.on_steps_done(world)
+    return node
+
+
+def _take_step(world: World, node: int) -> bool:
+    """Let a node do the next thing that follows from its event. Returns whether more may follow."""
+    is_device = node < len(world.devices)
+    if is_device and device.take_step(world, node):
+        return True
+    pipeline.start_next(world, node)
+    if is_device:
+        device.charge_heartbeats(world, node)
+    elif world.env.first_signal != NONE:
+        servers.reply(world, world.attempts[pipeline.take_ended(world)])
+    return world.env.first_signal != NONE
 
 
 def _find_stop_reasons(world: World) -> int:
     """The reasons for an early return, as bits; 0 if the loop can go on.
 
-    Each list needs room for all that one pass of the loop can add. The worst case is the loss of a node: a device may then queue a job
-    for each open request, and an edge may send an event for each request that waits for the cloud. Each of those has an event in the heap
-    already, so twice the present number is enough.
+    Each list needs room for all that one pass of the loop can add. At worst, a node sends a Work or a Cancel for each attempt, a device
+    starts an attempt for each open request, or a request gets an option for each route and a backup.
     """
     env = world.env
-    if 2 * env.num_events + 2 * len(world.hops) + 6 > len(world.events):
-        reasons = MORE_EVENTS
-    else:
-        reasons = 0
+    reasons = MORE_EVENTS if env.num_events + env.num_attempts + 2 * len(world.hops) + 6 > len(world.events) else 0
+    reasons |= MORE_ATTEMPTS if env.num_attempts + env.constants.most_routes >= len(world.attempts) else 0
     reasons |= MORE_REQUESTS if env.num_places == len(world.requests) else 0
     reasons |= MORE_JOBS if env.most_jobs + env.most_open >= len(world.jobs[0]) else 0
-    reasons |= MORE_TRANSFERS if env.most_transfers + env.constants.most_routes > len(world.transfers[0]) else 0
+    reasons |= MORE_TRANSFERS if env.most_transfers + env.most_open + env.constants.most_routes > len(world.transfers[0]) else 0
     return reasons | (AGGREGATED if env.steps.is_aggregated else 0)
 
 
@@ -285,14 +307,10 @@ def _find_next(world: World) -> tuple[int, float]:
 
 def _plan(world: World, node: int) -> None:
     """Set a node's timer to its next due action. Each event changes the state of only one node, and the loop then calls this for it."""
-    first = _WORKER, world.nodes[node].done_at_s
+    tick_at_s = device.find_next_tick_at_s(world, node) if node < len(world.devices) else world.nodes[node].expires_at_s
     for hop in hops.list_node_hops(world, node):
-        first = _pick_earlier(first, _TICK, heartbeat.find_next_tick_at_s(world.hops[hop].heartbeat))
-    if node < len(world.devices):
-        own = world.devices[node]
-        first = _pick_earlier(first, _HEDGE, own.next_hedge_at_s)
-        if own.num_open:  # all requests have the same time limit, so the oldest expires first
-            first = _pick_earlier(first, _DEADLINE, world.requests[own.first_open].expires_at_s[DEVICE])
+        tick_at_s = min(tick_at_s, heartbeat.find_next_tick_at_s(world.hops[hop].heartbeat))
+    first = _pick_earlier((_WORKER, world.nodes[node].done_at_s), _TICK, tick_at_s)
     if node == TRAINER:
         first = _pick_earlier(first, _STEPS, world.env.steps.done_at_s)
     set_timer(world, node, first[0], first[1])
@@ -304,91 +322,63 @@ def _pick_earlier(first: tuple[int, float], what: int, at_s: float) -> tuple[int
     return first
 
 
-def _on_timer(world: World, node: int, what: int) -> None:
-    if what == _WORKER:
-        _on_worker_done(world, node)
-    elif what == _TICK:
-        _on_tick(world, node)
-    elif what == _DEADLINE:
-        device.end(world, world.requests[world.devices[node].first_open], False)
-    elif what == _HEDGE:
-        device.on_hedge_due(world, node)
-    else:
-        local_steps.on_steps_done(world)
-
-
 def _on_event(world: World, event: ScheduledEvent) -> int:
     """Handle an event, and return the node at which it happened."""
-    # state.py numbers the kinds in order: messages that go up (below ACK), messages that go down (ACK to LOSS), and then all others.
+    # state.py numbers the kinds in order: messages that go up (below PONG), messages that go down (PONG to LOSS), and then all others.
     kind = event.kind
     if kind == state.WORK:
         servers.on_work(world, event)
-    elif kind < state.ACK:  # PING or PROBE
+    elif kind == state.CANCEL:
+        servers.on_cancel(world, event)
+    elif kind < state.PONG:  # PING or PROBE
         servers.on_ping(world, event)
     elif kind <= state.LOSS:  # a message on its way down
         _receive_from_above(world, event)
     elif kind == state.DECIDED:
         device.on_decided(world, world.requests[event.request])
-    elif kind == state.EXPIRED:
-        servers.on_answer(world, world.requests[event.request], state.REFUSAL)
     elif kind == state.START:
-        for node in range(len(world.devices) if world.env.constants.has_prices else 0):
-            accounts.restart(hops.update_accounts(world, node))
-        for node in range(len(world.nodes)):
-            hops.restart(world, node)
-        for node in range(len(world.devices)):
-            device.on_start(world, node)
+        _on_start(world)
     elif kind == state.UPDATE_ACK:
-        hops.on_ack(world, event.hop, event.transfer)
+        hops.on_ack(world, event.hop, event.transfer, event.at_s)
     elif kind == state.AGGREGATION:
         local_steps.on_aggregation(world)
     else:
         local_steps.on_weights(world)
-    if kind < state.ACK:
+    if kind < state.PONG:
         return world.hops[event.hop].upper
     return world.hops[event.hop].lower
 
 
+def _on_start(world: World) -> None:
+    for node in range(len(world.devices) if world.env.constants.has_prices else 0):
+        accounts.restart(hops.update_accounts(world, node))
+    for node in range(len(world.nodes)):
+        hops.restart(world, node)
+    for node in range(len(world.devices)):
+        device.on_start(world, node)
+
+
 def _receive_from_above(world: World, event: ScheduledEvent) -> None:
-    hop = world.hops[event.hop]
-    hops.note_message(hop, event.at_s)
-    if event.kind == state.RESULT:
-        hops.charge_traffic(world, event.hop, accounts.estimate_traffic(world.env.constants.result_bytes))
-        link_estimate.on_answer(hop.estimate, world.env.constants.result_bytes, event.time_s, event.at_s)
-    if event.kind <= state.PONG:  # ACK or PONG
-        hops.on_report(world, hop, event, event.kind == state.PONG)
-        hops.on_ack(world, event.hop, event.transfer)
-    elif hop.lower < len(world.devices):
-        device.on_answer(world, world.requests[event.request], event.kind)
+    hops.note_message(world.hops[event.hop], event.at_s)
+    hops.on_receipt(world, event)
+    if event.kind == state.PONG:
+        hops.on_pong(world, event)
     else:
-        servers.on_answer(world, world.requests[event.request], event.kind)
-
-
-def _on_worker_done(world: World, node: int) -> None:
-    place, took_s = workers.finish_job(world, node)
-    if place == NO_REQUEST:
-        return
-    request = world.requests[place]
-    if node >= len(world.devices):
-        servers.on_computed(world, EDGE if node == request.nodes[EDGE] else CLOUD, request)
-    elif request.is_open:
-        request.busy_s += took_s
-        device.on_computed(world, request)
-    release(world, place)
+        pipeline.on_reply(world, world.attempts[event.attempt], event.kind)
 
 
 def _on_tick(world: World, node: int) -> None:
     is_device = node < len(world.devices)
     if is_device:
+        device.expire(world, node)
         device.set_rest(world, node)
+    elif world.nodes[node].expires_at_s <= world.env.now_s:
+        servers.expire(world, node)
     for hop in hops.list_node_hops(world, node):
-        if heartbeat.find_next_tick_at_s(world.hops[hop].heartbeat) > world.env.now_s:
-            continue
-        is_lost = hops.is_lost(world, hop)
-        for _ in range(hops.ping(world, hop)):
+        beat = world.hops[hop].heartbeat
+        if heartbeat.find_next_tick_at_s(beat) <= world.env.now_s:
+            num_sent = hops.tick(world, hop)
             if is_device:
-                device.charge_heartbeat(world, node)
-        if is_lost and is_device:
-            device.on_loss(world, hop)
-        elif is_lost:
-            servers.on_loss(world, node)
+                world.devices[node].num_uncharged += num_sent
+        if not beat.is_reachable:
+            pipeline.on_unreachable(world, hop)

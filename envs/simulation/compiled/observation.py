@@ -6,17 +6,15 @@ one above, with what the lower node knows: `estimate` of the link, `queue` of th
 
 from __future__ import annotations
 
+import math
 from collections.abc import MutableSequence
 
 from drlctl.envs.observation_batch import RAW_FIELDS
-from drlctl.envs.simulation.compiled import device, hops, routing, workers
+from drlctl.envs.simulation.compiled import hops, routing, workers
+from drlctl.envs.simulation.compiled.estimator import HopLoad
 from drlctl.envs.simulation.compiled.state import (
-    CLOUD,
-    DEVICE,
-    EDGE,
-    NO_REQUEST,
+    NONE,
     TRAINER,
-    UPLINK,
     DeviceTrends,
     Hop,
     SimulatedRequest,
@@ -51,29 +49,32 @@ CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (len(RAW_FIELDS) + before
 def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]) -> None:
     """Write the observation of a request into `raw`, which is SIZE zeros."""
     env = world.env
-    node = request.nodes[DEVICE]
+    node = request.node
     state = world.devices[node]
-    hop = request.hops[UPLINK]
-    raw[DEADLINE] = request.expires_at_s[DEVICE] - env.now_s
+    hop = world.hops[request.hop]
+    raw[DEADLINE] = request.due_at_s - env.now_s
     raw[ARRIVAL_RATE] = state.arrivals_per_s
-    raw[DEVICE_BACKLOG] = workers.compute_backlog_s(world.nodes[node], env.now_s)
+    raw[DEVICE_BACKLOG] = workers.estimate_wait_s(world, node, request.due_at_s)
+    raw[DEVICE_OWN] = world.nodes[node].num_wanted
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open  # without this request
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
-    # The order matters: servers reset the counts of unreachable nodes, and trends and contention read earlier rows.
-    _observe_requests(world, state.first_open, hop, raw)
-    _observe_links(world, hop, raw)
-    reaches_edge = routing.is_usable(world, hop, request)
-    _observe_servers(world, request, reaches_edge, raw)
-    gap_s = env.now_s - state.observed_at_s if state.trends.num_requests else env.constants.deadline_s
-    state.observed_at_s = env.now_s
-    _observe_trends(state.trends, gap_s, raw)
-    _observe_contention(world.hops[hop], state.trends, raw)
-    _observe_machines(world, request, reaches_edge, raw)
-    raw[PRICES], raw[PRICES + 1], raw[PRICES + 2] = accounts.compute_prices(state.balance)
+    load, raw[UPLINK_BYTES], overdue_s = routing.view(world, request.hop, request)
+    raw[WAN_BYTES] = load.wan_bytes
+    update_bytes = _count_update_bytes(world)
+    # A training job's update counts in full in UPLINK_BYTES until it is acknowledged, so its lateness is not added.
+    raw[UPLINK_OVERDUE] = 0.0 if update_bytes else overdue_s
+    # The order matters: trends and contention read earlier rows.
+    _observe_links(hop, env.now_s, raw)
+    _observe_servers(hop, load, env.now_s, raw)
+    has_gap = state.trends.num_requests > 0 and request.gap_s < math.inf
+    _observe_trends(state.trends, request.gap_s if has_gap else env.constants.deadline_s, raw)
+    _observe_contention(hop, state.trends, raw)
+    _observe_machines(world, hop, raw)
+    raw[PRICES], raw[PRICES + 1], raw[PRICES + 2] = accounts.compute_prices(hops.update_accounts(world, node))
     raw[MAY_SEND] = not accounts.is_used_up(state.balance.traffic)
     raw[OF_JOB] = workers.compute_steps_left_s(env)
-    raw[OF_JOB + 1] = _count_update_bytes(world)
+    raw[OF_JOB + 1] = update_bytes
 
 
 def _observe_contention(uplink: Hop, trends: DeviceTrends, raw: MutableSequence[float]) -> None:
@@ -86,27 +87,13 @@ def _observe_contention(uplink: Hop, trends: DeviceTrends, raw: MutableSequence[
     raw[CONTENTION + len(jobs) + 1] = trends.num_requests
 
 
-def _observe_machines(world: World, request: SimulatedRequest, reaches_edge: bool, raw: MutableSequence[float]) -> None:
-    own = world.nodes[request.nodes[DEVICE]]
-    raw[MACHINES] = routing.get_time_factor(world, request.nodes[EDGE]) if reaches_edge else 1.0
+def _observe_machines(world: World, uplink: Hop, raw: MutableSequence[float]) -> None:
+    own = world.nodes[uplink.lower]
+    reaches_edge = uplink.heartbeat.is_reachable
+    raw[MACHINES] = routing.get_time_factor(world, uplink) if reaches_edge else 1.0
     raw[MACHINES + 1] = own.time_factor
-    raw[MACHINES + 2] = world.nodes[request.nodes[EDGE]].cores if reaches_edge else 0
+    raw[MACHINES + 2] = world.nodes[uplink.upper].cores if reaches_edge else 0
     raw[MACHINES + 3] = own.cores
-
-
-def _observe_requests(world: World, place: int, hop: int, raw: MutableSequence[float]) -> None:
-    """Count what the device's open requests need of each tier and of the wan. They are a linked list that begins at `place`."""
-    while place != NO_REQUEST:
-        other = world.requests[place]
-        place = other.following
-        if device.follows_decision(other):
-            raw[DEVICE_OWN] += other.demand.has_stages[DEVICE]
-            if other.hops[UPLINK] == hop:
-                raw[EDGE_OWN] += other.demand.has_stages[EDGE]
-                raw[CLOUD_OWN] += other.demand.has_stages[CLOUD]
-                raw[WAN_BYTES] += hops.get_sent_bytes(other, EDGE)
-        elif other.is_decided:  # the device computes its backup
-            raw[DEVICE_OWN] += 1
 
 
 def _observe_trends(trends: DeviceTrends, gap_s: float, raw: MutableSequence[float]) -> None:
@@ -120,17 +107,10 @@ def _observe_trends(trends: DeviceTrends, gap_s: float, raw: MutableSequence[flo
     raw[MEAN_NEIGHBOURS_LOAD] = trends.neighbours_load = averages[5]
 
 
-def _observe_links(world: World, index: int, raw: MutableSequence[float]) -> None:
-    now_s = world.env.now_s
-    uplink = world.hops[index]
-    raw[UPLINK_BYTES] = routing.count_outstanding_bytes(world, index)
+def _observe_links(uplink: Hop, now_s: float, raw: MutableSequence[float]) -> None:
     raw[UPLINK_RATE] = uplink.estimate.rate_bytes_per_s
     raw[UPLINK_DELAY] = uplink.estimate.delay_s
     raw[UPLINK_AGE] = link_estimate.compute_age_s(uplink.estimate, now_s)
-    # A training job's update counts in full in UPLINK_BYTES until it is acknowledged, so its lateness is not added.
-    raw[UPLINK_OVERDUE] = (
-        0.0 if _count_update_bytes(world) else link_estimate.compute_overdue_s(uplink.estimate, hops.get_transfers(world, index), now_s)
-    )
     raw[UPLINK_ANSWER] = link_estimate.get_recent_answer_s(uplink.estimate, now_s)
     raw[WAN_ANSWER] = uplink.above.wan_answer_s
     raw[WAN_RATE] = uplink.above.wan_bytes_per_s
@@ -139,31 +119,27 @@ def _observe_links(world: World, index: int, raw: MutableSequence[float]) -> Non
     raw[NEIGHBOURS_LOAD] = uplink.above.others_load
 
 
-def _observe_servers(world: World, request: SimulatedRequest, reaches_edge: bool, raw: MutableSequence[float]) -> None:
-    now_s = world.env.now_s
-    uplink = world.hops[request.hops[UPLINK]]
-    edge_s, cloud_s = device.expect_backlogs(world, request.hops[UPLINK], request)
+def _observe_servers(uplink: Hop, load: HopLoad, now_s: float, raw: MutableSequence[float]) -> None:
+    reaches_edge = uplink.heartbeat.is_reachable
     if reaches_edge:
         raw[EDGE_REACHABLE] = 1.0
-        raw[EDGE_BACKLOG] = edge_s
+        raw[EDGE_BACKLOG] = load.edge_s
+        raw[EDGE_OWN] = load.num_on_edge
         raw[EDGE_WAITING] = uplink.queue.num_waiting
         raw[EDGE_AGE] = hops.compute_report_age_s(uplink, uplink.queue_at_s, now_s)
     else:
-        raw[EDGE_OWN] = 0.0
         raw[EDGE_AGE] = UNKNOWN_AGE_S
     if reaches_edge and uplink.above.reaches_cloud:
         raw[CLOUD_REACHABLE] = 1.0
-        raw[CLOUD_BACKLOG] = cloud_s
+        raw[CLOUD_BACKLOG] = load.cloud_s
+        raw[CLOUD_OWN] = load.num_in_cloud
         raw[CLOUD_WAITING] = uplink.above.cloud.num_waiting
         raw[CLOUD_AGE] = uplink.above.cloud_age_s + hops.compute_report_age_s(uplink, uplink.pong_at_s, now_s)
     else:
-        raw[CLOUD_OWN] = 0.0
         raw[CLOUD_AGE] = UNKNOWN_AGE_S
 
 
 def _count_update_bytes(world: World) -> int:
     """Bytes of the training job's update that are not acknowledged."""
-    for transfer in hops.get_transfers(world, TRAINER):
-        if transfer.number == world.env.steps.transfer:
-            return transfer.num_bytes
-    return 0
+    place = hops.find_transfer(world, TRAINER, world.env.steps.transfer)
+    return 0 if place == NONE else world.env.steps.up_bytes

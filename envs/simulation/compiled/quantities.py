@@ -2,7 +2,7 @@
 
 A quantity is a number that the cost puts a price on, such as latency, error or energy.  The compiled loop records some of them itself.
 This module looks the others up in the tables of `Setup`, by exit path: a decision together with the exit at which the request leaves.
-`decided_path` is the exit path of the decision.  `final_path` differs from it if the device computed a backup in its place.
+`decided_path` is the exit path of the decision.  `final_path` differs from it after a failover.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class EndedQuantities:
     @property
     def leakage(self) -> np.ndarray:
         """Leakage of requests that were sent, as in `Profile.find_leakage`."""
-        leakage: np.ndarray = self._setup.leakage[self._ended["decided_path"]] * self._ended["was_sent"]
+        leakage: np.ndarray = self._setup.leakage[self._ended["decided_path"]] * (self.uplink_bytes > 0)
         return leakage
 
     @property

@@ -9,51 +9,37 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled import device, hops
-from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NO_REQUEST, UPLINK, WAN, SimulatedRequest, World
+from drlctl.envs.simulation.compiled import dispatcher, estimator, hops
+from drlctl.envs.simulation.compiled.state import CLOUD, EDGE, LOCAL, NONE, UPLINK, WAN, Hop, SimulatedAttempt, SimulatedRequest, World
 from drlctl.runtime import routes
-from drlctl.runtime.node.device.routes import SAFETY
-from drlctl.runtime.protocol.peers import heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.contention import compute_contention
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 
 def choose(world: World, request: SimulatedRequest) -> None:
-    """Give a request that has arrived its route."""
-    node = request.nodes[DEVICE]
-    if world.nodes[node].num_hops > 1:
-        uplink = _choose_best_hop(world, request)
-    else:
-        uplink = world.nodes[node].first_hop
-    request.hops[UPLINK] = uplink
-    request.nodes[EDGE] = world.hops[uplink].upper
-    request.hops[WAN] = world.nodes[request.nodes[EDGE]].first_hop
-    request.nodes[CLOUD] = len(world.nodes) - 1
+    """Give a request its route, before it is observed."""
+    node = world.nodes[request.node]
+    request.hop = _choose_best_hop(world, request) if node.num_hops > 1 else node.first_hop
 
 
-def is_direct(world: World, server: int) -> bool:
-    """Whether the route that leads to this server first is the direct one."""
-    return world.nodes[server].tier == CLOUD
-
-
-def get_time_factor(world: World, server: int) -> float:
+def get_time_factor(world: World, hop: Hop) -> float:
     """The compute time of a route's first server, relative to the usual edge."""
-    if is_direct(world, server):
+    if hop.leads_to_cloud:
         return world.env.constants.cloud_time_factor
-    return world.nodes[server].time_factor
+    return world.nodes[hop.upper].time_factor
 
 
 def _choose_best_hop(world: World, request: SimulatedRequest) -> int:
-    node = request.nodes[DEVICE]
+    node = request.node
     router = world.devices[node].router
     num_usable = 0
     for hop in hops.list_node_hops(world, node):
-        num_usable += is_usable(world, hop, request)
+        num_usable += world.hops[hop].heartbeat.is_reachable
     best = world.nodes[node].first_hop
     least = math.inf
     index = 0
     for hop in hops.list_node_hops(world, node):
-        if is_usable(world, hop, request):
+        if world.hops[hop].heartbeat.is_reachable:
             _update_route(world, hop, request)
             score = routes.score(router, world.hops[hop].route, index, num_usable)
             index += 1
@@ -65,46 +51,38 @@ def _choose_best_hop(world: World, request: SimulatedRequest) -> int:
     return best
 
 
-def is_usable(world: World, index: int, request: SimulatedRequest) -> bool:
-    """Whether a hop's edge is reachable.
+def note_offload(world: World, attempt: SimulatedAttempt) -> None:
+    """Update the usual request, by which a device compares its routes."""
+    demand = world.demands[attempt.path]
+    usual = world.devices[attempt.node].router.usual
+    uplink_bytes = estimator.estimate_bytes(world, attempt, UPLINK)
+    if world.hops[attempt.hop].leads_to_cloud:
+        routes.note_request(usual, uplink_bytes, demand.reference_s[CLOUD] / world.env.constants.cloud_time_factor, 0, 0.0)
+    else:
+        wan_bytes = estimator.estimate_bytes(world, attempt, WAN)
+        routes.note_request(usual, uplink_bytes, demand.reference_s[EDGE], wan_bytes, demand.reference_s[CLOUD])
 
-    If the edge has sent nothing since the device was idle, it may be gone. Then the device must have time to notice that and still compute
-    the request itself. This condition does not apply if the device alone is too slow anyway.
-    """
+
+def view(world: World, index: int, request: SimulatedRequest) -> tuple[estimator.HopLoad, float, float]:
+    """What a request finds on a route, with the attempts that wait before it: the load, and the uplink's bytes and overdue time."""
     hop = world.hops[index]
-    if hop.heartbeat.is_unconfirmed and 0 <= device.compute_spare_s(world, request) < SAFETY * heartbeat.compute_patience_s(
-        hop.heartbeat, hop.estimate
-    ):
-        return False
-    return hop.heartbeat.is_reachable
-
-
-def count_outstanding_bytes(world: World, index: int) -> float:
-    """Bytes that a device's decisions send over the link of a hop, and that are not acknowledged. Hops over one link have one `owner`."""
-    hop = world.hops[index]
-    num_bytes = 0.0
-    for transfer in hops.get_transfers(world, index):
-        num_bytes += transfer.num_bytes
-    place = world.devices[hop.lower].first_open  # walk the linked list of the device's unfinished requests
-    while place != NO_REQUEST:
-        other = world.requests[place]
-        place = other.following
-        if device.follows_decision(other) and not other.was_sent and world.hops[other.hops[UPLINK]].owner == hop.owner:
-            num_bytes += hops.get_sent_bytes(other, DEVICE)
-    return num_bytes
-
-
-def _count_own_requests(world: World, index: int) -> tuple[int, int]:
-    """The number of a device's requests that are offloaded on the route of a hop, and their bytes for the wan."""
-    number = wan_bytes = 0
-    place = world.devices[world.hops[index].lower].first_open
-    while place != NO_REQUEST:
-        other = world.requests[place]
-        place = other.following
-        if device.follows_decision(other) and other.demand.top > DEVICE and other.hops[UPLINK] == index:
-            number += 1
-            wan_bytes += hops.get_sent_bytes(other, EDGE)
-    return number, wan_bytes
+    load = estimator.expect_load(world, hop)
+    unsent_bytes, edge_s, cloud_s = dispatcher.sum_waiting(world, request, index)
+    for other in hops.list_node_hops(world, hop.lower):
+        place = world.hops[other].first_attempt if world.hops[other].owner == hop.owner else NONE
+        while place != NONE:
+            attempt = world.attempts[place]
+            place = attempt.following
+            if attempt.state == LOCAL:
+                unsent_bytes += attempt.estimate.uplink_bytes
+    if hop.leads_to_cloud:
+        seen = estimator.HopLoad(load.cloud_s + cloud_s, 0.0, 0.0, 0.0, load.num_in_cloud, 0, 0)
+    else:
+        seen = estimator.HopLoad(
+            load.edge_s + edge_s, load.cloud_s + cloud_s, 0.0, 0.0, load.num_on_edge, load.num_in_cloud, load.wan_bytes
+        )
+    outstanding_bytes, overdue_s = hops.expect_queue(world, index)
+    return seen, outstanding_bytes + unsent_bytes, overdue_s
 
 
 def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
@@ -112,18 +90,22 @@ def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
     edge = world.nodes[hop.upper]
     report = hop.above
     route = hop.route
-    overdue_s = link_estimate.compute_overdue_s(hop.estimate, hops.get_transfers(world, index), world.env.now_s)
-    route.num_own, wan_bytes = _count_own_requests(world, index)
+    load, uplink_bytes, overdue_s = view(world, index, request)
+    route.num_own = dispatcher.count_waiting(world, index)
+    place = hop.first_attempt
+    while place != NONE:
+        route.num_own += 1
+        place = world.attempts[place].following
     route.edge.rate_bytes_per_s = hop.estimate.rate_bytes_per_s
-    route.edge.queue_s = count_outstanding_bytes(world, index) / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
+    route.edge.queue_s = uplink_bytes / max(route.edge.rate_bytes_per_s, FLOOR_BYTES_PER_S) + overdue_s
     route.edge.delay_s = hop.estimate.delay_s
-    route.edge.backlog_s = device.expect_backlogs(world, index, request)[0]
-    route.edge.time_factor = get_time_factor(world, hop.upper)
-    route.is_direct = is_direct(world, hop.upper)
+    route.edge.backlog_s = load.edge_s
+    route.edge.time_factor = get_time_factor(world, hop)
+    route.is_direct = hop.leads_to_cloud
     route.cores = edge.cores
     route.reaches_cloud = report.reaches_cloud
     route.cloud.rate_bytes_per_s = report.wan_bytes_per_s
-    route.cloud.queue_s = wan_bytes / max(report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
+    route.cloud.queue_s = load.wan_bytes / max(report.wan_bytes_per_s, FLOOR_BYTES_PER_S)
     route.cloud.delay_s = report.wan_delay_s
     # Only the contention at the edge is needed, so the arguments for wan and cloud are 0.
     route.edge_jobs = compute_contention(report.others_share, 0.0, report.mean_jobs, 0.0, 0.0, hop.queue.num_waiting, 0)[0]

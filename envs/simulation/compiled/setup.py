@@ -2,7 +2,7 @@
 
 Actions are indices into the cost model's decisions.  Arrays have an entry for each exit path (envs/cost/exit_paths.py).  An action and an
 example determine the exit path (`find_exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
-backup decisions (runtime/node/device/hedging.py) follow those of the actions, and then come those of the direct route.
+backup decisions (runtime/node/device/failover.py) follow those of the actions, and then come those of actions that are moved to one server.
 
 A demand is what an exit path needs: computing time on each tier, and bytes on each link.  On the direct route, a device reaches the cloud
 without an edge.  D is the number of decisions, V that of exit paths, and N that of requests.  A split is a part of the model's examples.
@@ -13,25 +13,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
-from msgspec.structs import replace
+from drlctl.runtime.node.device.failover import list_backup_decisions
 
 from drlctl.envs.cost.exit_paths import find_right_answers
-from drlctl.envs.cost.latency import find_uses
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.compiled.state import CLOUD, EDGE, WAN, Constants, Demand, make_dtype
+from drlctl.envs.simulation.compiled.demands import build_demands, move_to_servers
+from drlctl.envs.simulation.compiled.state import Constants
 from drlctl.envs.simulation.manifests import build_tier_manifests
 from drlctl.envs.simulation.variation import compute_background_job_s
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.messages import Decision
-from drlctl.runtime.node.device.hedging import decide_device_only, list_backup_decisions
+from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.node.device.routes import compute_cloud_time_factor
 from drlctl.runtime.profiling.profile import Profile
-
-_TIMES = ("device_s", "edge_s", "cloud_s")
-_SIZES = ("uplink_bytes", "wan_bytes")
 
 
 class Setup:
@@ -53,15 +49,14 @@ class Setup:
         """The names of the lower and the upper node of each hop."""
         self.job = build_training_job(scenario, profile)
         manifest = build_tier_manifests(profile, split)["device"]
-        self.backups = list_backup_decisions(manifest, scenario.allowance)
-        self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in self.backups])
-        runnable = self.backups if self.backups_s.max() < np.inf else ()  # infinite if the profile has no times for the device
-        direct = _bypass_edge(cost_model.decisions, profile) if topology.has_direct_route else ()
-        all_paths = build_cost_model(profile, scenario, (*cost_model.decisions, *runnable, *direct), split)
-        # The direct route has as many exit paths as the actions, at the end.  Without that route, this index is past the end.
-        first_direct = all_paths.num_exit_paths - (cost_model.num_exit_paths if direct else 0)
-        self.demands = _build_demands(all_paths, first_direct)
-        """Two arrays [V] of Demand records: for a picture file of mean size, and the change for each byte by which it is larger."""
+        backups = list_backup_decisions(manifest, scenario.allowance)
+        self.backups_s = np.array([manifest.expected_s(decision, "device") for decision in backups])
+        runnable = backups if self.backups_s.max() < np.inf else ()  # infinite if the profile has no times for the device
+        self.decisions = (*cost_model.decisions, *runnable, *_list_moved(cost_model.decisions, scenario, profile))
+        """All decisions that a device may carry out, the actions first."""
+        all_paths = build_cost_model(profile, scenario, self.decisions, split)
+        self.demands = build_demands(all_paths, profile, manifest)
+        """[V] Demand records."""
         self.leakage = np.array(all_paths.leakage)
         """[V] leakage of a request whose payload was sent."""
         self.joules = np.array(all_paths.joules)
@@ -76,23 +71,28 @@ class Setup:
         """float64 [examples]: size of each picture file, or None if inputs are tensors."""
         self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.answers.num_examples)
         first_backup = cost_model.num_exit_paths if runnable else 0
-        self.constants = _build_constants(scenario, profile, split, manifest, first_backup, first_direct)
+        self.constants = _build_constants(scenario, profile, split, manifest, first_backup)
 
 
-def _bypass_edge(decisions: Sequence[Decision], profile: Profile) -> tuple[Decision, ...]:
-    """The same decisions on the direct route.  Raises InvalidProfile without a cloud."""
-    if not profile.has_cloud:
-        raise InvalidProfile("topology.cloud_uplink needs a cloud, but the profile has none; remove that link")
-    return tuple(replace(decision, cuts=(decision.cuts[0], decision.cuts[0])) for decision in decisions)
+def _list_moved(actions: Sequence[Decision], scenario: Scenario, profile: Profile) -> list[Decision]:
+    """The further decisions that failover and the direct route make of the actions.  Raises InvalidProfile if that route lacks times."""
+
+    def can_run(decision: Decision) -> bool:
+        return profile.variants[decision.variant].can_run(decision.cuts, profile.end(decision))
+
+    pairs = [move_to_servers(action, profile) for action in actions]
+    if scenario.topology.has_direct_route and not (profile.has_cloud and all(can_run(in_cloud) for _, in_cloud in pairs)):
+        raise InvalidProfile("topology.cloud_uplink needs a cloud, but the profile lacks its times; remove that link")
+    known = set(actions)
+    return list(dict.fromkeys(moved for pair in pairs for moved in pair if moved not in known and can_run(moved)))
 
 
-def _build_constants(
-    scenario: Scenario, profile: Profile, split: str, manifest: Manifest, first_backup: int, first_direct: int
-) -> Constants:
+def _build_constants(scenario: Scenario, profile: Profile, split: str, manifest: Manifest, first_backup: int) -> Constants:
     topology = scenario.topology
     radio = topology.radio_power
     files = profile.files
-    fixed_s, per_byte_s = files.decode_s["device"] if files is not None else (0.0, 0.0)
+    decodings = [files.decode_s[tier] if files is not None else (0.0, 0.0) for tier in TIERS]
+    file_bytes = files.compute_mean_bytes(split) if files is not None else 0.0
     return Constants(
         deadline_s=scenario.workload.deadline_s,
         requests_per_device=scenario.workload.num_requests,
@@ -104,38 +104,17 @@ def _build_constants(
         hedge=topology.hedge,
         result_bytes=profile.result_bytes,
         background_s=compute_background_job_s(scenario, profile),
-        device_only_s=manifest.expected_s(decide_device_only(manifest), "device"),
+        has_cloud=profile.has_cloud,
         first_backup=first_backup,
-        first_direct=first_direct,
         cloud_time_factor=compute_cloud_time_factor(manifest),
-        decode_s=fixed_s + per_byte_s * files.compute_mean_bytes(split) if files is not None else 0.0,
-        decode_s_per_byte=per_byte_s,
+        decode_s=[fixed_s + per_byte_s * file_bytes for fixed_s, per_byte_s in decodings],
+        decode_s_per_byte=[per_byte_s for _, per_byte_s in decodings],
         computing_watts=topology.compute_power.compute_above_idle_joules(1.0),
         sending_watts=radio.base_watts,
         sending_joules_per_byte=radio.slope_watts_per_byte_per_s,
         radio_has_memory=radio.radio_states.has_memory,
         radio=radio.radio_states,
     )
-
-
-def _build_demands(cost_model: CostModel, first_direct: int) -> tuple[np.ndarray, np.ndarray]:
-    uses = {name: flags[:, 0] > 0 for name, flags in find_uses(cost_model).items()}
-    mean, per_byte = np.zeros((2, cost_model.num_exit_paths), make_dtype(Demand))
-    mean["top"] = uses["uplink"].astype(np.int64) + uses["wan"]  # the index of the tier that answers
-    mean["is_unsure"] = cost_model.is_unsure
-    mean["has_job"] = np.transpose([uses["device"], uses["edge"], uses["wan"]])  # a device that only encodes has a job, but no stages
-    mean["has_stages"] = np.transpose([cost_model.exit_path_cuts[0] > 0, uses["edge"], uses["wan"]])
-    for field, names in (("work_s", _TIMES), ("sent_bytes", _SIZES)):
-        mean[field] = np.transpose([getattr(cost_model, name) for name in names])
-        per_byte[field] = np.transpose([cost_model.per_file_byte[name] for name in names])
-    # On the direct route the cloud is the first server, so its demands move to the place of the edge.
-    for direct in (mean[first_direct:], per_byte[first_direct:]):
-        direct["top"] = np.minimum(direct["top"], EDGE)
-        direct["sent_bytes"][:, WAN] = 0.0
-        for field in ("has_job", "has_stages", "work_s"):
-            direct[field][:, EDGE] = direct[field][:, CLOUD]
-            direct[field][:, CLOUD] = 0
-    return mean, per_byte
 
 
 class Answers:

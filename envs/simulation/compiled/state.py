@@ -10,12 +10,13 @@ Start reading at `World`, which holds all records of one environment. Elsewhere,
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import MutableSequence, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 import numpy as np
+from drlctl.runtime.latency import Estimate
 
 from drlctl.runtime.accounts import Accounts
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
@@ -28,11 +29,14 @@ from drlctl.runtime.transport.tcp_model import Line, RateTrace
 DEVICE, EDGE, CLOUD = range(3)
 UPLINK, WAN = range(2)
 """The hops of a request, numbered like their lower tiers."""
-NO_REQUEST = -1
+NONE = -1
+"""In place of an index: no request, attempt or exit path."""
 TRAINER = 0
 """The device that takes part in a training job, and its hop."""
-WORK, PING, PROBE, ACK, PONG, RESULT, REFUSAL, LOSS, DECIDED, EXPIRED, START, UPDATE_ACK, AGGREGATION, WEIGHTS = range(14)
-"""Kinds of events. Those up to LOSS are messages on a hop, and from ACK on they go down. LOSS is the Failure `peer_lost`."""
+WORK, CANCEL, PING, PROBE, PONG, RESULT, REFUSAL, LOSS, DECIDED, START, UPDATE_ACK, AGGREGATION, WEIGHTS = range(13)
+"""Kinds of events. Those up to LOSS are messages on a hop, and from PONG on they go down. LOSS is the Failure `peer_lost`."""
+NEW, WAITING, LOCAL, UPSTREAM, ENDING, ENDED = range(6)
+"""States of an attempt. WAITING: for a credit. LOCAL: queued or computing on its node. ENDING: its node has yet to handle its end."""
 
 
 @dataclass(slots=True)
@@ -51,20 +55,17 @@ class Constants:
     has_prices: bool
     """Whether goals add prices to the cost, so that devices keep accounts."""
     hedge: bool
+    has_cloud: bool
     result_bytes: int
     background_s: float
     """Duration of a background job."""
-    device_only_s: float
-    """The usual device's time for computing a request alone."""
     first_backup: int
     """The exit path of the first backup decision. The others follow it."""
-    first_direct: int
-    """Add this to an exit path to get the same on the direct route."""
     cloud_time_factor: float
     """The time of a computation in the cloud, over that on the usual edge."""
-    decode_s: float
-    """Time for the device to decode a picture file of mean size."""
-    decode_s_per_byte: float
+    decode_s: Annotated[list[float], 3]
+    """Time for each tier to decode a picture file of mean size."""
+    decode_s_per_byte: Annotated[list[float], 3]
     computing_watts: float
     sending_watts: float
     sending_joules_per_byte: float
@@ -74,17 +75,29 @@ class Constants:
 
 @dataclass(slots=True)
 class Demand:
-    """What a request needs of each tier and hop."""
+    """What an exit path needs of each tier and hop. Nodes know only the fields from `top` on, which describe its decision."""
 
-    top: int
-    """The tier that answers."""
-    is_unsure: bool
-    """Whether the request leaves the device with the unsure answer of a cascade's first model."""
+    exit_tier: int
     has_job: Annotated[list[bool], 3]
     """Whether a worker of the tier computes or encodes."""
-    has_stages: Annotated[list[bool], 3]
     work_s: Annotated[list[float], 3]
     sent_bytes: Annotated[list[float], 2]
+    work_s_per_byte: Annotated[list[float], 3]
+    sent_bytes_per_byte: Annotated[list[float], 2]
+    """The changes of `work_s` and `sent_bytes` for each byte by which a picture file is larger than the mean."""
+    edge_path: int
+    cloud_path: int
+    """The same exit path with all offloaded stages on the edge, and in the cloud; NONE if the profile has no times for that."""
+
+    top: int
+    has_own_answer: bool
+    has_stages: Annotated[list[bool], 3]
+    reference_s: Annotated[list[float], 3]
+    """These four are the fields of `Plan` (runtime/protocol/identity.py)."""
+    gets_file: Annotated[list[bool], 3]
+    expected_bytes: Annotated[list[float], 2]
+    size_key: Annotated[list[int], 2]
+    """For a compressed payload, its column in `World.size_errors`; else NONE."""
 
 
 @dataclass(slots=True)
@@ -102,49 +115,81 @@ class DrawnArrival:
 
 @dataclass(slots=True)
 class SimulatedRequest:
-    """A request, from its arrival until no node has it. Events and jobs refer to it by its `place` in `World.requests`."""
+    """A request, from its arrival until no node has it. Events and attempts refer to it by its `place` in `World.requests`."""
 
     place: int
     following: int
     """The place of the next entry in this request's linked list: its device's open requests, the ended ones, or the free places."""
     num_users: int
-    """Reference count: the events and jobs that refer to the request, plus 1 until the caller has its outcome."""
+    """Reference count: the events, servers and receipts that refer to the request, plus 1 until the caller has its outcome."""
     number: int
     """The request's index among those of its device."""
-    nodes: Annotated[list[int], 3]
-    """The node of each tier. On the direct route, the cloud takes the place of the edge, also in the other fields."""
-    hops: Annotated[list[int], 2]
-    """The indices of the uplink and wan hops on the request's route."""
-    edge_s: float
-    """The request's compute time on the usual edge. `demand` has the times on the actual nodes of its route."""
+    node: int
+    hop: int
+    """Its device, and the first hop of the route that it was observed with."""
     arrival: int
     """The request's index in `World.arrivals`."""
     arrival_s: float
-    expires_at_s: Annotated[list[float], 3]
-    demand: Demand
+    gap_s: float
+    """Time since the previous arrival on its device."""
+    more_bytes: float
+    due_at_s: float
     exit_path: int
-    backup_path: int
-    """The exit path of the device's backup computation, or the decided one if a cascade's unsure answer is used; else -1."""
+    """That of its decision; NONE until the agent has decided."""
+    first_attempt: int
+    """The attempt that follows the decision; NONE until the device has the decision."""
+    newest_attempt: int
+    last_attempt: int
+    """The attempt that has answered, or else the one that has started last."""
     is_open: bool
     """Whether the device has admitted the request, and it has not ended."""
-    is_decided: bool
-    """Whether the device has begun to carry out the decision."""
-    is_held: Annotated[list[bool], 2]
-    """Whether the lower node of the hop waits for the answer."""
-    acknowledged_at_s: Annotated[list[float], 2]
-    """When the acknowledgement reaches the lower node of the hop; infinite until it is sent."""
-    received_at_s: Annotated[list[float], 2]
-    """When the work has reached the upper node."""
+    is_queued: bool
+    is_asked: bool
+    """Whether the device waits for the agent's decision."""
+    is_unsure: bool
+    """Whether its best answer so far is the unsure one of a cascade's first model."""
+    timer_at_s: float
     hedge_at_s: float
-    was_sent: bool
+    uplink_bytes: int
     is_answered: bool
     duration_s: float
     """Time from the request's arrival to its outcome."""
-    busy_s: float
-    """Time that the device's processor has spent on the request."""
     joules: float
     heartbeat_joules: float
     """The part of `joules` that is from earlier heartbeats."""
+
+
+@dataclass(slots=True)
+class SimulatedAttempt:
+    """One way to compute a request, on one node. attempts.py describes the lists."""
+
+    place: int
+    following: int
+    """The next entry of its list: its hop's attempts, the ending ones, or the free places."""
+    sibling: int
+    upstream: int
+    downstream: int
+    """On a server, the attempt of the sender."""
+    request: int
+    node: int
+    tier: int
+    path: int
+    hop: int
+    state: int
+    end: int
+    """RESULT, REFUSAL, LOSS, or NONE."""
+    has_started: bool
+    has_reply: bool
+    more_bytes: float
+    due_at_s: float
+    busy_s: float
+    """Time that a worker has spent on it."""
+    acknowledged_at_s: float
+    """When an immediate acknowledgement of its Work would have arrived; infinite until a receipt tells that."""
+    arrived_at_s: float
+    next_arrival: int
+    """On a server, when its Work arrived, and the next attempt in the same receipt."""
+    estimate: Estimate
 
 
 @dataclass(slots=True)
@@ -157,7 +202,7 @@ class EndedRequest:
     example: int
     decided_path: int
     final_path: int
-    """The exit path of its backup, or else the decided one."""
+    """The exit path of its last attempt, or else the decided one."""
     duration_s: float
     latency_s: float
     """`duration_s` if the request was answered, else the deadline."""
@@ -167,7 +212,6 @@ class EndedRequest:
     wan_bytes: float
     is_answered: bool
     is_decided: bool
-    was_sent: bool
     has_computed: bool
     """Whether the device has computed any of it."""
     is_late_cascade: bool
@@ -178,9 +222,16 @@ class EndedRequest:
 class QueuedJob:
     """A computation that waits or runs."""
 
-    request: int
+    attempt: int
+    """NONE for a request of another user."""
     work_s: float
     """The job's duration if it is alone on its node."""
+    expected_s: float
+    expires_at_s: float
+    due_at_s: float
+    """The deadline, less the time that the request needs after this job."""
+    updates_pace: bool
+    is_cancelled: bool
     started_at_s: float
     done_at_s: float
 
@@ -203,8 +254,16 @@ class NodeWorkers:
     first: int = 0
     num_running: int = 0
     num_waiting: int = 0
+    num_wanted: int = 0
+    """Jobs that wait or run, and are not cancelled."""
     waiting_s: float = 0.0
-    """The total work of the jobs that wait."""
+    """The expected duration of the jobs that wait."""
+    pace: float = 1.0
+    latest_pace: float = 1.0
+    paced_at_s: float = -math.inf
+    """The state of `Pace` (runtime/protocol/admission.py)."""
+    expires_at_s: float = math.inf
+    """On a server, no request times out before this."""
     done_at_s: float = math.inf
     """When the next job ends."""
     idle_at_s: float = 0.0
@@ -219,7 +278,7 @@ class NodeTimer:
 
     at_s: float = math.inf
     what: int = 0
-    """The kind of the timer, such as `_DEADLINE` in loop.py."""
+    """The kind of the timer, such as `_TICK` in loop.py."""
     node: int = 0
 
 
@@ -229,6 +288,7 @@ class QueueReport:
 
     backlog_s: float = 0.0
     num_waiting: int = 0
+    pace: float = 1.0
 
 
 @dataclass(slots=True)
@@ -260,13 +320,18 @@ class ScheduledEvent:
     kind: int
     hop: int
     request: int
+    attempt: int
+    """For a Work, its Cancel and its reply: the attempt of the lower node."""
     transfer: int
-    """The number of the payload that the message carries or acknowledges; -1 for none."""
+    """The number of the probe or update that the message carries or acknowledges, or NONE."""
     time_s: float
-    """For work, its time budget. For a ping or pong, when the ping was sent. For a result, when an empty result would arrive."""
+    """For work, its time budget. For a ping or pong, when the ping was sent."""
     was_alone: bool
     """For a ping or pong: whether the sender had no unacknowledged payload on the link when it sent the ping."""
+    sent_at_s: float
+    first_arrival: int
     queue: QueueReport
+    """These three are the receipt of a message that goes down."""
     above: AboveReport
 
 
@@ -275,6 +340,7 @@ class NumberedTransfer(Transfer):
     """A payload in `World.transfers`."""
 
     number: int = 0
+    """For Work, its request's `arrival`. Other payloads count downwards from NONE."""
     hop: int = 0
 
 
@@ -307,6 +373,12 @@ class Hop:
     jobs_above: RecentJobs
     """Recent jobs of the upper node that came over this hop."""
     estimate: LinkEstimate = field(default_factory=LinkEstimate)
+    leads_to_cloud: bool = False
+    first_attempt: int = NONE
+    """The lower node's unfinished attempts that use this hop, linked by `following`."""
+    first_arrival: int = NONE
+    last_arrival: int = NONE
+    """The upper node's attempts that its next receipt acknowledges, linked by `next_arrival`."""
     num_sent: int = 0
     num_transfers: int = 0
     pings_from_s: float = 0.0
@@ -346,7 +418,7 @@ class LocalSteps:
     """Duration of this round's local steps that are left at `resumes_at_s`."""
     resumes_at_s: float = 0.0
     done_at_s: float = math.inf
-    transfer: int = -1
+    transfer: int = NONE
     """The payload number of the last update."""
     is_aggregated: bool = False
     """Whether the loop waits for the caller to set `work_s`."""
@@ -382,12 +454,16 @@ class DeviceState:
     """Until then, its recent requests keep the device from resting."""
     num_arrived: int = 0
     num_open: int = 0
-    first_open: int = NO_REQUEST
+    first_open: int = NONE
     """The place of the oldest open request. `SimulatedRequest.following` leads to the others."""
-    next_hedge_at_s: float = math.inf
+    num_queued: int = 0
+    num_questions: int = 0
+    link_free_at_s: float = math.inf
+    """When a link will have room for a waiting attempt."""
+    num_uncharged: int = 0
+    """Heartbeats of the present event whose radio energy is not charged yet."""
     arrivals_per_s: float = 0.0
     arrived_at_s: float = -math.inf
-    observed_at_s: float = 0.0
     used_at_s: float = math.inf
     radio_free_at_s: float = -math.inf
     heartbeat_joules: float = 0.0
@@ -413,12 +489,19 @@ class Environment:
 
     num_open: int = 0
     num_observed: int = 0
-    asked: int = NO_REQUEST
+    asked: int = NONE
     """The request for which a device asks the agent. The loop stops until it is decided."""
-    first_ended: int = NO_REQUEST
-    first_free: int = NO_REQUEST
+    first_ended: int = NONE
+    first_free: int = NONE
     num_places: int = 0
     """Places of `World.requests` that have been used."""
+    first_free_attempt: int = NONE
+    num_attempts: int = 0
+    """The same for `World.attempts`."""
+    settling: int = NONE
+    """The node that has had an event, until it has done all that follows from it."""
+    first_signal: int = NONE
+    """That node's attempts in the state ENDING."""
 
     most_open: int = 0
     """Peak number of open requests on one device. With `most_jobs` and `most_transfers`, it tells when the lists must grow."""
@@ -436,13 +519,17 @@ class World(NamedTuple):
     timers: list[NodeTimer]
     """A tree from index 1 on. Its second half has the timers of the nodes, and each parent is the earlier of its two children."""
     requests: list[SimulatedRequest]
+    attempts: list[SimulatedAttempt]
     events: list[ScheduledEvent]
     """A binary heap from index 1 on. Index 0 has the event that is being handled."""
     jobs: list[list[QueuedJob]]
     """For each node, the ring buffer of its jobs."""
     transfers: list[list[NumberedTransfer]]
     """For each hop, the unacknowledged payloads, the oldest first."""
+    size_errors: list[MutableSequence[float]]
+    """For each device, the bytes by which it has found compressed payloads to exceed `Demand.expected_bytes`."""
     rates: Sequence[float]
+    demands: Sequence[Demand]
     arrivals: Sequence[DrawnArrival]
     background_s: Sequence[float]
     backups_s: Sequence[float]
@@ -450,7 +537,7 @@ class World(NamedTuple):
 
 
 class Worlds(NamedTuple):
-    """The fields of World for N environments. The fields in STATE are arrays of records, [N, ...]."""
+    """The fields of World for N environments. The fields in STATE are arrays [N, ...]."""
 
     envs: Any
     devices: Any
@@ -458,10 +545,13 @@ class Worlds(NamedTuple):
     hops: Any
     timers: Any
     requests: Any
+    attempts: Any
     events: Any
     jobs: Any
     transfers: Any
+    size_errors: Any
     rates: Any
+    demands: Any
     arrivals: Any
     background_s: Any
     backups_s: Any
@@ -473,9 +563,7 @@ class Turn(NamedTuple):
     num_decided: int
     """Number of decided requests in each environment, including this decision."""
     exit_paths: Any
-    """[N] the exit paths of the decisions, as indices into `demands` and `per_file_byte`."""
-    demands: Any
-    per_file_byte: Any
+    """[N] the exit paths of the decisions, as indices into `Worlds.demands`."""
     asked: Any
     """[N] output: the observed requests, as indices into `Worlds.arrivals`."""
     at_s: Any

@@ -1,7 +1,6 @@
-"""The workers of the nodes in the compiled simulator. Each computes one job at a time, and jobs start in the order of their arrival.
+"""The workers of the nodes in the compiled simulator. Each computes one job at a time, and the earliest deadline starts first.
 
-A job is one request's computation on one node. `World` is here the state of one simulated environment, and `node` and `request` are
-indices into its lists. `use` and `release` count the references to a request, so that its slot is not reused while it has a job.
+A job is one attempt's computation on one node, as in runtime/protocol/queue. `World` is here the state of one simulated environment.
 `work_s` is the duration of a job that runs alone on several threads. `workers.done_at_s` is when the next running job ends.
 
 A node keeps its jobs in a ring buffer. A `turn` is a position in that ring, which `get_job` wraps around:
@@ -16,42 +15,75 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled.events import release, use
-from drlctl.envs.simulation.compiled.state import DEVICE, Environment, NodeWorkers, QueuedJob, QueueReport, World
-from drlctl.runtime.protocol.admission import compute_max_wait_s
+from drlctl.envs.simulation.compiled.state import DEVICE, NONE, Environment, NodeWorkers, QueuedJob, SimulatedAttempt, World
+from drlctl.runtime.protocol.admission import CURRENT_S, ROUNDING_S, SMOOTHING, compute_max_wait_s
 
 
-def compute_backlog_s(workers: NodeWorkers, now_s: float) -> float:
-    """Seconds until a further job would start."""
-    if workers.num_running < workers.cores:
+def estimate_pace(workers: NodeWorkers, now_s: float) -> float:
+    """The recent duration of a node's jobs, relative to the expected one."""
+    return workers.pace if now_s - workers.paced_at_s <= CURRENT_S else 1.0
+
+
+def estimate_least_pace(workers: NodeWorkers, now_s: float) -> float:
+    """An optimistic estimate of the pace, on which refusals are based."""
+    return min(workers.pace, workers.latest_pace) if now_s - workers.paced_at_s <= CURRENT_S else 1.0
+
+
+def estimate_wait_s(world: World, node: int, expires_at_s: float) -> float:
+    """Expected seconds until a further job with this deadline would start. With an infinite one, this is the backlog."""
+    now_s = world.env.now_s
+    workers = world.nodes[node]
+    num_idle = workers.cores - workers.num_running
+    if workers.num_waiting < num_idle:
         return 0.0
-    return workers.waiting_s * workers.speedup / workers.cores + workers.done_at_s - now_s
+    pace = estimate_pace(workers, now_s)
+    ahead_s = pace * _find_turn(world, node, expires_at_s)[1]
+    free_in_s = math.inf
+    if num_idle:  # each idle worker is about to take a waiting job of the mean duration
+        free_in_s = ahead_s / workers.num_waiting
+        ahead_s -= num_idle * free_in_s
+    for turn in range(workers.first - workers.num_running, workers.first):
+        job = get_job(world, node, turn)
+        free_in_s = min(free_in_s, 0.0 if job.is_cancelled else pace * job.expected_s - (now_s - job.started_at_s))
+    return max(0.0, free_in_s) + max(0.0, ahead_s) / workers.cores
 
 
-def report_queue(workers: NodeWorkers, now_s: float, report: QueueReport) -> None:
-    """Write a node's present queue into a report."""
-    report.backlog_s = compute_backlog_s(workers, now_s)
-    report.num_waiting = workers.num_waiting
+def _find_turn(world: World, node: int, expires_at_s: float) -> tuple[int, float]:
+    """Where a job with this deadline would wait, and the expected seconds before it. The jobs of other users keep their places."""
+    workers = world.nodes[node]
+    ahead_s = workers.waiting_s
+    for turn in range(workers.first + workers.num_waiting, workers.first, -1):
+        before = get_job(world, node, turn - 1)
+        if before.expires_at_s <= expires_at_s or before.attempt == NONE:
+            return turn, max(0.0, ahead_s)
+        ahead_s -= before.expected_s
+    return workers.first, 0.0
 
 
-def offer_job(world: World, node: int, request: int, work_s: float, due_at_s: float) -> bool:
-    """Queue a job that must end by `due_at_s`. False if the node refuses it."""
+def offer_job(world: World, node: int, attempt: int, work_s: float, expected_s: float, expires_at_s: float, remainder_s: float) -> bool:
+    """Queue a job whose request needs `remainder_s` after it. False if the node refuses it."""
     env = world.env
     workers = world.nodes[node]
-    if workers.num_waiting >= workers.max_waiting or compute_backlog_s(workers, env.now_s) > compute_max_wait_s(
-        due_at_s - env.now_s - work_s
-    ):
+    slack_s = expires_at_s - remainder_s - env.now_s - estimate_least_pace(workers, env.now_s) * expected_s
+    if workers.num_waiting >= workers.max_waiting or estimate_wait_s(world, node, expires_at_s) > compute_max_wait_s(slack_s):
         return False
-    if not workers.num_running:
+    if not (workers.num_running or workers.num_waiting):
         workers.first = 0  # so that only the start of a long ring is in the processor's cache
-    use(world, request)
-    job = get_job(world, node, workers.first + workers.num_waiting)
-    job.request = request
+    turn = _find_turn(world, node, expires_at_s)[0]
+    for later in range(workers.first + workers.num_waiting, turn, -1):
+        _move(world, node, later - 1, later)
+    job = get_job(world, node, turn)
+    job.attempt = attempt
     job.work_s = work_s
+    job.expected_s = expected_s
+    job.expires_at_s = expires_at_s
+    job.due_at_s = expires_at_s - remainder_s
+    job.is_cancelled = False
+    job.updates_pace = expected_s > 0 and (attempt == NONE or world.demands[world.attempts[attempt].path].has_stages[workers.tier] > 0)
     workers.num_waiting += 1
-    workers.waiting_s += work_s
+    workers.num_wanted += 1
+    workers.waiting_s += expected_s
     env.most_jobs = max(env.most_jobs, workers.num_running + workers.num_waiting)
-    start_next(world, node)
     return True
 
 
@@ -61,64 +93,88 @@ def get_job(world: World, node: int, turn: int) -> QueuedJob:
     return jobs[turn & (len(jobs) - 1)]  # the length is a power of two
 
 
-def start_next(world: World, node: int) -> None:
-    """Start waiting jobs on idle workers. A device skips the jobs of requests that have ended."""
+def _move(world: World, node: int, source: int, target: int) -> None:
+    jobs = world.jobs[node]
+    jobs[target & (len(jobs) - 1)] = get_job(world, node, source)
+
+
+def start_or_drop(world: World, node: int) -> int:
+    """Start the first waiting job on an idle worker, and return NONE. If it would end too late, drop it and return its attempt."""
     env = world.env
     workers = world.nodes[node]
-    while workers.num_waiting and workers.num_running < workers.cores:
-        job = get_job(world, node, workers.first)
-        workers.num_waiting -= 1
-        workers.waiting_s = workers.waiting_s - job.work_s if workers.num_waiting else 0.0
-        job.started_at_s = env.now_s
-        # A job that is not alone has only one thread, and so takes `speedup` times as long.
-        job.done_at_s = env.now_s + job.work_s * (workers.speedup if workers.num_running or workers.num_waiting else 1.0)
-        workers.first += 1
-        workers.num_running += 1
-        if workers.tier == DEVICE and not world.requests[job.request].is_open:
-            release(world, job.request)
-            _remove(world, node, workers.first - 1)
-            continue
-        workers.done_at_s = min(workers.done_at_s, job.done_at_s)
-        workers.idle_at_s = max(workers.idle_at_s, job.done_at_s)
-        if workers.tier == DEVICE:
-            _interrupt_steps(env, workers.idle_at_s)
+    job = get_job(world, node, workers.first)
+    done_at_s = env.now_s + estimate_least_pace(workers, env.now_s) * job.expected_s
+    if env.now_s >= job.expires_at_s or done_at_s > job.due_at_s + ROUNDING_S:
+        attempt = job.attempt
+        _drop(world, node, workers.first)
+        return attempt
+    _end_wait(workers, job)
+    job.started_at_s = env.now_s
+    # A job that is not alone has only one thread, and so takes `speedup` times as long.
+    job.done_at_s = env.now_s + job.work_s * (workers.speedup if workers.num_running or workers.num_waiting else 1.0)
+    workers.first += 1
+    workers.num_running += 1
+    workers.done_at_s = min(workers.done_at_s, job.done_at_s)
+    workers.idle_at_s = max(workers.idle_at_s, job.done_at_s)
+    if workers.tier == DEVICE:
+        _interrupt_steps(env, workers.idle_at_s)
+    return NONE
 
 
-def finish_job(world: World, node: int) -> tuple[int, float]:
-    """End the job that is done now, and start the next. Returns its request, which the caller releases, and its duration."""
+def _end_wait(workers: NodeWorkers, job: QueuedJob) -> None:
+    workers.num_waiting -= 1
+    workers.waiting_s = max(0.0, workers.waiting_s - job.expected_s) if workers.num_waiting else 0.0
+
+
+def _drop(world: World, node: int, turn: int) -> None:
+    """Remove a waiting job."""
     workers = world.nodes[node]
+    _end_wait(workers, get_job(world, node, turn))
+    workers.num_wanted -= 1
+    for later in range(turn, workers.first + workers.num_waiting):
+        _move(world, node, later + 1, later)
+
+
+def cancel_job(world: World, attempt: SimulatedAttempt) -> None:
+    """Remove an attempt's job from the queue, or let it end now."""
+    workers = world.nodes[attempt.node]
     turn = workers.first - workers.num_running
+    while get_job(world, attempt.node, turn).attempt != attempt.place:
+        turn += 1
+    if turn >= workers.first:
+        _drop(world, attempt.node, turn)
+        return
+    job = get_job(world, attempt.node, turn)
+    job.attempt = NONE
+    job.is_cancelled = True
+    job.done_at_s = workers.done_at_s = world.env.now_s
+    workers.num_wanted -= 1
+    attempt.busy_s = job.done_at_s - job.started_at_s
+
+
+def finish_job(world: World, node: int) -> int:
+    """End the job that is done now. Returns its attempt, or NONE."""
+    workers = world.nodes[node]
+    turn = lowest = workers.first - workers.num_running
     while get_job(world, node, turn).done_at_s > workers.done_at_s:
         turn += 1
     job = get_job(world, node, turn)
-    request = job.request
+    attempt = job.attempt
     took_s = job.done_at_s - job.started_at_s
-    _remove(world, node, turn)
-    workers.done_at_s = math.inf
-    for other in range(workers.first - workers.num_running, workers.first):
-        workers.done_at_s = min(workers.done_at_s, get_job(world, node, other).done_at_s)
-    start_next(world, node)
-    return request, took_s
-
-
-def measure_running_s(world: World, node: int, request: int) -> float:
-    """For how long the request's job has been running; 0 if it has none."""
-    workers = world.nodes[node]
-    for turn in range(workers.first - workers.num_running, workers.first):
-        if get_job(world, node, turn).request == request:
-            return world.env.now_s - get_job(world, node, turn).started_at_s
-    return 0.0
-
-
-def _remove(world: World, node: int, turn: int) -> None:
-    """Remove a running job. The running job at the lowest position takes its place, so that no gap remains."""
-    workers = world.nodes[node]
-    job = get_job(world, node, turn)
-    lowest = get_job(world, node, workers.first - workers.num_running)
-    job.request = lowest.request
-    job.started_at_s = lowest.started_at_s
-    job.done_at_s = lowest.done_at_s
+    if attempt != NONE:
+        world.attempts[attempt].busy_s = took_s
+    # A job that was cut short shows only that the node is at least this slow.
+    if job.updates_pace and (not job.is_cancelled or took_s > workers.pace * job.expected_s):
+        workers.latest_pace = took_s / job.expected_s
+        workers.pace *= 1 + SMOOTHING * min(workers.latest_pace / workers.pace - 1, 1.0)
+        workers.paced_at_s = job.done_at_s
+    workers.num_wanted -= not job.is_cancelled
     workers.num_running -= 1
+    _move(world, node, lowest, turn)  # so that no gap remains
+    workers.done_at_s = math.inf
+    for other in range(lowest + 1, workers.first):
+        workers.done_at_s = min(workers.done_at_s, get_job(world, node, other).done_at_s)
+    return attempt
 
 
 def compute_steps_left_s(env: Environment) -> float:

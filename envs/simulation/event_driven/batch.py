@@ -56,7 +56,7 @@ class EventSim:
         self._constants = SimulationConstants(scenario, profile, split)
         setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._answers = setup.answers
-        self._backups = {decision: len(self.decisions) + index for index, decision in enumerate(setup.backups)}
+        self._indices = {decision: index for index, decision in enumerate(setup.decisions)}
         self._predictor = Predictor(self.cost_model)
         self._envs = np.arange(num_envs)
         self._price: OwnPrice = own_price or partial(price_terms, scenario.objective)
@@ -179,7 +179,7 @@ class EventSim:
         """[n] 1 if the answer is wrong, or its expected error; 0 without an answer.
 
         Reused answers have no expected error, because the decision that computed them is unknown.
-        Nor has a fallback that is not among the backups, such as the unsure answer of a late cascade.
+        Nor has a fallback that is not among `Setup.decisions`, such as the unsure answer of a late cascade.
         """
         wrong = np.array([float(one.correct is False and one.status == "ok") for _, one in found])
         computed = [n for n, (_, one) in enumerate(found) if one.status == "ok" and one.reused == "no" and self._is_listed(one)]
@@ -190,10 +190,10 @@ class EventSim:
         return wrong
 
     def _is_listed(self, outcome: Outcome) -> bool:
-        return outcome.decided_by != "fallback" or outcome.decision in self._backups
+        return outcome.decided_by != "fallback" or outcome.decision in self._indices
 
     def _find_action(self, env: int, outcome: Outcome) -> int:
-        """Index of the decision that produced the answer.  The device's backup decisions are numbered after the actions."""
+        """Index of the decision that produced the answer.  Those of failovers are numbered after the actions."""
         if outcome.decided_by == "fallback" and outcome.decision is not None:
-            return self._backups[outcome.decision]
+            return self._indices[outcome.decision]
         return self._actions[env][outcome.request_id]

@@ -1,0 +1,116 @@
+"""The attempts of requests in the compiled simulator: their slots, the lists that they are in, and their sizes and durations.
+
+The device's attempts of a request are a list from `first_attempt` on, linked by `sibling`. A server makes one attempt for each Work,
+which the sender's attempt has as `upstream`. All of them are freed together with their request.
+"""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.envs.simulation.compiled.state import DEVICE, NEW, NONE, SimulatedAttempt, SimulatedRequest, World
+
+
+def allocate(world: World, request: SimulatedRequest, node: int, path: int, hop: int) -> SimulatedAttempt:
+    """A new attempt of a request on a node."""
+    env = world.env
+    place = env.first_free_attempt
+    if place == NONE:
+        place = env.num_attempts
+        env.num_attempts += 1
+    else:
+        env.first_free_attempt = world.attempts[place].following
+    attempt = world.attempts[place]
+    attempt.place = place
+    attempt.request = request.place
+    attempt.node = node
+    attempt.tier = world.nodes[node].tier
+    attempt.path = path
+    attempt.hop = hop
+    attempt.more_bytes = request.more_bytes
+    attempt.due_at_s = request.due_at_s
+    attempt.state = NEW
+    attempt.sibling = attempt.upstream = attempt.end = NONE
+    attempt.has_started = attempt.has_reply = False
+    attempt.busy_s = 0.0
+    attempt.acknowledged_at_s = math.inf
+    if attempt.tier == DEVICE:
+        if request.first_attempt == NONE:
+            request.first_attempt = place
+        else:
+            world.attempts[request.newest_attempt].sibling = place
+        request.newest_attempt = place
+    return attempt
+
+
+def free_all(world: World, request: SimulatedRequest) -> None:
+    """Free the attempts of a request on all nodes."""
+    on_device = request.first_attempt
+    while on_device != NONE:
+        place = on_device
+        while place != NONE:
+            world.attempts[place].following = world.env.first_free_attempt
+            world.env.first_free_attempt = place
+            place = world.attempts[place].upstream
+        on_device = world.attempts[on_device].sibling
+
+
+def find(world: World, place: int, state: int) -> int:
+    """The first attempt in this state among the one at `place` and its later siblings, or NONE."""
+    while place != NONE and world.attempts[place].state != state:
+        place = world.attempts[place].sibling
+    return place
+
+
+def append(world: World, first: int, attempt: SimulatedAttempt) -> int:
+    """Append an attempt to the list that begins at `first` and is linked by `following`. Returns the list's new beginning."""
+    attempt.following = NONE
+    if first == NONE:
+        return attempt.place
+    _find_before(world, first, NONE).following = attempt.place
+    return first
+
+
+def remove(world: World, first: int, attempt: SimulatedAttempt) -> int:
+    """Remove an attempt from such a list. Returns the list's new beginning."""
+    if first == attempt.place:
+        return attempt.following
+    _find_before(world, first, attempt.place).following = attempt.following
+    return first
+
+
+def _find_before(world: World, before: int, place: int) -> SimulatedAttempt:
+    while world.attempts[before].following != place:
+        before = world.attempts[before].following
+    return world.attempts[before]
+
+
+def get_top(world: World, attempt: SimulatedAttempt) -> int:
+    """The highest tier of an attempt's decision. An early exit may end it before."""
+    return world.demands[attempt.path].top
+
+
+def count_bytes(world: World, attempt: SimulatedAttempt, link: int) -> int:
+    """The true size of an attempt's Work on the UPLINK or the WAN."""
+    demand = world.demands[attempt.path]
+    return int(demand.sent_bytes[link] + demand.sent_bytes_per_byte[link] * attempt.more_bytes + 0.5)
+
+
+def compute_work_s(world: World, attempt: SimulatedAttempt) -> float:
+    """The true duration of an attempt's job, if it is alone on its node."""
+    demand = world.demands[attempt.path]
+    usual_s = demand.work_s[attempt.tier] + demand.work_s_per_byte[attempt.tier] * attempt.more_bytes
+    return world.nodes[attempt.node].time_factor * usual_s
+
+
+def expect_work_s(world: World, attempt: SimulatedAttempt) -> float:
+    """The duration that a node expects of an attempt's job, at pace 1."""
+    demand = world.demands[attempt.path]
+    decode_s = demand.gets_file[attempt.tier] * estimate_decode_s(world, attempt.tier, attempt.more_bytes)
+    return world.nodes[attempt.node].time_factor * (demand.reference_s[attempt.tier] + decode_s)
+
+
+def estimate_decode_s(world: World, tier: int, more_bytes: float) -> float:
+    """The time in which a tier's usual machine decodes an image file that is `more_bytes` larger than the mean."""
+    constants = world.env.constants
+    return constants.decode_s[tier] + constants.decode_s_per_byte[tier] * more_bytes

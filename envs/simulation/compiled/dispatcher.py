@@ -1,0 +1,268 @@
+"""A device's dispatcher in the compiled simulator, as in runtime/node/device/dispatcher.py, for one tenant and hard deadlines.
+
+All requests have the same time limit. So the queue, earliest deadline first, is the device's open requests that have `is_queued`.
+A request's options are its attempts in the state WAITING.
+"""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_safe
+from drlctl.runtime.node.device.dispatcher import ANSWERING_S, LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
+
+from drlctl.envs.simulation.compiled import attempts, estimator, failover, hops, pipeline
+from drlctl.envs.simulation.compiled.estimator import NOTHING_AHEAD, Ahead
+from drlctl.envs.simulation.compiled.state import (
+    CLOUD,
+    DEVICE,
+    EDGE,
+    ENDED,
+    LOSS,
+    NEW,
+    NONE,
+    REFUSAL,
+    WAITING,
+    Hop,
+    SimulatedAttempt,
+    SimulatedRequest,
+    World,
+)
+from drlctl.runtime import accounts
+
+# ---------------------------------------------------------------- one request
+
+
+def hold_undecided(world: World, request: SimulatedRequest) -> bool:
+    """Let a request wait for its decision, unless it can be decided now. Returns whether it waits."""
+    device = world.devices[request.node]
+    if not (device.num_queued or device.num_questions) and _may_decide(world, request):
+        return False
+    _enqueue(world, request, request.due_at_s - LAST_SHARE * world.env.constants.deadline_s)
+    return True
+
+
+def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -> None:
+    """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse it."""
+    demand = world.demands[attempt.path]
+    estimator.update(world, attempt, NOTHING_AHEAD)
+    if demand.top == DEVICE or demand.has_own_answer:
+        start(world, attempt)
+    elif not world.hops[attempt.hop].heartbeat.is_reachable:
+        pipeline.end(world, attempt, LOSS)
+    elif attempt.estimate.least_s > request.due_at_s - world.env.now_s:
+        pipeline.end(world, attempt, REFUSAL)
+    elif not world.devices[request.node].num_queued and _may_start(world, attempt):
+        start(world, attempt)
+    else:
+        estimator.update(world, attempt, sum_waiting(world, request, attempt.hop))
+        request.hedge_at_s = _choose_hedge_at_s(world, request, attempt)
+        attempt.state = WAITING
+        _await_credit(world, request)
+
+
+def offer(world: World, request: SimulatedRequest) -> None:
+    """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let those for servers wait."""
+    forget(world, request)
+    best = NONE
+    best_at_s = math.inf
+    place = attempts.find(world, request.first_attempt, NEW)
+    while place != NONE:
+        option = world.attempts[place]
+        place = option.sibling
+        estimator.update(world, option, NOTHING_AHEAD)
+        is_backup = attempts.get_top(world, option) == DEVICE
+        at_s = option.estimate.expected_at_s
+        if at_s <= request.due_at_s and at_s < best_at_s and (is_backup or _may_start(world, option)):
+            best = option.place
+            best_at_s = at_s
+        option.state = WAITING if not is_backup and _may_return(world.hops[option.hop], world.env.now_s) else ENDED
+    if best == NONE:
+        _await_credit(world, request)
+    else:
+        start(world, world.attempts[best])
+
+
+def forget(world: World, request: SimulatedRequest) -> None:
+    """Take a request out of the queue, and stop its timer."""
+    world.devices[request.node].num_queued -= request.is_queued
+    request.is_queued = False
+    request.timer_at_s = math.inf
+
+
+def _await_credit(world: World, request: SimulatedRequest) -> None:
+    """Queue a request until the first of its options passes its last moment."""
+    until_s = _drop_options(world, request, world.env.now_s)
+    if until_s < math.inf:
+        _enqueue(world, request, min(request.hedge_at_s, until_s))
+    else:
+        request.timer_at_s = request.hedge_at_s
+
+
+def _drop_options(world: World, request: SimulatedRequest, at_s: float) -> float:
+    """Drop the options whose last moment is `at_s` or earlier. Returns the first last moment of the others."""
+    until_s = math.inf
+    place = attempts.find(world, request.first_attempt, WAITING)
+    while place != NONE:
+        option = world.attempts[place]
+        place = attempts.find(world, option.sibling, WAITING)
+        latest_s = request.due_at_s - option.estimate.least_s
+        if at_s < latest_s:
+            until_s = min(until_s, latest_s)
+        else:
+            option.state = ENDED
+    return until_s
+
+
+def _enqueue(world: World, request: SimulatedRequest, until_s: float) -> None:
+    world.devices[request.node].num_queued += 1
+    request.is_queued = True
+    request.timer_at_s = until_s
+
+
+def start(world: World, attempt: SimulatedAttempt) -> None:
+    """Start an attempt, and drop the other options of its request."""
+    request = world.requests[attempt.request]
+    _drop_options(world, request, math.inf)
+    request.hedge_at_s = math.inf
+    request.last_attempt = attempt.place
+    attempt.has_started = True
+    if attempts.get_top(world, attempt) > DEVICE:
+        if accounts.is_used_up(hops.update_accounts(world, request.node).traffic):
+            pipeline.end(world, attempt, REFUSAL)
+            return
+        request.timer_at_s = request.hedge_at_s = _choose_hedge_at_s(world, request, attempt)
+    pipeline.start(world, attempt)
+
+
+def _choose_hedge_at_s(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -> float:
+    if world.demands[attempt.path].has_own_answer:
+        return request.due_at_s - ANSWERING_S
+    backup_s = failover.estimate_backup_s(world, request)
+    is_doubtful = world.hops[attempt.hop].heartbeat.is_unconfirmed
+    return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, world.env.now_s)
+
+
+# ---------------------------------------------------------------- all waiting requests
+
+
+def advance(world: World, node: int) -> int:
+    """Start the attempts that have credits, until a request should be decided. Returns that request, or NONE."""
+    device = world.devices[node]
+    device.link_free_at_s = math.inf
+    while device.num_queued and not device.num_questions:
+        request, option = _pick(world, node)
+        if option == NONE:
+            return request
+        forget(world, world.requests[request])
+        start(world, world.attempts[option])
+    return NONE
+
+
+def _pick(world: World, node: int) -> tuple[int, int]:
+    """The request that gets the next credit, with the option that starts; with NONE if it is undecided."""
+    now_s = world.env.now_s
+    device = world.devices[node]
+    risky_request = risky_option = NONE
+    position = 0
+    following = device.first_open
+    while following != NONE:
+        request = world.requests[following]
+        following = request.following
+        position += request.is_queued
+        if not request.is_queued or NUM_SCANNED < position <= device.num_queued - NUM_SCANNED:
+            continue
+        if request.first_attempt == NONE and _may_decide(world, request):
+            return request.place, NONE
+        place = attempts.find(world, request.first_attempt, WAITING)
+        while place != NONE:
+            option = world.attempts[place]
+            if _may_start(world, option):
+                estimator.update(world, option, NOTHING_AHEAD)
+                if is_safe(option.estimate.expected_at_s - now_s, request.due_at_s - now_s, world.env.constants.deadline_s):
+                    return request.place, place
+                risky_request = request.place
+                risky_option = place
+            place = attempts.find(world, option.sibling, WAITING)
+    return risky_request, risky_option
+
+
+def sum_waiting(world: World, request: SimulatedRequest, hop: int) -> Ahead:
+    """The attempts that wait for a route and will be sent before a request. Those that will probably be shed do not count."""
+    uplink_bytes, edge_s, cloud_s = NOTHING_AHEAD
+    place = world.devices[request.node].first_open
+    while place != NONE and world.requests[place].due_at_s <= request.due_at_s:
+        other = world.requests[place]
+        place = other.following
+        option = _find_first_option(world, other, hop)
+        if option == NONE:
+            continue
+        estimate = world.attempts[option].estimate
+        if estimate.expected_at_s + SAFETY_SHARE * world.env.constants.deadline_s <= other.due_at_s:
+            uplink_bytes += estimate.uplink_bytes
+            edge_s += estimate.edge_load_s
+            cloud_s += estimate.cloud_load_s
+    return uplink_bytes, edge_s, cloud_s
+
+
+def count_waiting(world: World, hop: int) -> int:
+    """The number of requests that wait for a route."""
+    number = 0
+    place = world.devices[world.hops[hop].lower].first_open
+    while place != NONE:
+        number += _find_first_option(world, world.requests[place], hop) != NONE
+        place = world.requests[place].following
+    return number
+
+
+def _find_first_option(world: World, request: SimulatedRequest, hop: int) -> int:
+    """A request's first option if that waits for this route, or else NONE."""
+    option = attempts.find(world, request.first_attempt, WAITING) if request.is_queued else NONE
+    return option if option != NONE and world.attempts[option].hop == hop else NONE
+
+
+# ---------------------------------------------------------------- credits
+
+
+def _may_decide(world: World, request: SimulatedRequest) -> bool:
+    """Whether a machine has a credit for a request. The device's counts only if it is fast enough, or if no server may return."""
+    now_s = world.env.now_s
+    may_return = False
+    for hop in hops.list_node_hops(world, request.node):
+        may_return |= _may_return(world.hops[hop], now_s)
+        for tier in range(EDGE, CLOUD + 1):
+            if hops.has_server(world.hops[hop], tier) and _has_open_window(world, hop, tier):
+                return True
+    own = world.nodes[request.node]
+    if own.num_wanted >= own.cores:
+        return False
+    return not may_return or is_safe(failover.estimate_backup_s(world, request), request.due_at_s - now_s, world.env.constants.deadline_s)
+
+
+def _may_start(world: World, attempt: SimulatedAttempt) -> bool:
+    return _has_open_window(world, attempt.hop, attempts.get_top(world, attempt))
+
+
+def _has_open_window(world: World, index: int, tier: int) -> bool:
+    hop = world.hops[index]
+    if not hop.heartbeat.is_reachable or hop.first_attempt == NONE:
+        return hop.heartbeat.is_reachable
+    share = 0.0
+    place = hop.first_attempt
+    while place != NONE:
+        attempt = world.attempts[place]
+        place = attempt.following
+        if attempts.get_top(world, attempt) == tier:
+            share += attempt.estimate.window_share
+    if share >= 1:
+        return False
+    outstanding_bytes, overdue_s = hops.expect_queue(world, index)
+    wait_s = outstanding_bytes / hop.estimate.rate_bytes_per_s
+    if wait_s > LEAD_S:
+        device = world.devices[hop.lower]
+        device.link_free_at_s = min(device.link_free_at_s, world.env.now_s + wait_s - LEAD_S / 2)
+    return wait_s <= LEAD_S and overdue_s < STALL_S
+
+
+def _may_return(hop: Hop, at_s: float) -> bool:
+    return hop.pong_at_s > 0 and (hop.heartbeat.is_reachable or at_s - hop.heartbeat.heard_at_s < LONG_OUTAGE_S)

@@ -1,0 +1,140 @@
+"""The latency estimate of an attempt in the compiled simulator, as in runtime/node/estimator.py."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from drlctl.runtime.latency import compute_window_share, estimate_done_s
+
+from drlctl.envs.simulation.compiled import attempts, hops, workers
+from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NONE, UPLINK, WAN, Hop, SimulatedAttempt, World
+from drlctl.runtime.protocol.peers import contention, link_estimate
+from drlctl.runtime.protocol.queue.estimates import SMOOTHING
+from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
+
+Ahead = tuple[int, float, float]
+"""Work for a route that will be sent before a given request: its uplink bytes, and its seconds on edge and cloud."""
+NOTHING_AHEAD = (0, 0.0, 0.0)
+
+
+class HopLoad(NamedTuple):
+    """The fields of `RouteLoad` (runtime/protocol/peers/table.py)."""
+
+    edge_s: float
+    cloud_s: float
+    own_edge_s: float
+    own_cloud_s: float
+    num_on_edge: int
+    num_in_cloud: int
+    wan_bytes: int
+
+
+def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
+    """Estimate an attempt that starts now. Servers need only its least times."""
+    now_s = world.env.now_s
+    demand = world.demands[attempt.path]
+    estimate = attempt.estimate
+    ready_s = estimate.least_s = estimate.remainder_s = 0.0
+    if demand.has_stages[attempt.tier]:
+        node = world.nodes[attempt.node]
+        job_s = attempts.expect_work_s(world, attempt)
+        ready_s = workers.estimate_wait_s(world, attempt.node, attempt.due_at_s) + workers.estimate_pace(node, now_s) * job_s
+        estimate.least_s = workers.estimate_least_pace(node, now_s) * job_s
+    estimate.expected_at_s = now_s + ready_s
+    if demand.top == attempt.tier:
+        return
+
+    hop = world.hops[attempt.hop]
+    link = hop.estimate
+    has_wan = demand.top == CLOUD and not hop.leads_to_cloud
+    estimate.uplink_bytes = estimate_bytes(world, attempt, attempt.tier)
+    estimate.wan_bytes = estimate_bytes(world, attempt, WAN) if has_wan else 0
+    wan_delays_s = 2 * hop.above.wan_delay_s * has_wan
+    edge_s, estimate.edge_load_s = _estimate_server(world, attempt, EDGE)
+    cloud_s, estimate.cloud_load_s = _estimate_server(world, attempt, CLOUD)
+    estimate.upstream_s = edge_s + wan_delays_s + cloud_s
+    estimate.remainder_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, now_s) + 2 * link.delay_s + estimate.upstream_s
+    estimate.least_s += estimate.remainder_s
+    if attempt.tier > DEVICE:
+        return
+
+    ahead_bytes, ahead_edge_s, ahead_cloud_s = ahead
+    load = expect_load(world, hop)
+    answer_s = link_estimate.get_recent_answer_s(link, now_s)
+    wan_s = wan_delays_s + estimate.wan_bytes / max(hop.above.wan_bytes_per_s, FLOOR_BYTES_PER_S)
+    link_backlog_s = (hops.expect_queue(world, attempt.hop)[0] + ahead_bytes) / link.rate_bytes_per_s
+    arrives_s = estimate_done_s(ready_s, link_backlog_s, estimate.uplink_bytes / link.rate_bytes_per_s) + 2 * link.delay_s
+    at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead_edge_s, edge_s) + wan_s
+    estimate.arrives_at_s = now_s + arrives_s
+    estimate.expected_at_s = now_s + estimate_done_s(at_cloud_s, load.cloud_s + ahead_cloud_s, cloud_s) + answer_s
+    if demand.top == EDGE:
+        last_server = estimate.edge_load_s, edge_s, arrives_s + answer_s, max(0.0, load.edge_s - load.own_edge_s)
+    else:
+        last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + answer_s, max(0.0, load.cloud_s - load.own_cloud_s)
+    estimate.window_share = compute_window_share(*last_server, hop.above.num_others)
+
+
+def _estimate_server(world: World, attempt: SimulatedAttempt, tier: int) -> tuple[float, float]:
+    """An attempt's compute time on an upstream tier, and what it adds to the backlog there."""
+    hop = world.hops[attempt.hop]
+    if not hops.has_server(hop, tier):
+        return 0.0, 0.0
+    is_next = tier == EDGE or hop.leads_to_cloud
+    server = world.nodes[hop.upper if is_next else -1]
+    pace = hop.queue.pace if is_next else hop.above.cloud.pace
+    work_s = world.demands[attempt.path].reference_s[tier] * server.time_factor * pace
+    return work_s, work_s / server.cores
+
+
+def expect_load(world: World, hop: Hop) -> HopLoad:
+    """The servers' last reports, plus the attempts that those cannot contain, minus the work done since."""
+    now_s = world.env.now_s
+    edge_free_at_s = contention.expect_free_at_s(hop.queue.backlog_s, hop.queue_at_s, hop.above.others_load, now_s)
+    cloud_free_at_s = cloud_at_s = own_edge_s = own_cloud_s = 0.0
+    num_on_edge = num_in_cloud = wan_bytes = 0
+    if hop.leads_to_cloud:
+        cloud_at_s = hop.queue_at_s
+        cloud_free_at_s = edge_free_at_s
+        edge_free_at_s = 0.0
+    elif hop.above.reaches_cloud:
+        cloud_at_s = hop.pong_at_s - hop.above.cloud_age_s
+        cloud_free_at_s = contention.expect_free_at_s(hop.above.cloud.backlog_s, cloud_at_s, 0.0, now_s)
+    place = hop.first_attempt
+    while place != NONE:
+        attempt = world.attempts[place]
+        place = attempt.following
+        estimate = attempt.estimate
+        there_at_s = min(estimate.arrives_at_s, now_s)
+        if world.demands[attempt.path].has_stages[EDGE]:
+            num_on_edge += 1
+            own_edge_s += estimate.edge_load_s
+            if attempt.acknowledged_at_s > hop.queue_at_s:
+                edge_free_at_s = max(edge_free_at_s, there_at_s) + estimate.edge_load_s
+        if world.demands[attempt.path].has_stages[CLOUD]:
+            num_in_cloud += 1
+            own_cloud_s += estimate.cloud_load_s
+            wan_bytes += estimate.wan_bytes
+            if attempt.acknowledged_at_s > cloud_at_s:
+                cloud_free_at_s = max(cloud_free_at_s, there_at_s) + estimate.cloud_load_s
+    edge_s = max(0.0, edge_free_at_s - now_s)
+    cloud_s = max(0.0, cloud_free_at_s - now_s)
+    return HopLoad(edge_s, cloud_s, own_edge_s, own_cloud_s, num_on_edge, num_in_cloud, wan_bytes)
+
+
+def estimate_bytes(world: World, attempt: SimulatedAttempt, link: int) -> int:
+    """The expected size of an attempt's Work on the UPLINK or the WAN."""
+    demand = world.demands[attempt.path]
+    num_bytes = demand.expected_bytes[link] + demand.gets_file[link + 1] * attempt.more_bytes
+    if demand.size_key[link] != NONE and attempt.tier == DEVICE:
+        num_bytes += world.size_errors[attempt.node][demand.size_key[link]]
+    return int(num_bytes + 0.5)
+
+
+def record_sizes(world: World, attempt: SimulatedAttempt) -> None:
+    """Let a device learn the sizes of an answered attempt's compressed messages."""
+    demand = world.demands[attempt.path]
+    errors = world.size_errors[attempt.node]
+    for link in range(demand.exit_tier):
+        key = demand.size_key[link]
+        if key != NONE and (link == UPLINK or not world.hops[attempt.hop].leads_to_cloud):
+            errors[key] += SMOOTHING * (demand.sent_bytes[link] - demand.expected_bytes[link] - errors[key])

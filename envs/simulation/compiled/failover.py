@@ -1,0 +1,98 @@
+"""The further attempts of a request in the compiled simulator, as in runtime/node/device/failover.py."""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.runtime.latency import choose_backup
+from drlctl.runtime.node.device.failover import MAX_SENDS
+
+from drlctl.envs.simulation.compiled import attempts, hops, pipeline, workers
+from drlctl.envs.simulation.compiled.state import (
+    CLOUD,
+    DEVICE,
+    EDGE,
+    LOCAL,
+    LOSS,
+    NONE,
+    REFUSAL,
+    WAITING,
+    SimulatedRequest,
+    World,
+)
+from drlctl.runtime.protocol.peers import heartbeat
+
+
+def add_options(world: World, request: SimulatedRequest) -> None:
+    """Give a request that has failed or is at risk its further options, as NEW attempts."""
+    is_broken = uses_device = is_running = False
+    num_sent = 0
+    place = request.first_attempt
+    while place != NONE:
+        attempt = world.attempts[place]
+        place = attempt.sibling
+        is_broken |= attempt.end == LOSS
+        if attempt.has_started:
+            is_offloaded = attempts.get_top(world, attempt) > DEVICE
+            num_sent += is_offloaded
+            uses_device |= attempt.state == LOCAL or not is_offloaded
+            is_running |= pipeline.is_running(attempt)
+    if world.demands[request.exit_path].top == DEVICE or not (world.env.constants.hedge or is_broken):
+        return
+    if not uses_device and world.backups_s[-1] < math.inf:
+        attempts.allocate(world, request, request.node, _choose_backup_path(world, request), request.hop)
+    if num_sent < MAX_SENDS and not is_running:
+        for hop in hops.list_node_hops(world, request.node):
+            path = _choose_server_path(world, request, hop)
+            if path != NONE:
+                attempts.allocate(world, request, request.node, path, hop)
+
+
+def _choose_backup_path(world: World, request: SimulatedRequest) -> int:
+    # `backups_s` are times of the usual device without decoding, so the other two times are converted.
+    slowdown = _estimate_slowdown(world, request)
+    wait_s = workers.estimate_wait_s(world, request.node, request.due_at_s) / slowdown
+    wait_s += attempts.estimate_decode_s(world, DEVICE, request.more_bytes)
+    return world.env.constants.first_backup + choose_backup(world.backups_s, wait_s, (request.due_at_s - world.env.now_s) / slowdown)
+
+
+def _choose_server_path(world: World, request: SimulatedRequest, index: int) -> int:
+    """The exit path with which a request may try the route of a hop, or NONE."""
+    hop = world.hops[index]
+    has_edge = hops.has_server(hop, EDGE)
+    has_cloud = hops.has_server(hop, CLOUD)
+    place = request.first_attempt
+    while place != NONE:
+        attempt = world.attempts[place]
+        place = attempt.sibling
+        if attempt.hop == index and attempts.get_top(world, attempt) > DEVICE:
+            if attempt.state == WAITING or attempt.end == REFUSAL:
+                return NONE
+            if attempt.end == LOSS and attempt.has_reply:  # the edge has lost its cloud
+                has_cloud = False
+    if not (world.env.constants.hedge or hop.heartbeat.is_reachable):
+        return NONE
+    decided = world.demands[request.exit_path]
+    if has_edge:
+        return request.exit_path if has_cloud else decided.edge_path
+    return decided.cloud_path if has_cloud else NONE
+
+
+def estimate_backup_s(world: World, request: SimulatedRequest) -> float:
+    """The time of a request's fastest backup, without waiting."""
+    return _estimate_slowdown(world, request) * (world.backups_s[-1] + attempts.estimate_decode_s(world, DEVICE, request.more_bytes))
+
+
+def _estimate_slowdown(world: World, request: SimulatedRequest) -> float:
+    node = world.nodes[request.node]
+    return workers.estimate_pace(node, world.env.now_s) * node.time_factor
+
+
+def suspect(world: World, request: SimulatedRequest) -> None:
+    """Ping the server of a request that is at risk, so that its loss is noticed soon."""
+    place = request.first_attempt
+    while place != NONE:
+        attempt = world.attempts[place]
+        place = attempt.sibling
+        if pipeline.is_running(attempt) and attempts.get_top(world, attempt) > DEVICE:
+            heartbeat.hurry(world.hops[attempt.hop].heartbeat, world.env.now_s)
