@@ -43,6 +43,7 @@ from drlctl.runtime.messages.artifacts import (
     NotHere,
 )
 from drlctl.runtime.messages.common import (
+    ANSWERED,
     MAX_NAME_CHARS,
     NOBODY,
     NUM_REQUEST_IDS,
@@ -76,16 +77,12 @@ from drlctl.runtime.messages.control import (
     StatusReport,
 )
 from drlctl.runtime.messages.edges import (
-    CachePage,
-    CacheQuery,
     DevicesQuery,
     DevicesReport,
     EdgeMessage,
     Offer,
     OfferQuery,
     ServiceQuery,
-    TakenOver,
-    TakeOver,
 )
 from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, DecisionOrigin, DeviceReport, Drift, Ended, Part
 from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec
@@ -100,7 +97,21 @@ from drlctl.runtime.messages.releases import (
     RolloutView,
     TrialTurn,
 )
-from drlctl.runtime.messages.requests import Ack, Breakdown, Cancel, Decided, Decision, Failure, Outcome, Refused, Result, Span, Submit, Work
+from drlctl.runtime.messages.requests import (
+    Ack,
+    Breakdown,
+    Cancel,
+    Decided,
+    Decision,
+    Failure,
+    Outcome,
+    Receipt,
+    Refused,
+    Result,
+    Span,
+    Submit,
+    Work,
+)
 from drlctl.runtime.messages.secure_aggregation import (
     MASKED,
     KeyBook,

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Mapping
 from pathlib import Path
 
+from drlctl.runtime.messages import Message
 from drlctl.runtime.protocol.events import Event, Note, Received
 
 FAILURES_S = 10.0
@@ -61,7 +62,7 @@ class StateNotes:
     def _check_failures(self, counters: Mapping[str, int], at_s: float) -> list[Note]:
         if at_s - self._failures_at_s < FAILURES_S:
             return []
-        now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_"))}
+        now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_")) and name != "failed_late"}
         new = _count_growth(now, self._failures)
         if not new:
             return []
@@ -84,7 +85,7 @@ class StateNotes:
         return []
 
 
-def make_fault_note(event: Event, exc: Exception) -> Note:
+def make_fault_note(event: Event | Message, exc: Exception) -> Note:
     """The note about a programming error that an event revealed."""
     where = traceback.extract_tb(exc.__traceback__)[-1]
     named = type(event.message if isinstance(event, Received) else event).__name__

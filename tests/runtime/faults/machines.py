@@ -18,11 +18,10 @@ from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.protocol.events import (
+    CancelRun,
     Computed,
     ComputedBatch,
     Connect,
-    CopyCache,
-    CopyEnded,
     CutOff,
     Event,
     Inspect,
@@ -37,7 +36,6 @@ from drlctl.runtime.protocol.events import (
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.reuse.streams import Streams
 from drlctl.runtime.routes import Routing
 from drlctl.runtime.training.common.tasks import Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps
@@ -69,7 +67,6 @@ def edge(*, reuses: bool = False, instance: str = "") -> ServerMachine:
         upstream(),
         Downstream(),
         cache=CacheConfig() if reuses else None,
-        trusts=EDGES.__contains__,
     )
 
 
@@ -92,7 +89,7 @@ def device(
         radio_power=RadioPower(slope_watts_per_byte_per_s=1e-6, base_watts=1.0),
         controller=CONTROLLER.decode(),
         cache=CacheConfig() if reuses else None,
-        streams=Streams(FilterConfig()) if reuses else None,
+        filter=FilterConfig() if reuses else None,
     )
 
 
@@ -121,7 +118,7 @@ class Worker:
         match instruction:
             case Note(level="error"):
                 raise SystemFailure(f"{instruction.text}: {dict(instruction.details)}")
-            case Send() | Connect() | RestartLinks() | CutOff() | Note():
+            case Send() | Connect() | RestartLinks() | CutOff() | Note() | CancelRun():
                 return None
             case Run():
                 return self._computed(instruction, at_s)
@@ -130,8 +127,6 @@ class Worker:
             case Inspect():
                 inspected = self._inspector.inspect(instruction)
                 return msgspec.structs.replace(inspected, started_at_s=at_s, finished_at_s=at_s, at_s=at_s)  # not the host's clock
-            case CopyCache():
-                return CopyEnded(at_s=at_s, error=self._rng.choice(["", "failed"]))
             case _:
                 return self._trained(instruction, at_s)
 

@@ -14,8 +14,6 @@ from drlctl.runtime.messages import (
     MAX_FILE_BYTES,
     Ack,
     Breakdown,
-    CachePage,
-    CacheQuery,
     Chunk,
     ChunkQuery,
     Contribution,
@@ -87,8 +85,6 @@ from drlctl.runtime.messages import (
     StatusReport,
     Submit,
     Survivors,
-    TakenOver,
-    TakeOver,
     Tally,
     TauSpec,
     TenantBacklog,
@@ -103,7 +99,7 @@ from drlctl.runtime.messages import (
     WeightsQuery,
     Work,
 )
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, pack, unpack
 from drlctl.runtime.transport.compatibility import MAGIC
@@ -217,10 +213,6 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Leaving(), []),
     (OfferQuery(request_id=1, used_by="a"), []),
     (Offer(request_id=1, name="e", instance="1", models={"m": "v"}, load=Pong(sequence=0, nodes=()), moved_to="tcp://b:1"), []),
-    (TakeOver(request_id=1, source="tcp://a:1", after=3), []),
-    (TakenOver(request_id=1, phase="done", num_answers=2), []),
-    (CacheQuery(request_id=1, after=0), []),
-    (CachePage(request_id=1, last=2, has_more=True), [IMAGE]),
     (DevicesQuery(request_id=1), []),
     (DevicesReport(request_id=1, num_devices=1, devices=("a",)), []),
     (Wanted(job="j", client="a", first=300), []),
