@@ -2,10 +2,11 @@
 
 A step decides one request, but its plain reward is minus the cost of whichever requests end in that step.  So a cost comes steps late.
 
-    shaped reward = reward + phi(next state) - phi(state)        phi = -(cost of the requests that are decided but have not ended)
+    shaped reward = reward + phi(next state) - phi(state)        phi = -(cost of the requests that have arrived but not ended)
 
 The simulator estimates that cost as `pending_cost`.  A decision adds its request to it, and so pays at once.  When the request ends,
 the real cost replaces the estimate.  phi is 0 before and after an episode, so the sum of an episode's rewards does not change.
+A request that waits undecided counts with its latency so far.  So a decision also pays for keeping others waiting for a credit.
 
 Unlike the source, this module does not multiply phi(next state) by the discount.  That would keep the discounted sum of the plain rewards,
 in which a request counts less the more steps it takes to end.  Slow answers would then look cheap, above all in bursts.

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import math
 
-from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_safe
-from drlctl.runtime.node.device.dispatcher import ANSWERING_S, LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
-
 from drlctl.envs.simulation.compiled import attempts, estimator, failover, hops, pipeline
 from drlctl.envs.simulation.compiled.estimator import NOTHING_AHEAD, Ahead
 from drlctl.envs.simulation.compiled.state import (
@@ -29,6 +26,8 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.runtime import accounts
+from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_safe
+from drlctl.runtime.node.device.dispatcher import ANSWERING_S, LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
 
 # ---------------------------------------------------------------- one request
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from drlctl.runtime.latency import compute_window_share, estimate_done_s
-
 from drlctl.envs.simulation.compiled import attempts, hops, workers
 from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NONE, UPLINK, WAN, Hop, SimulatedAttempt, World
+from drlctl.runtime.latency import compute_window_share, estimate_done_s
 from drlctl.runtime.protocol.peers import contention, link_estimate
 from drlctl.runtime.protocol.queue.estimates import SMOOTHING
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S

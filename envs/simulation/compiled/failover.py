@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import math
 
-from drlctl.runtime.latency import choose_backup
-from drlctl.runtime.node.device.failover import MAX_SENDS
-
 from drlctl.envs.simulation.compiled import attempts, hops, pipeline, workers
 from drlctl.envs.simulation.compiled.state import (
     CLOUD,
@@ -20,6 +17,8 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     World,
 )
+from drlctl.runtime.latency import choose_backup
+from drlctl.runtime.node.device.failover import MAX_SENDS
 from drlctl.runtime.protocol.peers import heartbeat
 
 

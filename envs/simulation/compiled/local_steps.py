@@ -22,7 +22,7 @@ def on_weights(world: World) -> None:
     """Begin a round. Its local steps take `steps.work_s`, and start once the device has ended the jobs that it runs."""
     env = world.env
     env.steps.has_begun = True
-    workers.resume_steps(env, env.steps.work_s, max(world.nodes[TRAINER].idle_at_s, env.now_s))
+    workers.resume_steps(env, env.steps.work_s, workers.find_idle_at_s(world, TRAINER))
 
 
 def on_steps_done(world: World) -> None:

@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
-from drlctl.runtime.node.device.failover import list_backup_decisions
 
 from drlctl.envs.cost.exit_paths import find_right_answers
 from drlctl.envs.cost.model import CostModel, build_cost_model
@@ -26,6 +25,7 @@ from drlctl.envs.simulation.variation import compute_background_job_s
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.node.device.failover import list_backup_decisions
 from drlctl.runtime.node.device.routes import compute_cloud_time_factor
 from drlctl.runtime.profiling.profile import Profile
 

@@ -16,10 +16,10 @@ from functools import cache
 from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 import numpy as np
-from drlctl.runtime.latency import Estimate
 
 from drlctl.runtime.accounts import Accounts
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
+from drlctl.runtime.latency import Estimate
 from drlctl.runtime.protocol.peers.contention import NodeCount, RecentJobs
 from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
 from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
@@ -266,8 +266,6 @@ class NodeWorkers:
     """On a server, no request times out before this."""
     done_at_s: float = math.inf
     """When the next job ends."""
-    idle_at_s: float = 0.0
-    """When the last of the started jobs ends."""
     offered_s: float = 0.0
     """All work so far that other nodes and users have offered, for each core."""
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled.state import DEVICE, NONE, Environment, NodeWorkers, QueuedJob, SimulatedAttempt, World
+from drlctl.envs.simulation.compiled.state import NONE, TRAINER, Environment, NodeWorkers, QueuedJob, SimulatedAttempt, World
 from drlctl.runtime.protocol.admission import CURRENT_S, ROUNDING_S, SMOOTHING, compute_max_wait_s
 
 
@@ -115,9 +115,7 @@ def start_or_drop(world: World, node: int) -> int:
     workers.first += 1
     workers.num_running += 1
     workers.done_at_s = min(workers.done_at_s, job.done_at_s)
-    workers.idle_at_s = max(workers.idle_at_s, job.done_at_s)
-    if workers.tier == DEVICE:
-        _interrupt_steps(env, workers.idle_at_s)
+    _interrupt_steps(world, node)
     return NONE
 
 
@@ -150,6 +148,7 @@ def cancel_job(world: World, attempt: SimulatedAttempt) -> None:
     job.done_at_s = workers.done_at_s = world.env.now_s
     workers.num_wanted -= 1
     attempt.busy_s = job.done_at_s - job.started_at_s
+    _interrupt_steps(world, attempt.node)
 
 
 def finish_job(world: World, node: int) -> int:
@@ -190,5 +189,15 @@ def resume_steps(env: Environment, left_s: float, at_s: float) -> None:
         env.steps.done_at_s = at_s + left_s
 
 
-def _interrupt_steps(env: Environment, until_s: float) -> None:
-    resume_steps(env, compute_steps_left_s(env), until_s)
+def find_idle_at_s(world: World, node: int) -> float:
+    """When the last of a node's running jobs ends; now if there are none."""
+    workers = world.nodes[node]
+    idle_at_s = world.env.now_s
+    for turn in range(workers.first - workers.num_running, workers.first):
+        idle_at_s = max(idle_at_s, get_job(world, node, turn).done_at_s)
+    return idle_at_s
+
+
+def _interrupt_steps(world: World, node: int) -> None:
+    if node == TRAINER:
+        resume_steps(world.env, compute_steps_left_s(world.env), find_idle_at_s(world, node))

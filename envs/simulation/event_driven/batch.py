@@ -87,7 +87,8 @@ class EventSim:
             if request.needs_decision:
                 request_id = request.observation.request_id
                 self._actions[env][request_id] = action
-                self._pending[env][request_id] = predicted[env]
+                waited_s = self.cost_model.deadline_s - request.observation.deadline_s
+                self._pending[env][request_id] = predicted[env] + self.cost_model.objective.latency_per_s * waited_s
                 decision = self.decisions[action]
                 tau = taus[env]
                 self._episodes[env].decide(request_id, decision if tau is None else msgspec.structs.replace(decision, tau=tau))
@@ -134,11 +135,13 @@ class EventSim:
 
     @property
     def pending_cost(self) -> np.ndarray:
-        """[N] cost of the unfinished requests as predicted at their decisions.
+        """[N] cost of the unfinished requests as predicted at their decisions, and of the latency so far of the undecided ones.
 
         Minus this is a potential for reward shaping, because it is 0 before and after an episode.
         """
-        return np.array([sum(pending.values()) for pending in self._pending], dtype=np.float64)
+        per_s = self.cost_model.objective.latency_per_s
+        pairs = zip(self._pending, self._episodes, strict=True)
+        return np.array([sum(pending.values()) + per_s * episode.sum_waited_s() for pending, episode in pairs], dtype=np.float64)
 
     # ------------------------------------------------------------ episodes
 

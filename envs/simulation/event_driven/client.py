@@ -8,7 +8,7 @@ from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.system import PREPARE_S
 from drlctl.envs.workload import draw_requests
-from drlctl.runtime.messages import Decided, Decision, StartEpisode, Submit
+from drlctl.runtime.messages import Cancel, Decided, Decision, StartEpisode, Submit
 from drlctl.runtime.node.device.machine import DeviceMachine
 
 
@@ -42,6 +42,10 @@ class DeviceClient:
         answer = Decided(request_id=request_id, decision=decision)
         at_s = self._clock.now_s + self._constants.profile.overheads.base_s
         self._clock.at(at_s, self.device.receive, "down", b"client", answer)
+
+    def cancel(self, request_id: int) -> None:
+        """Withdraw a request, which then gets no outcome."""
+        self.device.receive("down", b"client", Cancel(request_id=request_id))
 
     def _submit(self, request_id: int) -> None:
         scenario = self._constants.scenario

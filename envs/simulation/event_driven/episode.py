@@ -59,8 +59,6 @@ class EventEpisode:
         self._arrived: deque[ArrivedRequest] = deque()
         self._observed: set[int] = set()
         """Requests for which a device has asked for a decision."""
-        self._abandoned: set[int] = set()
-        """Requests that `abandon` has ended.  The device's later outcomes for them are ignored."""
         self._ended: list[Outcome] = []
         self.num_ended = 0
         self._zero_s = self._start_nodes(seed)
@@ -75,7 +73,7 @@ class EventEpisode:
         return self.num_ended == len(self.requests.arrival_s)
 
     def take_next_request(self) -> ArrivedRequest | None:
-        """Simulate until a request arrives at a device.  Returns None after the end of the episode."""
+        """Simulate until a device asks for a decision, or needs none.  Returns None after the end of the episode."""
         while not self._arrived and not self.over:
             self._clock.step()
         if self._arrived:
@@ -92,8 +90,18 @@ class EventEpisode:
         scenario = self._constants.scenario
         message = "there was no decision for this request"
         limit_s = scenario.workload.deadline_s
-        self._abandoned.add(request_id)
+        client = self._find_client(request_id)
+        client.cancel(request_id - client.first_id)
         self._finish(Outcome(request_id=request_id, status="overload", message=message, deadline_s=limit_s))
+
+    def sum_waited_s(self) -> float:
+        """How long the undecided requests have waited on their devices so far, in total."""
+        return sum(
+            self._clock.now_s - request.arrived_at_s
+            for client in self.clients
+            for request in client.machine.requests.values()
+            if client.inputs[request.submit.request_id].decision is None
+        )
 
     def take_ended(self) -> tuple[Outcome, ...]:
         """Requests that ended since the last call, in the order in which they ended."""
@@ -168,8 +176,6 @@ class EventEpisode:
             case Observation(request_id=request_id):
                 self._observed.add(request_id)
                 self._arrived.append(ArrivedRequest(observation=message))
-            case Outcome(request_id=request_id) if request_id in self._abandoned:
-                pass  # has ended already
             case Outcome(request_id=request_id) if request_id in self._observed:
                 self._finish(message)
             case Outcome():

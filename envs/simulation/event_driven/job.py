@@ -69,7 +69,7 @@ class SimulatedJob:
 
     def interrupt(self, until_s: float) -> None:
         """Pause local steps, because the device computes for requests from now until `until_s`."""
-        self._busy_s = until_s = max(self._busy_s, until_s)
+        self._busy_s = until_s
         left_s = self._compute_remaining_s(self._clock.now_s)
         if left_s > 0:  # else they end right now, or there are none
             self._left_s = left_s

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.inspector import Pictures, SimulatedInspector
+from drlctl.envs.simulation.event_driven.payload import SimulatedPayload
 from drlctl.envs.simulation.event_driven.worker import Worker
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.messages import Message
+from drlctl.runtime.messages import Message, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.protocol import events
@@ -74,7 +75,7 @@ class SimulatedNode(VirtualNode):
         self.client: Callable[[Send], None] | None = None
         """Receives a device's messages to its client."""
         self.interrupt: Callable[[float], None] | None = None
-        """Called at the start of each run with the time of its end, to pause a training job."""
+        """Called whenever a run starts or is cancelled, with the end of the last one, to pause a training job."""
         self._worker = worker
         self._inspector = inspector
         self._pictures = pictures
@@ -91,6 +92,8 @@ class SimulatedNode(VirtualNode):
         """Handle an event.  The emulated links see each received message first, and report their progress before each Tick."""
         if isinstance(event, Received):
             self.links.note_message(event)
+            if isinstance(event.message, Work) and isinstance(event.payload, SimulatedPayload):  # a failover may have changed the cuts
+                event.payload.simulated_input.decision = event.message.decision
         elif isinstance(event, Tick):
             for moving in self.links.report_moving(self.machine.node.peers.active, event.at_s):
                 super().handle(moving)
@@ -124,7 +127,7 @@ class SimulatedNode(VirtualNode):
         worker = done.worker if isinstance(done, Computed) else done.rows[0].worker
         self._running[worker] = done
         if self.interrupt is not None:
-            self.interrupt(done.at_s)
+            self.interrupt(max(each.at_s for each in self._running.values()))
         self._clock.at(done.at_s, self._finish, worker, done)
 
     def _finish(self, worker: int, done: Computed | ComputedBatch) -> None:
