@@ -59,7 +59,7 @@ def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open  # without this request
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)
-    load, raw[UPLINK_BYTES], overdue_s = routing.view(world, request.hop, request)
+    load, raw[UPLINK_BYTES], overdue_s = routing.describe_load(world, request.hop, request)
     raw[WAN_BYTES] = load.wan_bytes
     update_bytes = _count_update_bytes(world)
     # A training job's update counts in full in UPLINK_BYTES until it is acknowledged, so its lateness is not added.

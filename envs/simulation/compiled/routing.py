@@ -63,7 +63,7 @@ def note_offload(world: World, attempt: SimulatedAttempt) -> None:
         routes.note_request(usual, uplink_bytes, demand.reference_s[EDGE], wan_bytes, demand.reference_s[CLOUD])
 
 
-def view(world: World, index: int, request: SimulatedRequest) -> tuple[estimator.HopLoad, float, float]:
+def describe_load(world: World, index: int, request: SimulatedRequest) -> tuple[estimator.HopLoad, float, float]:
     """What a request finds on a route, with the attempts that wait before it: the load, and the uplink's bytes and overdue time."""
     hop = world.hops[index]
     load = estimator.expect_load(world, hop)
@@ -90,7 +90,7 @@ def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
     edge = world.nodes[hop.upper]
     report = hop.above
     route = hop.route
-    load, uplink_bytes, overdue_s = view(world, index, request)
+    load, uplink_bytes, overdue_s = describe_load(world, index, request)
     route.num_own = dispatcher.count_waiting(world, index)
     place = hop.first_attempt
     while place != NONE:

@@ -92,17 +92,17 @@ class EpisodeResult(NamedTuple):
 
 
 def run_episode(sim: VectorSim, actions: np.ndarray) -> EpisodeResult:
-    """Run the first episode of SEEDS, and check that every request ends exactly once."""
+    """Run the first episode of SEEDS with `actions` by request, and check that every request ends exactly once."""
     raw = sim.reset(SEEDS)
     num, num_envs = actions.shape
     missing = np.full((num, num_envs), np.nan)
     observed, job = (np.zeros((num, len(fields), num_envs)) for fields in (RAW_FIELDS, JOB_ROWS))
     episode = EpisodeResult(missing.copy(), missing.copy(), missing > 0, observed, job, np.zeros(num_envs))
-    for index, row in enumerate(actions):
+    for index in range(num):
         episode.observed[index] = raw.matrix
         if raw.job is not None:
             episode.job[index] = raw.job
-        step = sim.step(row)
+        step = sim.step(actions[sim.request_ids, np.arange(num_envs)])
         raw, ended = step.raw, step.ended
         episode.loss_drop[:] += step.loss_drop
         assert np.isnan(episode.latency_s[ended.request, ended.env]).all()
@@ -129,8 +129,8 @@ def test_a_seed_s_episode_does_not_depend_on_its_neighbours() -> None:
     alone = VectorSim(scenario, profile, 1, decisions=decisions, pool_size=1)
     alone.reset(SEEDS[1:])
     latency_s = np.full(len(actions), np.nan)
-    for row in actions[:, 1:]:
-        ended = alone.step(row).ended
+    for _ in actions:
+        ended = alone.step(actions[alone.request_ids, 1]).ended
         latency_s[ended.request] = ended.latency_s
     np.testing.assert_allclose(both.latency_s[:, 1], latency_s, rtol=0, atol=1e-9)
 
