@@ -68,7 +68,7 @@ from drlctl.site.description import parse_description
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import Asker
 from tests.envs.profiles import make_observation, make_profile
-from tests.runtime.protocol_helpers import tiny_manifest
+from tests.runtime.protocol_helpers import make_device, tiny_manifest
 
 RATE_BYTES_PER_S, DELAY_S = 400_000.0, 0.002
 
@@ -142,7 +142,7 @@ class World:
     num_links: int = 2
     """1 for a system without a cloud."""
     number: int = 0
-    releases: Releases = field(default_factory=lambda: Releases(HeldRelease(None, MODELS), lambda _: None))
+    releases: Releases = field(default_factory=lambda: Releases(make_device().node, HeldRelease(None, MODELS)))
     _rollouts: list[Rollout] = field(default_factory=list)
 
     def __post_init__(self) -> None:

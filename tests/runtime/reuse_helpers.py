@@ -12,7 +12,6 @@ from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.features.frame_filter import Streams
 from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.protocol.events import Computed, Event, Inspect, Inspected, Instruction, Received, Run
 from drlctl.runtime.protocol.identity import HostedModels
@@ -61,7 +60,7 @@ def caching_device(
         compute_power=POWER,
         radio_power=RadioPower(slope_watts_per_byte_per_s=1e-6, base_watts=1.0),
         cache=cache,
-        streams=Streams(filter) if filter is not None else None,
+        filter=filter,
     )
     hear_from_above(device, 0.6)
     if asks:

@@ -46,6 +46,9 @@ from tests.runtime.protocol_helpers import CONTROLLER, device_of, make_identity,
 PERIOD_S, TIMEOUT_S = 0.1, 0.4
 EDGES = ("tcp://a:1", "tcp://b:1")
 WEIGHTS = np.zeros(100, np.float32)
+VARIANT = msgspec.structs.replace(tiny_manifest().variants["fp32"], reconstruction_ssim=(1.0, 0.6, 0.3, 0.1))
+MEASURED = msgspec.structs.replace(tiny_manifest(), variants={"fp32": VARIANT})
+"""The tiny model with measurements of privacy, which leave its version as it is."""
 
 
 def upstream(address: str = "") -> Connection:
@@ -79,7 +82,7 @@ def device(
     """
     return device_of(
         make_identity("device", max_waiting=64),
-        HostedModels([tiny_manifest()]),
+        HostedModels([MEASURED]),
         upstream(listed[0] if listed is not None and len(listed) == 1 else ""),
         edges=(listed, trusts) if listed is not None else None,
         routing=routing,

@@ -10,17 +10,32 @@ from __future__ import annotations
 import random
 from collections import defaultdict
 from collections.abc import Callable
+from typing import Any
 
 import msgspec
+import numpy as np
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
-from drlctl.runtime.messages import Decided, Decision, Observation, Outcome, Submit
+from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome, Submit
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.protocol.events import Connect, Event, Instruction, Run, RunBatch, Send, Source, Stop, Tick, Undelivered
+from drlctl.runtime.protocol.events import (
+    CancelRun,
+    Computed,
+    Connect,
+    Event,
+    Instruction,
+    Run,
+    Send,
+    Source,
+    Stop,
+    Tick,
+    Undelivered,
+)
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.runtime.faults import machines
+from tests.runtime.faults.invariants import check_invariants
 from tests.runtime.faults.machines import Worker
 from tests.runtime.protocol_helpers import decision, image
 
@@ -46,6 +61,9 @@ class Process(VirtualNode):
         self.alive, self.frozen = True, False
         self._network, self._worker = network, Worker(machine.node.identity.tier, network.rng)
         self._missed: list[Event] = []
+        self._running: dict[int, Computed] = {}
+        """Worker -> the event with which its job will end."""
+        self._performed: list[Instruction] = []
         self.edges: list[str] = []
         """Addresses of the latest Connect."""
 
@@ -54,7 +72,9 @@ class Process(VirtualNode):
         if self.frozen:
             self._missed.append(event)
         elif self.alive:
+            self._performed.clear()
             super().handle(event)
+            check_invariants(self.machine, event, self._performed)
 
     def thaw(self) -> None:
         """Continue, with everything that arrived meanwhile."""
@@ -64,15 +84,29 @@ class Process(VirtualNode):
             self.handle(msgspec.structs.replace(event, at_s=self._clock.now_s))
 
     def _perform(self, instruction: Instruction) -> None:
+        now_s = self._clock.now_s
+        self._performed.append(instruction)
         if isinstance(instruction, Send):
             self._network.send(self, instruction)
             return
         if isinstance(instruction, Connect):
             self.edges = [address.decode() for address in instruction.addresses]
-        takes_s = self._network.rng.uniform(0.001, 0.05) if isinstance(instruction, Run | RunBatch) else 0.001
-        done = self._worker.perform(instruction, self._clock.now_s + takes_s)
-        if done is not None:
+        elif isinstance(instruction, Run):
+            assert instruction.worker not in self._running, "the worker is busy"
+            done = self._worker.perform(instruction, now_s + self._network.time_run(self.name, instruction))
+            self._compute(msgspec.structs.replace(done, started_at_s=now_s, worker=instruction.worker))
+        elif isinstance(instruction, CancelRun) and instruction.worker in self._running:
+            self._compute(msgspec.structs.replace(self._running[instruction.worker], error="cancelled", finished_at_s=now_s, at_s=now_s))
+        elif (done := self._worker.perform(instruction, now_s + 0.001)) is not None:
             self._clock.at(done.at_s, self.handle, done)
+
+    def _compute(self, done: Computed) -> None:
+        self._running[done.worker] = done
+        self._clock.at(done.at_s, self._finish, done)
+
+    def _finish(self, done: Computed) -> None:
+        if self._running.get(done.worker) is done:
+            self.handle(self._running.pop(done.worker))
 
 
 class RunningClock(Clock):
@@ -88,6 +122,9 @@ class RunningClock(Clock):
 class Network:
     """The processes, their links, and a client of the device."""
 
+    names = tuple(MAKERS)
+    client_decides = True
+
     def __init__(self, seed: int) -> None:
         self.clock, self.rng = RunningClock(), random.Random(seed)
         self.clock.now_s = 1000.0
@@ -101,12 +138,20 @@ class Network:
         self.outcomes: defaultdict[int, list[tuple[float, Outcome]]] = defaultdict(list)
         self._numbers: defaultdict[str, int] = defaultdict(int)
         self.processes: dict[str, Process] = {}
-        for name in MAKERS:
+        for name in self.names:
             self.start(name)
 
     def make(self, name: str) -> Machine:
         """A new machine for the node."""
         return MAKERS[name]()
+
+    def time_run(self, name: str, run: Run) -> float:
+        """The duration of a job on a node."""
+        return self.rng.uniform(0.001, 0.05)
+
+    def time_message(self, send: Send) -> float:
+        """The delay of a message between nodes."""
+        return self.rng.choice([0.0005, 0.002, 0.002, 0.02])
 
     # ------------------------------------------------------------ faults
 
@@ -135,13 +180,17 @@ class Network:
 
     # ------------------------------------------------------------ messages
 
-    def submit(self, request_id: int, given: Decision | None, deadline_s: float) -> None:
+    def submit(self, request_id: int, given: Decision | None, deadline_s: float, tensor: np.ndarray | None = None, **fields: Any) -> None:
         """Send a request from the client to the device, over a reliable link."""
-        message = Submit(request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given)
+        message = Submit(request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given, **fields)
         device = self.processes[DEVICE]
-        device.machine.node.clients.find(CLIENT, 0).decides = True
+        device.machine.node.clients.find(CLIENT, 0).decides |= self.client_decides
         self.sent[request_id] = self.clock.now_s, message, device
-        self._deliver(device, "down", CLIENT, to_frames(message, [image()]))
+        self._deliver(device, "down", CLIENT, to_frames(message, [image() if tensor is None else tensor]))
+
+    def tell(self, message: Message) -> None:
+        """Send another message from the client to the device."""
+        self._deliver(self.processes[DEVICE], "down", CLIENT, to_frames(message))
 
     def send(self, sender: Process, send: Send) -> None:
         """Deliver a message of a node later, or refuse it at once like a socket without a connection."""
@@ -158,8 +207,7 @@ class Network:
         if target is None or not target.alive:
             self._refuse(sender, send)
         elif frozenset({sender.name, target.name}) not in self.cut and self.rng.random() >= self.loss:
-            delay_s = self.rng.choice([0.0005, 0.002, 0.002, 0.02])
-            self.clock.at(self.clock.now_s + delay_s, self._deliver, target, source, peer, send.frames)
+            self.clock.at(self.clock.now_s + self.time_message(send), self._deliver, target, source, peer, send.frames)
 
     def _route(self, sender: Process, send: Send) -> tuple[Process | None, Source, bytes]:
         """The receiver, and the sender as the receiver sees it."""

@@ -14,6 +14,7 @@ from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Tick
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
+from tests.runtime.faults.invariants import check_invariants
 from tests.runtime.faults.machines import CONTROLLER, EDGES, Worker, every_machine
 from tests.runtime.faults.messages import TYPES, mutated, random_message
 from tests.runtime.faults.seeds import seed_cases
@@ -37,13 +38,13 @@ class Host:
         for _ in range(self._rng.randrange(4)):
             if self._waiting and (done := self._worker.perform(self._waiting.popleft(), event.at_s)) is not None:
                 self._handle(done)
-        due_s = self.machine.next_tick_at_s
-        assert due_s == due_s, "the next tick is at NaN"
-        if due_s <= event.at_s:
+        if self.machine.next_tick_at_s <= event.at_s:
             self._handle(Tick(at_s=event.at_s))
 
     def _handle(self, event: Event) -> None:
-        for instruction in self.machine.handle(event):
+        out = self.machine.handle(event)
+        check_invariants(self.machine, event, out)
+        for instruction in out:
             if isinstance(instruction, Send):
                 assert instruction.sending_s == instruction.sending_s, "a message takes NaN seconds"
                 assert instruction.frames, "a message cannot be encoded"
@@ -80,4 +81,5 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
                 source, peer = "up", rng.choice(EDGES).encode()
             reached.add(type(message))
             host.take(Received(source=source, message=message, payload=payload, num_bytes=count_frame_bytes(frames), at_s=at_s, peer=peer))
+        assert not machine.node.counters["faults"], "the flow of a request has raised"
     assert len(reached) > len(TYPES) * 0.9

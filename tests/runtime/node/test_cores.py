@@ -20,7 +20,7 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.inference import engine
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.messages import Ack, Failure, Result
+from drlctl.runtime.messages import Failure, Result
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker
@@ -57,13 +57,14 @@ def test_the_number_of_workers_follows_a_backend() -> None:
 
 def test_each_core_gets_a_request_and_only_a_lone_one_may_have_threads() -> None:
     edge = edge_with(cores=2)
-    outs = [edge.handle(work(number, 1.0, WHOLE, 0)) for number in range(3)]
+    outs = []
+    backlogs_s = []
+    for number in range(3):
+        outs.append(edge.handle(work(number, 1.0, WHOLE, 0)))
+        backlogs_s.append(edge.node.make_own_telemetry(1.0).backlog_s)
     (first,), (second,), waiting = map(runs, outs)
     assert ([(run.worker, run.is_alone) for run in (first, second)], waiting) == ([(0, True), (1, False)], [])
-    backlogs_s = [message.queue[0] for out in outs for message in sent(out, "down") if isinstance(message, Ack)]
-    assert backlogs_s == pytest.approx(
-        np.array([0, 1, 1.5]) * edge.node.scheduler.estimate_s(edge.node.models.find("tiny"), work(0, 0.0, WHOLE, 0).message.decision)
-    )
+    assert backlogs_s == pytest.approx(np.array([0, 1, 1.5]) * 0.031)
     out = edge.handle(done(second, 1.01))
     assert [(type(message), message.request_id) for message in sent(out, "down")] == [(Result, 1)]
     assert [(run.worker, run.is_alone) for run in runs(out)] == [(1, False)]
@@ -96,7 +97,7 @@ def test_inputs_wait_within_a_bound_of_memory() -> None:
     outs = [edge.handle(work(number, 1.0, WHOLE, 0)) for number in range(3)]
     assert [[message.status for message in sent(out, "down") if isinstance(message, Failure)] for out in outs] == [[], [], ["overload"]]
     edge.handle(done(runs(outs[0])[0], 1.01))
-    assert [type(message) for message in sent(edge.handle(work(3, 1.02, WHOLE, 0)), "down")] == [Ack]
+    assert sent(edge.handle(work(3, 1.02, WHOLE, 0)), "down") == []
     assert runs(edge_with(max_input_bytes=1).handle(work(0, 1.0, WHOLE, 0))), "a single input always fits"
 
 

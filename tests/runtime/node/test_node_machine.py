@@ -8,6 +8,7 @@ import pytest
 from drlctl.runtime.messages import (
     NOBODY,
     Ack,
+    Cancel,
     EpisodeStarted,
     Failure,
     Message,
@@ -46,11 +47,11 @@ def only(messages: list[object], kind: type) -> object:
     return found
 
 
-def test_work_is_acknowledged_computed_and_answered() -> None:
-    """The node with the last stage acknowledges the work and returns the logits and its times."""
+def test_work_is_computed_and_answered() -> None:
+    """The node with the last stage returns the logits and its times."""
     edge = make_node()
     out = edge.handle(work(7, 1.0, cuts=(1, 3), stage=1))
-    assert isinstance(only(sent(out, "down"), Ack), Ack)
+    assert sent(out, "down") == []
     (run,) = runs(out)
     assert (run.start, run.stop, run.exit) == (1, 3, 1)
     (answer,) = sent(edge.handle(computed(7, 1.1, 1.3, [LOGITS])), "down")
@@ -122,7 +123,7 @@ def test_expired_requests_leave_the_queue() -> None:
     edge.handle(work(2, 1.0, (0, 3), 0, budget_s=5.0))
     edge.handle(work(3, 1.0, (0, 3), 0, budget_s=0.1))
     edge.handle(tick(1.2))
-    assert [type(message) for message in sent(edge.handle(work(4, 1.3, (0, 3), 0, budget_s=5.0)), "down")] == [Ack]
+    assert sent(edge.handle(work(4, 1.3, (0, 3), 0, budget_s=5.0)), "down") == []
     edge.handle(tick(8.0))
     edge.handle(work(5, 8.0, (0, 3), 0, budget_s=5.0))
     edge.handle(work(9, 8.1, (0, 3), 0, budget_s=50.0))
@@ -162,10 +163,10 @@ def test_work_at_a_stage_that_is_not_ours_is_refused(cuts: tuple[int, int], stag
 
 
 def test_a_retry_is_not_computed_twice() -> None:
-    """A repeated request is acknowledged again, but not computed twice."""
+    """A repeated request is ignored."""
     edge = make_node()
     edge.handle(work(1, 1.0, (0, 3), 0))
-    assert sent(edge.handle(work(1, 1.0, (0, 3), 0)), "down") == [Ack(request_id=1, queue=(0.031, 0))]
+    assert sent(edge.handle(work(1, 1.0, (0, 3), 0)), "down") == []
     edge.handle(computed(1, 1.0, 1.1, [LOGITS]))
     assert edge.node.counters["duplicates"] == 1
     assert edge.node.counters["results"] == 1
@@ -176,16 +177,17 @@ def test_refused_messages_are_not_outstanding() -> None:
     edge = make_node()
     edge.handle(work(7, 1.0, cuts=(1, 1), stage=1))
     assert edge.node.peers.up is not None
-    assert edge.node.peers.up.outstanding_bytes > 0
+    assert edge.node.peers.up.unacknowledged_bytes(7) > 0
     edge.handle(Undelivered(target="up", request_id=7, at_s=1.1))
-    assert edge.node.peers.up.outstanding_bytes == 0
+    assert edge.node.peers.up.unacknowledged_bytes(7) == 0
 
 
 def test_an_episode_drops_delayed_messages() -> None:
     """A new episode first drops its client's delayed messages."""
     edge = make_node()
     (passed_up,) = [item for item in edge.handle(work(7, 1.0, cuts=(1, 1), stage=1)) if isinstance(item, Send) and item.target == "up"]
-    drop, *others = edge.handle(start_episode(1, 1.1))
+    cancel, drop, *others = edge.handle(start_episode(1, 1.1))
+    assert cancel.message == Cancel(request_id=7)
     assert drop == RestartLinks(client=extract_client(passed_up.request_id), seed=1, zero_s=1.6, below=b"client")
     assert [type(message) for message in sent(others, "up")] == [StartEpisode, Ping]
     assert {extract_client(item.request_id) for item in others if isinstance(item, Send)} == {NOBODY}

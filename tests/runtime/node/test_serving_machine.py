@@ -16,8 +16,6 @@ from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received,
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from tests.runtime import protocol_helpers as make
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, device_of, features, image, received, runs, sent, server_of, tick
 
@@ -167,19 +165,15 @@ def test_admission_includes_upstream_time() -> None:
     assert [failure.status for failure in failures(edge.handle(work(2, 1.01, given=decision((0, 1)), budget_s=0.025)))] == ["deadline"]
 
 
-def test_the_least_time_above_by_hand() -> None:
-    """The least time upstream consists of link delays in both directions and computing."""
-    up = Connection(period_s=0.1, timeout_s=1.0)
-    identity = msgspec.structs.replace(make.make_identity("device"), slowdowns_above=(1.0, 2.0))
-    scheduler, tiny = Scheduler(identity, Peers(up)), HostedModels([make.tiny_manifest()]).find("tiny")
-    assert scheduler.estimate_work_above_s(tiny, decision((1, 2)), up) == [0.0, 0.0]
+@pytest.mark.parametrize(("cuts", "remainder_s"), [((1, 2), 1.5 * 0.01 + 2 * 0.011 + 0.05), ((0, 3), 1.5 * 0.031 + 0.01), ((3, 3), 0.0)])
+def test_the_least_time_upstream_by_hand(cuts: tuple[int, int], remainder_s: float) -> None:
+    """It consists of link delays in both directions and computing."""
+    device = make.make_device(identity=msgspec.structs.replace(make.make_identity("device"), slowdowns_above=(1.0, 2.0)))
     nodes = (NodeTelemetry(tier="edge", pace=1.5), NodeTelemetry(tier="cloud", pace=1.0))
     wan = LinkView(rate_bytes_per_s=1e6, delay_s=0.02, outstanding_bytes=0.0, age_s=0.0)
-    up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)
-    assert scheduler.estimate_work_above_s(tiny, decision((1, 2)), up) == pytest.approx([1.5 * 0.01, 2 * 0.011])
-    assert scheduler.estimate_time_above_s(tiny, decision((1, 2)), up) == pytest.approx(1.5 * 0.01 + 2 * 0.011 + 0.05)
-    assert scheduler.estimate_time_above_s(tiny, decision((0, 3)), up) == pytest.approx(1.5 * 0.031 + 0.01)
-    assert scheduler.estimate_time_above_s(tiny, decision((3, 3)), up) == 0.0
+    device.node.peers.up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)
+    device.handle(make.submit(1, 1.0, decision(cuts)))
+    assert device.requests[1].first.estimate.remainder_s == pytest.approx(remainder_s)
 
 
 def test_telemetry_of_tenants_passes_through() -> None:

@@ -9,7 +9,20 @@ from drlctl.runtime.messages import Decided, Failure, NodeTelemetry, Observation
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.identity import HostedModel
-from tests.runtime.protocol_helpers import decision, image, make_device, make_node, received, runs, sent, submit, tiny_manifest, work
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    image,
+    make_device,
+    make_node,
+    received,
+    runs,
+    sent,
+    submit,
+    tiny_manifest,
+    work,
+)
 
 OWN = tiny_manifest().version
 OTHER = "0123456789abcdef"
@@ -75,14 +88,12 @@ def test_a_clients_decision_is_refused_only_while_it_needs_another_version() -> 
 
 
 def test_the_device_answers_if_a_policy_insists_on_another_version() -> None:
-    """Nothing is sent, so the budget for trying requests again does not end."""
-    device = make_device(fallback=lambda observation: ON_EDGE, max_in_flight=1)
+    device = make_device(fallback=lambda observation: ON_EDGE)
     hear(device, {"edge": OTHER})
-    for number in range(5):
-        out = device.handle(submit(number, 1.0 + number, deadline_s=0.5))
-        assert not sent(out, "up")
-    assert device.node.counters["decided_again"] == 10
-    assert not device.node.counters["failed_peer_lost"]
+    out = device.handle(submit(1, 1.0, deadline_s=0.5))
+    assert not sent(out, "up")
+    (outcome,) = sent(device.handle(computed(runs(out)[0].request_id, 1.0, 1.1, [LOGITS])), "down")
+    assert (outcome.status, outcome.first_decision) == ("ok", ON_EDGE)
 
 
 def test_the_device_answers_if_the_edge_has_restarted_with_another_version() -> None:

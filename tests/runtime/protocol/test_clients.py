@@ -219,7 +219,8 @@ def test_an_answer_after_its_deadline_is_late(cuts: tuple[int, int], at_s: float
     assert outcome.status == status
     if status == "deadline":
         assert outcome.prediction is None
-        assert outcome.energy_joules == pytest.approx(2 * 0.2 if cuts == (3, 3) else outcome.energy_joules)
+    if cuts == (3, 3):
+        assert outcome.energy_joules == pytest.approx(2 * outcome.latency_s), "the job runs until it is cancelled"
 
 
 @pytest.mark.parametrize(("at_s", "expected"), [(1.2 - 1e-9, Result), (1.2, Failure)])

@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.messages import Decision, Failure, Result, Span
-from drlctl.runtime.node.device.failover import ANSWERING_S
+from drlctl.runtime.node.device.dispatcher import ANSWERING_S
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import ConnectionChanged, Event
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.node.device.test_hedging import outcome_in
+from tests.runtime.node.device.test_failover import outcome_in
 from tests.runtime.protocol_helpers import (
     IMAGE,
     LOGITS,

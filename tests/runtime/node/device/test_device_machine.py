@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.messages import Ack, Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
+from drlctl.runtime.messages import Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Received, Send, Source
 from drlctl.runtime.protocol.policy import RequestLimits
@@ -208,17 +208,15 @@ def test_an_episode_begins_with_payloads_of_unknown_size() -> None:
 
     def committed_bytes(request_id: int, at_s: float) -> float:
         device.handle(submit(request_id, at_s, coded))
-        return device.observer.observe(device.requests[request_id], None, at_s).links[0].outstanding_bytes
+        return device.requests[request_id].first.estimate.uplink_bytes
 
     first = committed_bytes(1, 1.0)
     device.handle(computed(1, 1.0, 1.1, [features()]))
-    device.handle(received(Ack(request_id=1), at_s=1.2, source="up"))
     device.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
     assert committed_bytes(2, 1.3) != first
     device.handle(computed(2, 1.3, 1.4, [features()]))
     device.handle(start_episode(2, 1.5))
-    probe_bytes = device.node.peers.up.outstanding_bytes if device.node.peers.up is not None else 0
-    assert committed_bytes(3, 1.6) == first + probe_bytes
+    assert committed_bytes(3, 1.6) == first
 
 
 def test_a_repeated_id_has_its_own_decision_budget() -> None:
@@ -384,7 +382,7 @@ def test_the_breakdown_tiles_the_latency(steps: list[float], dwell: float) -> No
 def test_failed_requests_tile_too(ends_at: str) -> None:
     """The parts of a failed request sum to its latency."""
     device = make_device(asks=True, max_in_flight=9)
-    device.decider._budget_s = 9.0
+    device.decider.budget_s = 9.0
     if ends_at == "waiting":
         device.handle(submit(9, 1.0, decision((3, 3)), deadline_s=9.0))
     device.handle(submit(1, 1.0, deadline_s=0.3))
@@ -454,10 +452,10 @@ def test_a_client_decides_its_own_requests_and_no_others() -> None:
     device = make_device(asks=True, fallback=on_device)
     device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0, peer=b"guest"))
     (others,) = sent(device.handle(submit(1, 1.0)), "down")
-    (own,), (unanswered,) = (sent(device.handle(msgspec.structs.replace(submit(one, 1.0), peer=b"guest")), "down") for one in (1, 2))
-    assert isinstance(unanswered, Observation)
+    (own,), held = (sent(device.handle(msgspec.structs.replace(submit(one, 1.0), peer=b"guest")), "down") for one in (1, 2))
+    assert not held, "a client has one open question at a time"
     for observed, peer, num_sent in ((others, b"guest", 0), (own, b"client", 0), (own, b"guest", 1)):
         answer = Decided(request_id=observed.request_id, decision=decision((0, 3)))
         assert len(sent(device.handle(received(answer, at_s=1.001, peer=peer)), "up")) == num_sent
-    device.handle(tick(1.021))
+    device.handle(tick(1.022))
     assert device.node.counters["decision_timeouts"] == 2

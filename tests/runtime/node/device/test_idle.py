@@ -6,10 +6,10 @@ from collections import Counter
 
 import pytest
 
-from drlctl.runtime.messages import DeviceReport, Message, NodeTelemetry, Observation, Ping, Pong
+from drlctl.runtime.messages import DeviceReport, Message, NodeTelemetry, Observation, Ping, Pong, StatusQuery
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import ConnectionChanged
-from tests.runtime.protocol_helpers import decision, make_device, received, runs, sent, submit, tick
+from drlctl.runtime.protocol.events import ConnectionChanged, Tick
+from tests.runtime.protocol_helpers import decision, make_device, pass_time, received, runs, sent, submit, tick
 
 NODES = (NodeTelemetry(tier="edge"), NodeTelemetry(tier="cloud"))
 
@@ -55,7 +55,7 @@ def test_an_idle_device_reports_a_lost_edge_within_a_minute() -> None:
     device = make_device(controller=True)
     run(device, 1.0, 70.0)
     run(device, 70.0, 125.0, edge_answers=False)
-    (report,) = sent(device.handle(tick(125.0)), "controller")
+    (report,) = sent(device.handle(Tick(at_s=125.0, memory_bytes=1)), "controller")
     assert (len(report.nodes), report.is_idle) == (1, True)
 
 
@@ -66,28 +66,22 @@ def test_after_a_pause_the_policy_sees_no_stale_telemetry_and_heartbeats_resume(
     assert len(run(idle, 100.0, 101.0)) >= 10
 
 
-@pytest.mark.parametrize(("deadline_s", "waits_s"), [(1.8, 1.2), (3.0, 2.0), (100.0, 4.0)])
-def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_is_noticed_in_time(
+@pytest.mark.parametrize(("deadline_s", "waits_s"), [(1.0, 0.5), (3.0, 1.5), (100.0, 4.0)])
+def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_costs_no_request(
     idle: DeviceMachine, deadline_s: float, waits_s: float
 ) -> None:
-    """It waits for two thirds of the spare time, and at most 3 s longer than usual.  It may hedge before that."""
-    idle.handle(submit(1, 100.0, deadline_s=deadline_s))
-    run(idle, 100.0, 100.0 + waits_s - 0.1, edge_answers=False)
-    assert len(idle.node.collect_telemetry(100.0)) > 1
-    run(idle, 100.0 + waits_s - 0.1, 100.0 + waits_s + 0.1, edge_answers=False)
-    assert len(idle.node.collect_telemetry(100.0)) == 1
-    assert idle.node.counters["decided_again"] + idle.node.counters["overdue"] == 1
+    """The device hedges after half of the spare time. The edge is lost 3 s later than usual."""
+    assert sent(idle.handle(submit(1, 100.0, deadline_s=deadline_s)), "up")
+    assert not runs(pass_time(idle, 100.0, 100.0 + waits_s - 0.1))
+    assert runs(pass_time(idle, 100.0 + waits_s - 0.1, 100.0 + waits_s + 0.1))
+    assert idle.node.peers.up.is_reachable == (waits_s < 4.0)
 
 
-def test_without_that_time_a_hedge_protects_the_first_request(idle: DeviceMachine) -> None:
-    assert sent(idle.handle(submit(1, 100.0, deadline_s=1.0)), "up")
-    run(idle, 100.0, 100.6, edge_answers=False)
-    assert idle.requests[1].task.state == "computing"
-
-
-def test_without_time_for_a_hedge_the_first_request_stays_on_the_device(idle: DeviceMachine) -> None:
-    assert runs(idle.handle(submit(1, 100.0, deadline_s=0.04)))
-    idle.handle(ConnectionChanged(source="up", change="moving", at_s=100.0))
-    assert not sent(idle.handle(submit(3, 100.0, deadline_s=0.07)), "up"), "only the edge's system has answered"
-    run(idle, 100.0, 100.001)
-    assert sent(idle.handle(submit(2, 100.001, deadline_s=0.1)), "up"), "the edge has answered"
+@pytest.mark.parametrize("has_answered", [False, True])
+def test_without_time_to_wait_a_doubtful_edge_is_hedged_at_once(idle: DeviceMachine, has_answered: bool) -> None:
+    idle.handle(received(StatusQuery(request_id=0), at_s=100.0))
+    idle.handle(ConnectionChanged(source="up", change="moving", at_s=100.0))  # only the edge's system has answered
+    run(idle, 100.0, 100.001, edge_answers=has_answered)
+    out = idle.handle(submit(1, 100.001, deadline_s=0.05))
+    assert sent(out, "up")
+    assert bool(runs(out)) != has_answered

@@ -20,6 +20,7 @@ from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.policy import OwnDecision
 from drlctl.runtime.topology import Topology
 from tests.runtime.protocol_helpers import (
@@ -28,6 +29,7 @@ from tests.runtime.protocol_helpers import (
     computed,
     decision,
     device_of,
+    hear_from_above,
     make_device,
     make_identity,
     received,
@@ -127,7 +129,9 @@ def test_each_model_has_its_policy_which_sees_the_load_of_the_other() -> None:
     first, second = FixedPolicy("a", ON_DEVICE), FixedPolicy("b", replace(ON_DEVICE, model="other"), failure="it is broken")
     release = HeldRelease(None, models.in_use, {"tiny": first, "other": second})
     power = {"compute_power": Topology().compute_power, "radio_power": Topology().radio_power}
-    device = device_of(make_identity("device"), models, None, max_in_flight=9, decision_budget_s=0.02, release=release, **power)
+    up = Connection(period_s=0.1, timeout_s=1.0)
+    device = device_of(make_identity("device"), models, up, max_in_flight=9, decision_budget_s=0.02, release=release, **power)
+    hear_from_above(device, 0.9)
     device.handle(event := submit(1, 1.0))
     device.handle(replace(event, message=replace(event.message, request_id=2, model="other")))
     assert [policy.seen.nodes[0].backlog_s for policy in (first, second)] == pytest.approx([0.0, 0.031])

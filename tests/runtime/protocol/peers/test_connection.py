@@ -42,7 +42,7 @@ def test_a_transfer_is_awaited_however_slow_the_link_is() -> None:
     num_bytes = give(up, 7, 1.0)
     for tenth in range(100):
         up.tick(1.0 + tenth / 10)
-    assert up.outstanding_bytes == num_bytes
+    assert sum(each.num_bytes for each in up.list_transfers()) == num_bytes
     up.on_ack(7, 11.0)
     assert up.estimate.rate_bytes_per_s == pytest.approx(num_bytes / 10)
 
@@ -54,9 +54,9 @@ def test_a_transfer_is_lost_if_a_later_ping_is_answered() -> None:
     num_bytes = give(up, 7, 1.05)
     later = up.tick(1.1)
     answer(up, earlier, 1.12)
-    assert up.outstanding_bytes == num_bytes
+    assert sum(each.num_bytes for each in up.list_transfers()) == num_bytes
     answer(up, later, 1.13)
-    assert up.outstanding_bytes == 0
+    assert sum(each.num_bytes for each in up.list_transfers()) == 0
     assert len(probes(up.tick(1.25))) == 1
 
 
@@ -78,7 +78,7 @@ def test_an_acknowledgement_in_time_measures_the_link() -> None:
     up.tick(1.4)
     up.on_ack(7, 1.5)
     assert up.estimate.rate_bytes_per_s == pytest.approx(num_bytes / 0.5)
-    assert up.outstanding_bytes == 0
+    assert sum(each.num_bytes for each in up.list_transfers()) == 0
 
 
 def test_a_delay_longer_than_the_timeout_is_measured() -> None:
@@ -174,4 +174,4 @@ def test_a_sudden_drop_of_the_rate_is_measured_again_soon(second_s: float, num_p
 def test_a_peer_that_acknowledges_nothing_fills_no_memory() -> None:
     up = connection()
     sizes = [give(up, 2**20 + number, 1.0) for number in range(MAX_TRANSFERS + 5)]
-    assert up.outstanding_bytes == sum(sizes[5:])
+    assert sum(each.num_bytes for each in up.list_transfers()) == sum(sizes[5:])

@@ -12,10 +12,10 @@ from drlctl.runtime.protocol.peers.link_estimate import (
     LinkEstimate,
     Transfer,
     compute_budget_s,
-    compute_overdue_s,
-    estimate_lag_s,
     estimate_sending_s,
+    estimate_until_ack_s,
     estimate_until_sent_s,
+    expect_queue,
     on_ack,
     on_pong,
 )
@@ -32,23 +32,23 @@ def measured() -> LinkEstimate:
 def test_an_acknowledgement_is_late_by_hand() -> None:
     """It is due after the round trip and the sending time, and that of a queued payload one sending time after the one before."""
     link = measured()
-    assert [compute_overdue_s(link, [Transfer(100_000, 1.0)], at_s) for at_s in (1.4, 1.5)] == pytest.approx([0.0, 0.08])
-    assert [compute_overdue_s(link, [Transfer(100_000, 2.0)], at_s) for at_s in (2.2, 2.3)] == pytest.approx([0.0, 0.08])
-    assert compute_overdue_s(link, [], 9.0) == 0.0
+    assert [expect_queue(link, [Transfer(100_000, 1.0)], at_s)[1] for at_s in (1.4, 1.5)] == pytest.approx([0.0, 0.08])
+    assert [expect_queue(link, [Transfer(100_000, 2.0)], at_s)[1] for at_s in (2.2, 2.3)] == pytest.approx([0.0, 0.08])
+    assert expect_queue(link, [], 9.0) == (0.0, 0.0)
 
 
 def test_only_what_has_not_left_counts_as_a_wait() -> None:
     link, transfers = measured(), [Transfer(50_000, 1.3), Transfer(50_000, 1.35)]
     assert [estimate_until_sent_s(link, transfers, at_s) for at_s in (1.35, 1.45, 1.51)] == pytest.approx([0.15, 0.05, 0.0])
-    assert compute_budget_s(link, transfers, 25_000, 2.0, 1.45) == pytest.approx(0.55 - 0.05 - 0.05 - 0.02)
+    assert estimate_until_ack_s(link, transfers, 25_000, 1.45) == pytest.approx(0.05 + 0.05 + 0.02)
 
 
-def test_late_acknowledgements_count_for_a_while_and_take_at_most_half_of_the_time() -> None:
+def test_late_acknowledgements_count_for_a_while_and_take_at_most_a_fifth_of_the_time() -> None:
     link = measured()
     on_ack(link, Transfer(100_000, 2.0, due_at_s=2.22), 2.3)
-    assert estimate_lag_s(link, 1.0, 2.3) == pytest.approx(0.08 / 8 + 2 * 0.08 / 4)
-    assert estimate_lag_s(link, 0.02, 2.3) == 0.01
-    assert estimate_lag_s(link, 1.0, 2.4 + CURRENT_S) == 0.0
+    assert compute_budget_s(link, 1.0, 2.3) == pytest.approx(1 - 0.08 / 8)
+    assert compute_budget_s(link, 0.02, 2.3) == pytest.approx(0.016)
+    assert compute_budget_s(link, 1.0, 2.4 + CURRENT_S) == 1.0
 
 
 @given(rate=st.floats(1e4, 1e7), delay_s=st.floats(0.0, 0.05), sizes=st.lists(st.integers(2000, 60000), min_size=1, max_size=8))

@@ -130,10 +130,10 @@ def test_batches_make_nobody_late(arrivals: list[Arrival], batching: BatchingCon
             assert fate.ended_at_s <= fate.arrival.at_s + fate.arrival.left_s - fate.arrival.remainder_s + 1e-9
 
 
-@given(ARRIVALS)
-def test_admitted_jobs_of_one_tenant_are_in_time(arrivals: list[Arrival]) -> None:
-    """With one tenant, admission control refuses exactly the jobs that would wait too long, and starts all others."""
-    alone = [Arrival(at_s=item.at_s, seconds=item.seconds, left_s=item.left_s, remainder_s=item.remainder_s) for item in arrivals]
+@given(ARRIVALS, SECONDS)
+def test_admitted_jobs_of_one_tenant_are_in_time(arrivals: list[Arrival], left_s: float) -> None:
+    """With equal deadlines, no job overtakes. So admission control refuses exactly the jobs that would wait too long."""
+    alone = [Arrival(at_s=item.at_s, seconds=item.seconds, left_s=left_s, remainder_s=item.remainder_s) for item in arrivals]
     fates = simulate(TenantQueue(100), alone)
     free_at_s = 0.0
     for fate in fates:

@@ -1,4 +1,4 @@
-"""Tests of what a device knows beyond heartbeats: trends, queues in acknowledgements, late acknowledgements and the load of others."""
+"""Tests of what a device knows beyond heartbeats: trends, queues in receipts, late acknowledgements and the load of others."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.messages import NodeTelemetry, Pong, Trends
+from drlctl.runtime.messages import NodeTelemetry, Pong, Receipt, Trends
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.reports.trends import advance_trends
@@ -49,12 +49,12 @@ def test_an_absurd_report_is_forgotten() -> None:
 
 
 def test_the_latest_report_of_a_queue_counts() -> None:
-    """An acknowledgement replaces the edge's queue and not the cloud's, until the next heartbeat."""
+    """A receipt replaces the edge's queue and not the cloud's, until the next heartbeat."""
     up = Connection(period_s=1.0, timeout_s=10.0)
     pong = Pong(sequence=1, nodes=(NodeTelemetry(tier="edge", backlog_s=0.5), NodeTelemetry(tier="cloud", backlog_s=0.1)))
     up.note_message(1.0)
     up.on_pong(pong, 1.0)
-    up.on_ack(7, 1.5, (0.2, 3))
+    up.on_receipt(Receipt(at_s=70.0, backlog_s=0.2, num_waiting=3, pace=0.0), 100, 1.5)
     up.on_ack(8, 1.6)
     assert [(node.backlog_s, node.num_waiting, node.age_s) for node in up.get_telemetry(1.75)] == [(0.2, 3, 0.25), (0.1, 0, 0.75)]
     up.on_pong(pong, 2.0)

@@ -27,7 +27,7 @@ def test_refused_requests_are_reported_in_messages_that_a_controller_accepts() -
     for number in range(71):
         device.handle(submit(number, 1.0, decision((3, 3)), deadline_s=1e300))
     reports: list[DeviceReport] = sent(device.handle(tick(1.0)), "controller")
-    device.decider.outbox.on_answer()
+    device.handle(received(Rollout(), at_s=1.0, source="controller"))
     reports += sent(device.handle(tick(2.0)), "controller")
     assert [len(report.ended) for report in reports] == [32, 32, 6]
 

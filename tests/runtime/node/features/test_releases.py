@@ -21,8 +21,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.node.features.releases import HANDOVER_S
-from drlctl.runtime.node.machine import LINGER_S
+from drlctl.runtime.node.features.releases import HANDOVER_S, LINGER_S, Releases
 from drlctl.runtime.protocol.events import (
     CancelLoad,
     ConnectionChanged,
@@ -174,7 +173,7 @@ def test_a_release_that_cannot_be_loaded_changes_nothing_and_is_tried_ever_more_
             device.handle(ReleaseLoaded(ref=SECOND, error="no space", at_s=at_s))
     assert tried_at_s == [3, 7, 15, 31, 63, 123, 183]
     policy = device.status(0, 200.0).policy
-    assert (policy.digests["tiny"], device.node.releases.view.error) == ("a" * 64, "no space")
+    assert (policy.digests["tiny"], device.node.get_feature(Releases).view.error) == ("a" * 64, "no space")
     assert of_kind(LoadRelease, second(device, 300.0))
     device.handle(loaded(SECOND, NEW, FixedPolicy("b"), 300.0))
     assert device.status(0, 300.0).release.error == ""
@@ -185,4 +184,4 @@ def test_a_download_that_nobody_wants_any_more_makes_way() -> None:
     tell(edge, Rollout(present=FIRST, candidate=THIRD))
     assert of_kind(CancelLoad, tell(edge, Rollout(present=SECOND)))
     out = edge.handle(ReleaseLoaded(ref=THIRD, error="stopped", at_s=1.0))
-    assert (of_kind(LoadRelease, out), edge.node.releases.view.error) == ([LoadRelease(ref=SECOND)], "")
+    assert (of_kind(LoadRelease, out), edge.node.get_feature(Releases).view.error) == ([LoadRelease(ref=SECOND)], "")

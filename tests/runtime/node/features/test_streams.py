@@ -7,11 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.node.features.frame_filter import ExitAnswer, StreamName, Streams
+from drlctl.runtime.node.features.frame_filter import StreamName, Streams
+from drlctl.runtime.protocol.request import Response
 from drlctl.runtime.transport.codecs.payload import pack
 
 CONFIG = FilterConfig(threshold=4.0, max_age_s=10.0)
-ANSWER = ExitAnswer(prediction=1, confidence=0.5, exit=0)
+ANSWER = Response(pack([]), exit=0)
 FRAME = np.zeros((2, 2), dtype=np.float32)
 
 

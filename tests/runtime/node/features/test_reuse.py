@@ -12,7 +12,6 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import (
-    Ack,
     Decided,
     Decision,
     Failure,
@@ -28,13 +27,13 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.features.cache import RequestCache
 from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.protocol.events import Inspect, Inspected, Instruction, Run
 from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
-from tests.runtime.protocol_helpers import LOGITS, decision, features, received, runs, sent, tick, tiny_manifest
+from tests.runtime.protocol_helpers import LOGITS, decision, features, make_identity, received, runs, sent, server_of, tick, tiny_manifest
 from tests.runtime.reuse_helpers import (
     LOOK_S,
     ask,
@@ -69,24 +68,11 @@ def test_each_model_s_inputs_are_sketched_as_its_own() -> None:
     wide = TensorSpec(shape=(1, 1, 4, 4), dtype="uint8")
     cuts = ((wide,), *tiny.variants["fp32"].cuts[1:])
     other = msgspec.structs.replace(tiny, model="other", variants={"fp32": msgspec.structs.replace(tiny.variants["fp32"], cuts=cuts)})
-    memory = RequestCache(CacheConfig(max_distance=8), HostedModels([tiny, other]))
-    for manifest in (tiny, other):
+    edge = server_of(make_identity("edge"), HostedModels([tiny, other]), None, Downstream(), cache=CacheConfig(max_distance=8))
+    for number, manifest in enumerate((tiny, other)):
         values = np.arange(np.prod(manifest.input.shape), dtype=np.uint8).reshape(manifest.input.shape)
-        asked = Task(
-            request_id=1,
-            sender=b"",
-            arrived_at_s=0.0,
-            expires_at_s=1.0,
-            hosted=HostedModels([manifest]).find(manifest.model),
-            payload=pack([values]),
-        )
-        given = Task(request_id=1, hosted=asked.hosted, sender=b"", arrived_at_s=0.0, expires_at_s=1.0, payload=pack([values]))
-        given.decision = msgspec.structs.replace(EDGE_ALL, model=manifest.model)
-        inspections = [memory.inspect(task, 0, 1.0) for task in (asked, given)]
-        first, second = (inspect_input(look).fingerprint for look in inspections)
-        assert first == second
-        assert first is not None
-        assert first.sketch is not None
+        (inspection,) = edge.handle(work_of(number, 1.0, msgspec.structs.replace(EDGE_ALL, model=manifest.model), 0, values))
+        assert inspect_input(inspection).fingerprint.sketch is not None
 
 
 def a_run(request_id: int) -> Run:
@@ -133,7 +119,7 @@ def test_the_same_work_again_is_answered_by_the_edge_at_once(given_: Decision, s
     compute_on_edge(edge, 1, 1.0, given_, stage, tensor)
     out = settle(edge, work_of(2, 2.0, given_, stage, tensor))
     result = result_of(out)
-    assert [type(message) for message in sent(out, "down")] == [Ack, Result]
+    assert [type(message) for message in sent(out, "down")] == [Result]
     assert (result.reused, result.reused_at, result.exit) == ("cache-exact", "edge", 1)
     assert runs(out) == sent(out, "up") == []
     (span,) = result.spans
