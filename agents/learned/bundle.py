@@ -51,7 +51,7 @@ _OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20
 MAX_WEIGHTS_BYTES = 32 << 20
 """Weights of this size and the manifest fit into one message together."""
-OLDER_FEATURES = re.compile(r"[123](\+loading)?(\+job)?|[0-9a-f]{16}")
+OLDER_FEATURES = re.compile(r"[1-4](\+loading)?(\+job)?|[0-9a-f]{16}")
 """The names of earlier versions of the features."""
 
 log = logging.getLogger(__name__)
