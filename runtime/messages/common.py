@@ -126,5 +126,5 @@ class TensorSpec(msgspec.Struct, frozen=True, kw_only=True):
     dtype: DType
 
     def __post_init__(self) -> None:
-        if len(self.shape) > 8 or any(n < 0 for n in self.shape):
+        if len(self.shape) > 8 or min(self.shape, default=0) < 0:
             raise InvalidTensor(f"expected a shape of at most 8 dimensions, none of them negative, got {self.shape}")

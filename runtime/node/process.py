@@ -152,7 +152,8 @@ class NodeLoop:
         self._next_chores_s = self._next_save_s = 0.0
         self._speeds_at_s = -math.inf
         self._has_worked = False
-        """Whether a job has ended since the speeds were read at `_speeds_at_s`."""
+        """Whether a job has begun or ended since the speeds were read at `_speeds_at_s`."""
+        self._engines_at_s = -math.inf
         self._timer: asyncio.Handle | None = None
         self._front_peer = secrets.token_bytes(16)
         """The frontend's id among the peers. Peers on a socket may choose their own ids, but cannot guess this one."""
@@ -259,13 +260,18 @@ class NodeLoop:
             condition = Condition()
         else:
             condition = self._configurator.condition
-        unknown = [
-            f"--backend names {name}, which is no model of the site" for name in self._config.backend.urls.keys() - {"", *self._in_use}
-        ]
-        fallbacks = [f"for {name}, {text}" for name, engine in self._in_use.items() if (text := engine.fallback)]
-        if reasons := fallbacks + unknown:
-            condition.faults["provider"] = f"has fallen back: {'; '.join(reasons)}; see its log"
+        if self._fallbacks:
+            condition.faults["provider"] = f"has fallen back: {'; '.join(self._fallbacks)}; see its log"
         return condition
+
+    def _read_engines(self) -> None:
+        """Read the engines' providers, fallbacks and useful number of workers. Like the speeds, they rarely change without a job."""
+        self._engines_at_s = self._speeds_at_s
+        self._providers = self.list_providers()
+        self._num_workers = self._count_workers()
+        self._fallbacks = [f"for {name}, {text}" for name, engine in self._in_use.items() if (text := engine.fallback)]
+        unknown = self._config.backend.urls.keys() - {"", *self._in_use}
+        self._fallbacks += [f"--backend names {name}, which is no model of the site" for name in unknown]
 
     def _follow_membership(self, at_s: float) -> None:
         """Follow changes of the site's addresses: those of the edges in the keyring, of the controller, and of an edge's cloud."""
@@ -293,6 +299,7 @@ class NodeLoop:
 
     def run(self, front: Frontend | None = None) -> None:
         """Process events, and the requests of `front`, until `stop` is called."""
+        self._read_engines()
         self.machine.node.update_condition(self._read_condition(), time.perf_counter())
         while self._parent is not None and self._parent in self._sockets.poller.wait(0.0):
             self._read(self._parent)
@@ -353,7 +360,6 @@ class NodeLoop:
             for endpoint in readable:
                 self._read(endpoint)
             if self._quick:
-                self._has_worked = True
                 self._handle(self._worker.perform(self._quick.popleft()))
             at_s = time.perf_counter()
             due_s = min(self.machine.next_tick_at_s, self._next_chores_s + CHORES_SLACK_S)
@@ -436,6 +442,8 @@ class NodeLoop:
             self._handle(events.Tick(at_s=at_s, speeds=speeds))
             return
         self._next_chores_s = at_s + CHORES_PERIOD_S
+        if self._engines_at_s < self._speeds_at_s:
+            self._read_engines()
         condition = self._read_condition()  # first, so that it confirms no membership that is yet to be followed
         self._follow_membership(at_s)
         self._releases.tick(at_s)
@@ -445,11 +453,11 @@ class NodeLoop:
             events.Tick(
                 at_s=at_s,
                 memory_bytes=read_peak_memory_bytes(),
-                providers=self.list_providers(),
+                providers=self._providers,
                 speeds=speeds,
                 traffic_bytes=self._sockets.count_traffic(),
                 condition=condition,
-                num_workers=self._count_workers(),
+                num_workers=self._num_workers,
             )
         )
         if self._health is not None:
@@ -481,6 +489,7 @@ class NodeLoop:
 
     def _perform(self, instruction: Instruction) -> None:
         assert not isinstance(instruction, events.Send), "`_handle` sends"
+        self._has_worked = True
         match instruction:
             case events.RestartLinks(client=client):
                 self._links.restart(instruction)

@@ -26,6 +26,8 @@ DRAIN_MESSAGES = 64
 """Most messages that are read from a closed connection before its end is reported."""
 REPLACE_AFTER_S = 10.0
 """A connection is replaced when its peer has been lost for this long."""
+CONTROLLER_LOOK_S = 1.5
+"""Shortest time between two checks of the connection to the controller, for which no request waits."""
 
 
 class _Outgoing(NamedTuple):
@@ -48,6 +50,7 @@ class NodeSockets:
         self._by_endpoint: dict[Endpoint, _Outgoing] = {}
         """The outgoing connections by their endpoints: each dealer socket, and its monitor."""
         self._addresses: set[str] = set()
+        self._controller_look_at_s = 0.0
 
     def count_traffic(self) -> int:
         """Total bytes of traffic so far with the addresses to which the node has connected."""
@@ -134,10 +137,13 @@ class NodeSockets:
 
     def report_moving(self, at_s: float) -> list[ConnectionChanged]:
         """An event for each connection on which an incomplete message makes progress. It also replaces connections that stay silent."""
+        with_controller = at_s >= self._controller_look_at_s
+        if with_controller:
+            self._controller_look_at_s = at_s + CONTROLLER_LOOK_S
         return [
             ConnectionChanged(source=source, peer=address, change="moving", at_s=at_s)
             for (source, address), dealer in self._dealers.items()
-            if dealer.look(self._replace_after_s, at_s)
+            if (source == "up" or with_controller) and dealer.look(self._replace_after_s, at_s)
         ]
 
     def _make_event(self, source: Source, peer: bytes, frames: list[Frame]) -> Received | Rejected | NotUnderstood:

@@ -94,7 +94,7 @@ Change = Literal["opened", "closed", "stopped", "other"]
 
 _NOW, _NOW_AND_MORE = int(zmq.NOBLOCK), int(zmq.NOBLOCK | zmq.SNDMORE)
 """As integers, because pyzmq's multipart functions combine enumeration members for every frame, which takes longer than sending it."""
-_send_part = zmq.backend.Socket.send
+_send_part: Callable[..., object] = zmq.backend.Socket.send
 """The compiled method, without the Python wrapper that only draft socket types need."""
 
 

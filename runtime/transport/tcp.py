@@ -14,7 +14,8 @@ import socket
 import struct
 import sys
 from collections.abc import Iterator
-from typing import NamedTuple
+
+import msgspec
 
 HEARTBEAT_BYTES = 128
 """Most bytes of libzmq's heartbeats between two looks at a connection. libzmq sends them even if the process hangs."""
@@ -36,7 +37,7 @@ _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
 """Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
 
 
-class Traffic(NamedTuple):
+class Traffic(msgspec.Struct, frozen=True):
     """The kernel's counters for a connection. They are zero if it is not TCP, or if the system lacks a counter."""
 
     after_gap_sent: int = 0
