@@ -31,8 +31,7 @@ class EventSim:
     `expected_error`: a wrong answer counts by its probability.  `varied_share`: the share of episodes with other links and loads than
     the scenario's.  Arguments, methods and errors are those of VectorSim, the compiled simulator, with these differences:
 
-    Every episode has its own seed, so `pool_size` has no effect.  Requests come in the order in which the devices need decisions, which can
-    differ from that of their arrival.  `pending_cost` is the sum of the predictions.
+    Every episode has its own seed, so `pool_size` has no effect.  `pending_cost` is the sum of the predictions.
     """
 
     def __init__(
@@ -57,7 +56,7 @@ class EventSim:
         self._constants = SimulationConstants(scenario, profile, split)
         setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._answers = setup.answers
-        self._backups = {decision: len(self.decisions) + index for index, decision in enumerate(setup.backups)}
+        self._indices = {decision: index for index, decision in enumerate(setup.decisions)}
         self._predictor = Predictor(self.cost_model)
         self._envs = np.arange(num_envs)
         self._price: OwnPrice = own_price or partial(price_terms, scenario.objective)
@@ -88,7 +87,8 @@ class EventSim:
             if request.needs_decision:
                 request_id = request.observation.request_id
                 self._actions[env][request_id] = action
-                self._pending[env][request_id] = predicted[env]
+                waited_s = self.cost_model.deadline_s - request.observation.deadline_s
+                self._pending[env][request_id] = predicted[env] + self.cost_model.objective.latency_per_s * waited_s
                 decision = self.decisions[action]
                 tau = taus[env]
                 self._episodes[env].decide(request_id, decision if tau is None else msgspec.structs.replace(decision, tau=tau))
@@ -135,11 +135,13 @@ class EventSim:
 
     @property
     def pending_cost(self) -> np.ndarray:
-        """[N] cost of the unfinished requests as predicted at their decisions.
+        """[N] cost of the unfinished requests as predicted at their decisions, and of the latency so far of the undecided ones.
 
         Minus this is a potential for reward shaping, because it is 0 before and after an episode.
         """
-        return np.array([sum(pending.values()) for pending in self._pending], dtype=np.float64)
+        per_s = self.cost_model.objective.latency_per_s
+        pairs = zip(self._pending, self._episodes, strict=True)
+        return np.array([sum(pending.values()) + per_s * episode.sum_waited_s() for pending, episode in pairs], dtype=np.float64)
 
     # ------------------------------------------------------------ episodes
 
@@ -180,7 +182,7 @@ class EventSim:
         """[n] 1 if the answer is wrong, or its expected error; 0 without an answer.
 
         Reused answers have no expected error, because the decision that computed them is unknown.
-        Nor has a fallback that is not among the backups, such as the unsure answer of a late cascade.
+        Nor has a fallback that is not among `Setup.decisions`, such as the unsure answer of a late cascade.
         """
         wrong = np.array([float(one.correct is False and one.status == "ok") for _, one in found])
         computed = [n for n, (_, one) in enumerate(found) if one.status == "ok" and one.reused == "no" and self._is_listed(one)]
@@ -191,10 +193,10 @@ class EventSim:
         return wrong
 
     def _is_listed(self, outcome: Outcome) -> bool:
-        return outcome.decided_by != "fallback" or outcome.decision in self._backups
+        return outcome.decided_by != "fallback" or outcome.decision in self._indices
 
     def _find_action(self, env: int, outcome: Outcome) -> int:
-        """Index of the decision that produced the answer.  The device's backup decisions are numbered after the actions."""
+        """Index of the decision that produced the answer.  Those of failovers are numbered after the actions."""
         if outcome.decided_by == "fallback" and outcome.decision is not None:
-            return self._backups[outcome.decision]
+            return self._indices[outcome.decision]
         return self._actions[env][outcome.request_id]

@@ -22,8 +22,8 @@ from drlctl.envs.workload import draw_requests
 from drlctl.policy.generalist import restrict_to_profile
 from drlctl.runtime.artifacts.manifest import PictureInput
 from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier
+from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.protocol.reports.feedback import summarise_outcome
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology, trace_uplink
@@ -148,6 +148,14 @@ def test_a_kept_world_can_be_moved_and_both_simulators_have_its_outage_and_no_cl
     env.reset(seed=0)
     views = [env.step(0)[4]["observation"].nodes for _ in range(70)]
     assert {(edge.reachable, cloud.reachable) for _, edge, cloud in views} == {(True, False), (False, False)}
+
+
+@pytest.mark.slow
+def test_the_simulated_machines_take_as_long_as_the_recorded_inputs_need(tmp_path: Path) -> None:
+    typical = requests_at(STEADY_S)
+    large = [replace(one, observation=replace(one.observation, input_scale=3.0)) for one in typical]
+    typical_s, large_s = (measure(tmp_path, requests).profile.machines["device"].full_model_s for requests in (typical, large))
+    assert large_s == pytest.approx(3 * typical_s)
 
 
 @pytest.mark.slow
