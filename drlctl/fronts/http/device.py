@@ -6,6 +6,7 @@ from drlctl.client.submitter import DEADLINE_S, ServedModel
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import UnknownModel, describe_unknown_name
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.process import NodeLoop
 
 
@@ -16,7 +17,7 @@ class LocalDevice:
         assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
         self.submit = node.submit
         self._node = node.machine.node
-        self._policies = node.machine.decider.policies
+        self._assigner = node.machine.assigner
         self._is_emulated = self._node.identity.slowdown > 1 or self._node.identity.has_emulated_link
 
     @property
@@ -26,7 +27,7 @@ class LocalDevice:
 
     def find_model(self, name: str, version: str) -> ServedModel:
         """A model in this version; if that is empty, in the one that the next request should use. Raises UnknownModel."""
-        hosted = self._policies.find_next_model(name) or self._node.models.in_use.get(name)
+        hosted = self._assigner.find_next_model(name) or self._node.models.in_use.get(name)
         if hosted is None:
             raise UnknownModel(describe_unknown_name("model", name[:100], self.model_names))
         manifest = hosted.manifest
@@ -45,4 +46,6 @@ class LocalDevice:
         return [self.find_model(name, version) for version in self._find_held(name)]
 
     def _find_held(self, name: str) -> dict[str, Manifest]:
-        return {hosted.version: hosted.manifest for release in self._node.releases.held if (hosted := release.models.get(name))}
+        return {
+            hosted.version: hosted.manifest for release in self._node.get_feature(Releases).held if (hosted := release.models.get(name))
+        }

@@ -98,9 +98,8 @@ def test_a_closed_client_cancels_its_requests(mute: MuteDevice) -> None:
     assert isinstance(waiting.exception(), PeerLost)
 
 
-def test_the_slo_has_a_timeout_and_a_callers_deadline_is_hard(mute: MuteDevice, monkeypatch: pytest.MonkeyPatch) -> None:
-    limits = RequestLimits(deadline_s=1.0, timeout_s=5.0)
-    monkeypatch.setattr(type(mute.node.machine.node), "limits", property(lambda _: limits), raising=False)
+def test_the_slo_has_a_timeout_and_a_callers_deadline_is_hard(mute: MuteDevice) -> None:
+    mute.node.machine.node.limits = RequestLimits(deadline_s=1.0, timeout_s=5.0)
     with post(mute.place, NUMBERS), post(mute.place, f"{NUMBERS}?deadline_s=3"):
         submits = [mute.hear(), mute.hear()]
     assert {(submit.deadline_s, submit.grace_s) for submit in submits} == {(1.0, 4.0), (3.0, 0.0)}
