@@ -206,6 +206,8 @@ class Pipeline:
             return
         send = peer.send(attempt, attempt.plan.decision.cuts[self._tier], payload, round_trip_s, at_s)
         self._out.append(send)
+        if self._tier != DEVICE:  # a server makes no further attempt
+            request.payload = NO_PAYLOAD
         if self.on_send is not None:
             self.on_send(attempt, send)
 
