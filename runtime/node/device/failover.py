@@ -76,6 +76,8 @@ class Failover:
         is_broken = any(each.status not in REFUSALS for each in failures)
         if request.submit.decision is not None or first.plan.top == DEVICE or has_bad_input or not (self._hedges or is_broken):
             return []
+        if any(each.plan.top == DEVICE and isinstance(each.end, Failed) and each.end.status not in REFUSALS for each in tried):
+            return []  # the input is probably to blame, and must not open the circuit breaker of yet another server
         options = []
         if all(each.plan.top > DEVICE and each.state not in ("queued", "computing") for each in tried):
             options.append(self._make_backup(request, at_s))
