@@ -131,15 +131,24 @@ class Dispatcher:
         request.options = []
         request.hedge_at_s = math.inf
         if attempt.plan.top > DEVICE and peer is not None:
-            traffic = self._ledger.balance.traffic
-            if traffic.limit and is_used_up(traffic):
+            if (reason := self._explain_ban(request, attempt)) is not None:
                 request.attempts.append(attempt)
-                self._pipeline.end(attempt, Failed("overload", "the device has used up goals.traffic_bytes for now"), at_s)
+                self._pipeline.end(attempt, Failed("overload", reason), at_s)
                 return
             self.timers[request] = request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
             if not request.is_late:
                 self._offloaded_at_s = at_s
         self._pipeline.start(attempt, peer, at_s)
+
+    def _explain_ban(self, request: DeviceRequest, attempt: Attempt) -> str | None:
+        """Why an attempt may not leave the device; else None. The limits may have changed since its decision."""
+        traffic = self._ledger.balance.traffic
+        if traffic.limit and is_used_up(traffic):
+            return "the device has used up goals.traffic_bytes for now"
+        limit = self._node.limits.max_similarity
+        if limit < request.max_similarity and request.hosted.manifest.get_similarity(attempt.plan.decision) > limit:
+            return "the device's max_similarity was lowered while the request waited"
+        return None
 
     def _choose_hedge_at_s(self, request: DeviceRequest, attempt: Attempt, peer: Peer, at_s: float) -> float:
         if attempt.plan.has_own_answer:
