@@ -68,10 +68,15 @@ class Pipeline:
             limit = "the share of their tenant"
         return f"{self._identity.tier}: {used.num_requests} unfinished requests hold {used.num_bytes / 1e6:.3g} MB, which is {limit}"
 
-    def find_late(self, tenant: str) -> Request | None:
-        """The newest late request that counts towards a tenant's limits. It gives its room to a request that can be on time."""
-        used = self.usage.get_usage(tenant)
-        return next((each for each in reversed(self.requests.values()) if each.is_late and self.usage.get_usage(each.tenant) is used), None)
+    def find_late(self, new: Request) -> Request | None:
+        """The newest late request that counts towards the limits of a new one's tenant, and gives it its room."""
+        used = self.usage.get_usage(new.tenant)
+        if used.num_requests == 1 and new.due_at_s < new.expires_at_s:  # the new one may be late too, and then none would ever finish
+            return None
+        for each in reversed(self.requests.values()):
+            if (each.is_late or each.due_at_s <= new.arrived_at_s) and self.usage.get_usage(each.tenant) is used:
+                return each
+        return None
 
     def accept(self, request: Request) -> bool:
         """Take a request, which from now on ends by its timeout. Returns whether it must wait for an Inspected event."""

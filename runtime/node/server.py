@@ -100,7 +100,7 @@ class ServerMachine:
             return
         while (no_room := node.pipeline.explain_no_room(work.tenant, request.input_bytes)) is not None:
             node.counters["refused_memory"] += 1
-            if work.is_late or (late := node.pipeline.find_late(work.tenant)) is None:
+            if work.is_late or (late := node.pipeline.find_late(request)) is None:
                 self._send_failure(request_id, event.peer, work, Failed("overload", no_room), at_s)
                 return
             self._reply(late, Failed("overload", no_room), at_s)

@@ -220,7 +220,7 @@ class DeviceMachine:
         while refusal is None and (limit := self.intake.find_limit(request)) is not None:
             counter, text = limit
             self.node.counters[counter] += 1
-            if (late := self.node.pipeline.find_late(request.tenant)) is not None:
+            if (late := self.node.pipeline.find_late(request)) is not None:
                 self._end(self.requests[late.request_id], Failed("overload", text), event.at_s)
             else:
                 refusal = Failed("overload", text)
