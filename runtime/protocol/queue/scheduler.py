@@ -27,6 +27,12 @@ from drlctl.runtime.protocol.identity import DEVICE, Identity, Plan
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.protocol.request import Attempt, Request
 
+PREEMPTED_FACTOR = 2.0
+"""A job that overruns and is preempted counts as this many times as long.
+
+Otherwise the pace would never show that jobs take longer than the SLO, and each job would preempt the one before it.
+"""
+
 
 @dataclass(slots=True)
 class _RunningJob:
@@ -176,7 +182,8 @@ class Scheduler:
         # A job that was cut short shows only that the node is at least this slow.
         if job.expected_s and (not job.is_stopping or took_s > self.pace.last * job.expected_s):
             self._last_expected_s = job.expected_s
-            self.pace.add(took_s, job.expected_s, at_s)
+            is_preempted = job.is_stopping and job.attempts and rows[0].error
+            self.pace.add(took_s * (PREEMPTED_FACTOR if is_preempted else 1.0), job.expected_s, at_s)
         for row in rows:
             if job.is_stopping and row.error and (attempt := job.attempts.pop(row.request_id, None)) is not None:
                 attempt.state = "queued"
