@@ -191,7 +191,8 @@ class Scheduler:
                 attempt.request.is_late = True
                 attempt.request.due_at_s = attempt.request.expires_at_s
                 self.queued[row.request_id] = attempt
-                self.queue.late.appendleft((self._make_run(attempt), self.estimate_s(attempt.request, attempt.plan)))
+                tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
+                self.queue.late.appendleft((self._make_run(attempt), self.estimate_s(attempt.request, attempt.plan), tenant))
         return job.attempts
 
     def cancel(self, attempt: Attempt, at_s: float) -> None:

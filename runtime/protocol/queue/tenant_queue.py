@@ -60,8 +60,8 @@ class TenantQueue:
         self.num_workers = num_workers
         self.running: dict[int, tuple[float, float]] = {}
         """Worker -> start and expected duration of its batch."""
-        self.late: deque[tuple[Run, float]] = deque()
-        """The waiting jobs of late requests, with their expected durations. No load figure includes them."""
+        self.late: deque[tuple[Run, float, str]] = deque()
+        """The waiting jobs of late requests, with their expected durations and tenants. No load figure includes them."""
         self._hold_until_s = math.inf
 
     def offer(
@@ -83,14 +83,14 @@ class TenantQueue:
         batch.
         """
         tenant = tenant or self._first
-        refusal = self._check_room(tenant, len(self.late) if is_late else 0)
+        refusal = self._check_room(tenant, [each[2] for each in self.late] if is_late else [])
         if refusal is None:
             refusal = self._check_quota_and_time(tenant, expected_s, expires_at_s, remainder_s, at_s)
         if refusal is not None:
             return refusal
         self._quotas[tenant].take(expected_s, at_s)
         if is_late:
-            self.late.append((job, expected_s))
+            self.late.append((job, expected_s, tenant))
             return None
         if len(self.running) < self.num_workers and not self._fair.num_waiting:
             self._fair.rest()  # the queue was idle, so no tenant is held back for its earlier use
@@ -129,7 +129,7 @@ class TenantQueue:
         late = self._drop_late(at_s)
         lead = self._fair.choose_tenant()
         if lead is None and self.late:
-            job, expected_s = self.late.popleft()
+            job, expected_s, _ = self.late.popleft()
             self.running[self.idle_worker] = (at_s, expected_s)
             return [job], late
         if lead is None:
@@ -203,13 +203,13 @@ class TenantQueue:
 
     # ------------------------------------------------------------ details
 
-    def _check_room(self, tenant: str, num_late: int) -> Refusal | None:
+    def _check_room(self, tenant: str, late_tenants: list[str]) -> Refusal | None:
         if tenant not in self._tenants:
             return Refusal(reason="unknown_tenant", message=f"tenant {tenant!r} does not exist; this node has {sorted(self._tenants)}")
         lane = self._fair.lanes[tenant]
-        if self._fair.num_waiting + num_late >= self._max_waiting:
+        if self._fair.num_waiting + len(late_tenants) >= self._max_waiting:
             return Refusal(reason="queue_full", message=f"the queue is full with {self._max_waiting} jobs")
-        if len(lane.jobs) >= lane.max_waiting:
+        if len(lane.jobs) + late_tenants.count(tenant) >= lane.max_waiting:
             return Refusal(reason="tenant_full", message=f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
         return None
 
