@@ -34,7 +34,7 @@ from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS
 from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.protocol.reports.recent_faults import RecentFaults
-from drlctl.runtime.protocol.reports.state_notes import StateNotes, make_fault_note
+from drlctl.runtime.protocol.reports.state_notes import StateNotes
 from drlctl.runtime.protocol.request import Failed
 
 Feature = TypeVar("Feature")
@@ -356,8 +356,7 @@ class NodeMachine:
 
     def on_fault(self, event: Event, exc: Exception) -> None:
         """Report a programming error that an event revealed. Its sender gets a failure, or is cut off if no answer is possible."""
-        self.counters["faults"] += 1
-        self.out.append(make_fault_note(event, exc))
+        self.pipeline.note_fault(event, exc)
         self.notify(Faulted(event))
         if isinstance(event, Received) and event.source == "down":
             answer = _make_fault_answer(event.message)

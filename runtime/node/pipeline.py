@@ -25,6 +25,7 @@ from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, Identity, desc
 from drlctl.runtime.protocol.peers import link_estimate
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
+from drlctl.runtime.protocol.reports.state_notes import make_fault_note
 from drlctl.runtime.protocol.request import Attempt, Failed, Request, Response
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
@@ -141,8 +142,16 @@ class Pipeline:
             if attempt.state != "ended":
                 self.cancel(attempt, at_s)
         for hook in self.hooks.ending:
-            hook.on_end(request, computed, at_s)
+            try:
+                hook.on_end(request, computed, at_s)
+            except Exception as exc:  # noqa: BLE001  # the request still gets its reply
+                self.note_fault(hook, exc)
         request.payload = NO_PAYLOAD  # a request and its attempts refer to each other, so only the garbage collector frees them
+
+    def note_fault(self, cause: object, exc: Exception) -> None:
+        """Count and log a programming error."""
+        self._counters["faults"] += 1
+        self._out.append(make_fault_note(cause, exc))
 
     # ------------------------------------------------------------ this node's stages
 

@@ -36,7 +36,6 @@ from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Event, 
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.policy import Fallback
-from drlctl.runtime.protocol.reports.state_notes import make_fault_note
 from drlctl.runtime.protocol.request import Failed, Response
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
@@ -144,8 +143,7 @@ class DeviceMachine:
         except StopIteration as stop:
             self._end(request, stop.value, at_s)
         except Exception as exc:  # noqa: BLE001  # a bug ends only this request
-            self.node.counters["faults"] += 1
-            self.node.out.append(make_fault_note(request.submit, exc))
+            self.node.pipeline.note_fault(request.submit, exc)
             self._end(request, Failed("internal", "the request caused an error in the device"), at_s)
 
     def _end(self, request: DeviceRequest, end: Response | Failed | None, at_s: float) -> None:
@@ -163,8 +161,14 @@ class DeviceMachine:
         self.node.out.append(Send(target="down", peer=request.sender, message=outcome, payload=outputs))
         if request.policy is not None and request.observation is not None and not request.caller.decides:
             request.policy.observe(request.request_id, outcome)
+        self._report(request.caller, outcome, request)
+
+    def _report(self, caller: KnownClient, outcome: messages.Outcome, request: DeviceRequest | None) -> None:
         for hook in self.node.pipeline.hooks.reporting:
-            hook.on_outcome(request.caller, outcome, request)
+            try:
+                hook.on_outcome(caller, outcome, request)
+            except Exception as exc:  # noqa: BLE001  # the client must get no second outcome
+                self.node.pipeline.note_fault(hook, exc)
 
     # ------------------------------------------------------------ clients
 
@@ -234,8 +238,7 @@ class DeviceMachine:
     def _refuse(self, caller: KnownClient, submit: Submit, failed: Failed) -> None:
         outcome = self.outcomes.record_refusal(caller, submit, failed, self._find_next_version(submit))
         self.node.out.append(Send(target="down", peer=caller.peer, message=outcome))
-        for hook in self.node.pipeline.hooks.reporting:
-            hook.on_outcome(caller, outcome, None)
+        self._report(caller, outcome, None)
 
     def _find_next_version(self, submit: Submit) -> str:
         """The version of the model to which the client should change; empty if it need not change."""
