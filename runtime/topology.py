@@ -232,7 +232,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     With fewer than eight requests in such a time, it sends less than one of each for a request."""
     hedge: bool = True
     """Whether a device computes a request itself if the answer from above is overdue. The first of the two answers counts.
-    With it, the device also tries refused requests elsewhere, and lets requests wait for the end of an outage."""
+    With it, the device also tries refused requests elsewhere, and lets decided requests wait for the end of an outage."""
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
     """Unfinished requests that a device accepts. A further one is refused with `overload`."""
     decision_budget_s: Positive = 0.02

@@ -45,7 +45,8 @@ class TenantConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     burst_requests: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] | None = None
     """Requests that the tenant may send at once. Give it with `rate_requests_per_s`."""
     deadline_s: Positive | None = None
-    """With `admission`: refuse a request that is expected to take longer than this, even if its own deadline is later."""
+    """With `admission`: refuse a request that is expected to take longer than this in the node's queue and worker,
+    even if its own deadline is later."""
     max_similarity: Fraction = 1.0
     """On a device: limit for what can be rebuilt of a picture from the data that leave it, as a structural similarity (SSIM).
     1 is no limit."""

@@ -17,7 +17,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import OtherVersion
-from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
+from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.messages import Message, ReleaseRef, Speed
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.messages.health import Condition

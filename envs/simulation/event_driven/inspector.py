@@ -14,7 +14,7 @@ import numpy as np
 from drlctl.envs.inputs import InputsConfig, perturb_picture
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput, SimulatedPayload
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.inference.cache.fingerprint import DIGEST_BYTES, Fingerprint
+from drlctl.runtime.inference.fingerprint import DIGEST_BYTES, Fingerprint
 from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.profiling.profile import Profile

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from drlctl.runtime.inference.cache.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.inference.cache.key import Question, make_question
 from drlctl.runtime.inference.cache.results import CacheConfig, ResultCache
+from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
 
 __all__ = ["CacheConfig", "Fingerprint", "Question", "ResultCache", "Sketcher", "make_question"]

@@ -25,9 +25,9 @@ import numpy as np
 
 from drlctl.runtime.config import check_ranges
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.inference.cache.fingerprint import DIGEST_BYTES, Fingerprint
 from drlctl.runtime.inference.cache.hamming_index import HammingIndex
 from drlctl.runtime.inference.cache.key import Question
+from drlctl.runtime.inference.fingerprint import DIGEST_BYTES, Fingerprint
 from drlctl.runtime.messages.common import Count, Positive
 
 ENTRY_OVERHEAD_BYTES = 2048

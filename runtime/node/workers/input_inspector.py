@@ -15,7 +15,7 @@ from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.cache import Fingerprint
-from drlctl.runtime.inference.cache.fingerprint import hash_payload
+from drlctl.runtime.inference.fingerprint import hash_payload
 from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.protocol.events import Inspect, Inspected
 from drlctl.runtime.transport.codecs.payload import unpack

@@ -1,6 +1,6 @@
 """The thread of a node that fetches, verifies and loads the releases of its controller, and keeps the one in use for the next start.
 
-The process calls `first` before it serves. Later, the state machine (runtime/node/features/releases.py) asks for LoadRelease and KeepRelease.
+The process calls `first` before it serves. Later, the state machine asks for LoadRelease and KeepRelease.
 Loading has these steps, and ends with a ReleaseLoaded:
 
     1. Fetch the release. A node with keys takes it only with its own signature or that of its controller.

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from drlctl.runtime.protocol.task import Task
 from prometheus_client.parser import text_string_to_metric_families
 
 from drlctl.monitoring.node_metrics import EVENTS, LIVE_S, NODE_METRICS, RESULTS, NodeHealth
@@ -17,7 +18,6 @@ from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.outcomes import MAX_KINDS, EndedRequests
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.task import Task
 from tests.drlctl.processes import ANSWER_LIMIT_S, DaemonProcess, page, run_joined, until
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit, tiny_manifest
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.inference.cache.fingerprint import SKETCH_BITS, Sketcher
+from drlctl.runtime.inference.fingerprint import SKETCH_BITS, Sketcher
 from drlctl.runtime.messages import TensorSpec
 
 PICTURE = TensorSpec(shape=(1, 1, 64, 64), dtype="uint8")

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis.extra.numpy import array_shapes, arrays
 
-from drlctl.runtime.inference.cache.fingerprint import hash_payload
+from drlctl.runtime.inference.fingerprint import hash_payload
 from drlctl.runtime.messages import Ping
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack, unpack
