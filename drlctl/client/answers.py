@@ -175,7 +175,7 @@ def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tupl
     else:
         count = NUM_CLASSES
     best = (-shares).argsort(kind="stable")[:count]
-    names = [manifest.classes[index] for index in best.tolist()]
+    names = map(manifest.classes.__getitem__, best.tolist())
     return tuple(map(ClassScore, names, shares[best].tolist()))
 
 

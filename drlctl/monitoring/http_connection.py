@@ -240,7 +240,9 @@ class HttpConnection(asyncio.Protocol):
             log.exception("an HTTP request caused an error")
             self.close(HttpResponse(b"Internal Server Error\n", 500))
         self.task = None
-        self._resume_reading()
+        if self._unread_bytes > MAX_UNREAD_BYTES:
+            self._resume_reading()
+        self._unread_bytes = 0
 
     async def _respond(self, request: HttpRequest, response: HttpResponse) -> None:
         withholds_body = request.expects_continue and not request.received_at_s

@@ -302,7 +302,7 @@ class NodeLoop:
         self._read_engines()
         self.machine.node.update_condition(self._read_condition(), time.perf_counter())
         while self._parent is not None and self._parent in self._sockets.poller.wait(0.0):
-            self._read(self._parent)
+            self._read_parent()
             if self._num_stops:  # standard input may be a file, which an event loop cannot watch
                 return
         with closing(make_event_loop()) if front is None else front.attach(self) as loop, self._sockets.poller.watch(loop, self._step):
@@ -358,7 +358,13 @@ class NodeLoop:
         """Handle events until none is left, or for MAX_ROUNDS. Returns the time of the next step."""
         for _ in range(MAX_ROUNDS):
             for endpoint in readable:
-                self._read(endpoint)
+                if endpoint is self._waker:
+                    self._read_threads()
+                elif endpoint is self._parent:
+                    self._read_parent()
+                else:
+                    for event in self._sockets.read(endpoint):
+                        self._handle(event)
             if self._quick:
                 self._handle(self._worker.perform(self._quick.popleft()))
             at_s = time.perf_counter()
@@ -388,20 +394,12 @@ class NodeLoop:
 
     # ------------------------------------------------------------ events
 
-    def _read(self, endpoint: Endpoint) -> None:
-        if endpoint is self._waker:
-            self._waker.clear()
-            self._read_threads()
-        elif endpoint is self._parent:
-            # the end of standard input means that the parent has ended; two stops end the node at once
-            self._num_stops += 0 if os.read(sys.stdin.fileno(), 4096) else 2
-        else:
-            for event in self._sockets.read(endpoint):
-                if self._links.is_used and isinstance(event, events.Received):
-                    self._links.note_message(event)
-                self._handle(event)
+    def _read_parent(self) -> None:
+        """The end of standard input means that the parent has ended. Two stops end the node at once."""
+        self._num_stops += 0 if os.read(sys.stdin.fileno(), 4096) else 2
 
     def _read_threads(self) -> None:
+        self._waker.clear()
         self._has_worked = True
         self._take(self._worker.done)
         self._take(self._inspector.done)
@@ -479,6 +477,8 @@ class NodeLoop:
     # ------------------------------------------------------------ instructions
 
     def _handle(self, event: Event) -> None:
+        if self._links.is_used and isinstance(event, events.Received):
+            self._links.note_message(event)
         for instruction in self.machine.handle(event):
             if not isinstance(instruction, events.Send):
                 self._perform(instruction)

@@ -14,8 +14,7 @@ import socket
 import struct
 import sys
 from collections.abc import Iterator
-
-import msgspec
+from typing import NamedTuple
 
 HEARTBEAT_BYTES = 128
 """Most bytes of libzmq's heartbeats between two looks at a connection. libzmq sends them even if the process hangs."""
@@ -37,7 +36,7 @@ _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
 """Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
 
 
-class Traffic(msgspec.Struct, frozen=True):
+class Traffic(NamedTuple):
     """The kernel's counters for a connection. They are zero if it is not TCP, or if the system lacks a counter."""
 
     after_gap_sent: int = 0

@@ -132,7 +132,7 @@ REFUSED = {
     "missing bytes": (400, "only 0 bytes", NUMBERS, BINARY, {}),
     "mistyped privacy limit": (400, "did you mean", NUMBERS, GOOD | {"parameters": {"max_similarty": 0}}, {}),
     "unknown option": (400, "unknown option", f"{NUMBERS}?colour=red", GOOD, {}),
-    "no edge": (503, "no reachable node", f"{NUMBERS}?decision=fp32+x0+d0-e0", GOOD, {}),
+    "no edge": (503, "no upstream node", f"{NUMBERS}?decision=fp32+x0+d0-e0", GOOD, {}),
     "announced size": (413, "at most", NUMBERS, b"", {"Content-Length": str(1 << 40)}),
     "another compression": (415, "gzip or deflate", NUMBERS, GOOD, {"Content-Encoding": "br"}),
     "not compressed": (400, "decompress", NUMBERS, GOOD, {"Content-Encoding": "gzip"}),
