@@ -101,7 +101,7 @@ def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
     device = start_device(allowance, fallback=lambda _: decision((0, 3)))
     device.handle(submit(1, 1.0, deadline_s=0.5))
     (run,) = runs(pass_time(device, 1.0, 1.45))
-    assert (run.variant, device.node.counters["overdue"]) == (variant, 1)
+    assert (run.variant, device.requests[1].first.state) == (variant, "upstream")
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)

@@ -20,7 +20,7 @@ from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.tally import Tally
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import GoalView
-from drlctl.runtime.node.features.audits import _summarise
+from drlctl.runtime.node.features.audits import Auditor, _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.events import CancelRun, Instruction
 from drlctl.runtime.protocol.policy import RequestLimits
@@ -42,7 +42,8 @@ class Camera:
         without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
         policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(manifest), without_privacy).as_rule()))
         self.device = make_device(manifest=manifest, limits=limits, policy=policy, controller=True, **options)
-        self.device._auditor._random.seed(0)
+        self.auditor = self.device.node.get_feature(Auditor)
+        self.auditor._random.seed(0)
         self.messages = Counter[type]()
         self.ids = itertools.count()
         self.now_s = 1.0
@@ -88,9 +89,9 @@ def test_a_variant_that_begins_to_lose_a_class_is_withdrawn_and_the_audits_keep_
     assert (camera.goal.state, camera.goal.note) == ("at risk", "int8 of tiny is withdrawn, because it changed too many answers of c")
     assert not camera.messages[Work]
     (hosted,) = camera.device.node.models.in_use.values()
-    assert camera.device._auditor.find_allowance(hosted).withdrawn == {"int8"}
-    camera.device._auditor._node = SimpleNamespace(limits=RequestLimits(allowance=Allowance(0.5)))
-    assert not camera.device._auditor.find_allowance(hosted).withdrawn
+    assert camera.auditor.find_allowance(hosted).withdrawn == {"int8"}
+    camera.device.node.limits = RequestLimits(allowance=Allowance(0.5))
+    assert not camera.auditor.find_allowance(hosted).withdrawn
 
 
 @pytest.mark.long
@@ -110,10 +111,11 @@ def test_a_withdrawn_choice_takes_its_combinations_with_it() -> None:
 
 def test_an_audit_gives_way_to_a_request() -> None:
     camera = Camera(*AUDITED)
-    camera.device._auditor._random.random = lambda: 0.0
-    assert runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s))))
+    camera.auditor._random.random = lambda: 0.0
+    (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s))))
     assert CancelRun in map(type, camera.device.handle(submit(99, camera.now_s)))
-    assert list(camera.device.requests) == [99]
+    stopped = replace(computed(audit.request_id, camera.now_s, camera.now_s, []), error="cancelled")
+    assert [job.request_id for job in runs(camera.device.handle(stopped))] == [99]
 
 
 @pytest.mark.slow
@@ -157,7 +159,7 @@ def test_heartbeats_and_reports_follow_the_requests_and_the_budget(setting: str,
 
 def test_the_goal_is_at_risk_while_more_audited_answers_differ_than_it_allows() -> None:
     camera = Camera(*AUDITED)
-    camera.device._auditor._random.random = lambda: 0.0
+    camera.auditor._random.random = lambda: 0.0
     camera.ask(1, lambda shown: shown + 1)
     assert variants(camera.ask(9)) == {"int8"}
     assert (camera.goal.state, camera.goal.value) == ("at risk", 0.1)
@@ -165,9 +167,11 @@ def test_the_goal_is_at_risk_while_more_audited_answers_differ_than_it_allows() 
 
 def test_every_example_of_a_batch_can_be_audited() -> None:
     batch = pack([np.zeros((3, *OWN.input.shape[1:]), OWN.input.dtype)])
-    tasks = [SimpleNamespace(request_id=number, hosted=SimpleNamespace(manifest=OWN), wants_objects=False) for number in range(3)]
+    requests = [
+        SimpleNamespace(request_id=number, hosted=SimpleNamespace(manifest=OWN), wants_objects=False, payload=batch) for number in range(3)
+    ]
     logits = pack([np.diag(np.float32([1, 9, 1]))])
-    assert [_summarise(SimpleNamespace(task=task, input=batch), logits) for task in tasks] == [0, 1, 2]
+    assert [_summarise(request, logits) for request in requests] == [0, 1, 2]
 
 
 def test_one_poor_class_shows_among_good_ones_and_after_a_long_clean_time() -> None:
@@ -192,10 +196,10 @@ def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
     assert balance.request_joules < 1
 
 
-def test_a_request_gets_its_own_worker_while_a_cancelled_audit_still_runs() -> None:
+def test_a_request_gets_its_own_worker_while_an_audit_goes_on() -> None:
     camera = Camera(*AUDITED, identity=replace(make_identity("device"), cores=2))
-    camera.device._auditor._random.random = lambda: 0.0
+    camera.auditor._random.random = lambda: 0.0
     (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s))))
     out = camera.device.handle(submit(99, camera.now_s))
-    assert CancelRun(audit.worker) in out
+    assert CancelRun(audit.worker) not in out
     assert [job.worker for job in runs(out)] == [1 - audit.worker]

@@ -43,7 +43,8 @@ def test_late_work_gives_up_its_worker_its_place_and_its_credits(place: str) -> 
     site = ExactSite(PLACES[place])
     site.request(TOO_SHORT_S, number=4, grace_s=5.0)
     site.wait(0.03)
-    site.request(1.0, number=2, grace_s=5.0)
+    for slo_s in (1.0, 1.1):
+        site.request(slo_s, grace_s=5.0)
     outcomes = site.finish()
     assert [each.status for each in outcomes] == ["late"] * 4 + ["ok"] * 2
     assert [each.latency_s for each in outcomes[4:]] == pytest.approx([JOB_S, 2 * JOB_S], abs=0.005)
