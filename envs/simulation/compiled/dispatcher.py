@@ -127,8 +127,9 @@ def start(world: World, attempt: SimulatedAttempt) -> None:
     request.last_attempt = attempt.place
     attempt.has_started = True
     if attempts.get_top(world, attempt) > DEVICE:
-        if accounts.is_used_up(hops.update_accounts(world, request.node).traffic):
-            pipeline.end(world, attempt, REFUSAL)
+        is_used_up = accounts.is_used_up(hops.update_accounts(world, request.node).traffic)
+        if is_used_up or not (world.hops[attempt.hop].heartbeat.is_reachable or world.demands[attempt.path].has_own_answer):
+            pipeline.end(world, attempt, REFUSAL if is_used_up else LOSS)
             return
         request.timer_at_s = request.hedge_at_s = _choose_hedge_at_s(world, request, attempt)
     pipeline.start(world, attempt)
@@ -176,6 +177,8 @@ def _pick(world: World, node: int) -> tuple[int, int]:
         place = attempts.find(world, request.first_attempt, WAITING)
         while place != NONE:
             option = world.attempts[place]
+            if place == request.first_attempt and not world.hops[option.hop].heartbeat.is_reachable:
+                return request.place, place  # it fails at once, so that the request can go elsewhere
             if _may_start(world, option):
                 estimator.update(world, option, NOTHING_AHEAD)
                 if is_safe(option.estimate.expected_at_s - now_s, request.due_at_s - now_s, world.env.constants.deadline_s):

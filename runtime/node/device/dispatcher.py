@@ -43,6 +43,7 @@ ANSWERING_S = 0.01
 QUIET_LINK_S = 5.0
 """An upload cannot be preempted. So late work uses a slow link only if no other work has used it for this long."""
 
+UNREACHABLE = Failed("peer_lost", "the device reaches no upstream node")
 _PRIORITY = attrgetter("is_late", "due_at_s", "request_id")
 
 
@@ -80,7 +81,7 @@ class Dispatcher:
         if plan.top == DEVICE or plan.has_own_answer:  # the device's queue has its own admission control
             self._start(request, attempt, peer, at_s)
         elif peer is None or not peer.connection.takes_work:
-            self._pipeline.end(attempt, Failed("peer_lost", "the device reaches no upstream node"), at_s)
+            self._pipeline.end(attempt, UNREACHABLE, at_s)
         elif estimate.least_s > left_s and self._node.identity.tenancy.admission:
             self._pipeline.refuse(attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s)
         elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, {}, at_s)):
@@ -131,23 +132,24 @@ class Dispatcher:
         request.options = []
         request.hedge_at_s = math.inf
         if attempt.plan.top > DEVICE and peer is not None:
-            if (reason := self._explain_ban(request, attempt)) is not None:
+            if (obstacle := self._find_obstacle(attempt, peer)) is not None:
                 request.attempts.append(attempt)
-                self._pipeline.end(attempt, Failed("overload", reason), at_s)
+                self._pipeline.end(attempt, obstacle, at_s)
                 return
             self.timers[request] = request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
             if not request.is_late:
                 self._offloaded_at_s = at_s
         self._pipeline.start(attempt, peer, at_s)
 
-    def _explain_ban(self, request: DeviceRequest, attempt: Attempt) -> str | None:
-        """Why an attempt may not leave the device; else None. The limits may have changed since its decision."""
-        traffic = self._ledger.balance.traffic
-        if traffic.limit and is_used_up(traffic):
-            return "the device has used up goals.traffic_bytes for now"
+    def _find_obstacle(self, attempt: Attempt, peer: Peer) -> Failed | None:
+        """Why an attempt cannot go to its server. A release may have changed the owner's limits while it waited."""
+        if self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
+            return Failed("overload", "the device has used up goals.traffic_bytes for now")
         limit = self._node.limits.max_similarity
-        if limit < request.max_similarity and request.hosted.manifest.get_similarity(attempt.plan.decision) > limit:
-            return "the device's max_similarity was lowered while the request waited"
+        if limit < 1 and attempt.request.hosted.manifest.get_similarity(attempt.plan.decision) > limit:
+            return Failed("overload", "max_similarity was lowered while the request waited")
+        if not (peer.connection.takes_work or attempt.plan.has_own_answer):
+            return UNREACHABLE
         return None
 
     def _choose_hedge_at_s(self, request: DeviceRequest, attempt: Attempt, peer: Peer, at_s: float) -> float:
@@ -183,6 +185,8 @@ class Dispatcher:
             if request.first is None and self._may_decide(request, known, at_s):
                 return request, None
             for option in request.options:
+                if option is request.first and ((peer := self._node.peers.find(option.route)) is None or not peer.connection.takes_work):
+                    return request, option  # it fails at once, so that the request can go elsewhere
                 if self._may_start(request, option, known, at_s):
                     estimate = self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
                     if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.submit.deadline_s):

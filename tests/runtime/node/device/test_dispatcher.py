@@ -139,6 +139,13 @@ def test_a_slow_device_waits_for_the_end_of_an_outage(was_sent: bool) -> None:
     assert [(each.status, each.decision) for each in site.finish()] == [("ok", ON_EDGE)]
 
 
+def test_requests_that_wait_for_a_lost_server_go_elsewhere_at_once() -> None:
+    site = ExactSite(ON_EDGE)
+    site.request(number=5)
+    lose_edge(site)
+    assert [each.latency_s for each in site.finish()] == pytest.approx([JOB_S * number for number in range(1, 6)], abs=0.01)
+
+
 def test_a_request_is_sent_at_most_twice() -> None:
     site = ExactSite(ON_EDGE, device=SLOW)
     site.request()
