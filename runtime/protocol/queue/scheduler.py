@@ -24,7 +24,7 @@ from drlctl.runtime.messages import TIERS, Speed
 from drlctl.runtime.protocol.admission import Pace, refuse_if_late
 from drlctl.runtime.protocol.events import CancelRun, Computed, Instruction, Run, RunBatch
 from drlctl.runtime.protocol.identity import DEVICE, Identity, Plan
-from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
+from drlctl.runtime.protocol.queue.tenant_queue import LateJob, TenantQueue
 from drlctl.runtime.protocol.request import Attempt, Request
 
 PREEMPTED_FACTOR = 2.0
@@ -192,7 +192,8 @@ class Scheduler:
                 attempt.request.due_at_s = attempt.request.expires_at_s
                 self.queued[row.request_id] = attempt
                 tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
-                self.queue.late.appendleft((self._make_run(attempt), self.estimate_s(attempt.request, attempt.plan), tenant))
+                expected_s = self.estimate_s(attempt.request, attempt.plan)
+                self.queue.late.appendleft(LateJob(self._make_run(attempt), expected_s, tenant, attempt.request.due_at_s))
         return job.attempts
 
     def cancel(self, attempt: Attempt, at_s: float) -> None:
@@ -253,7 +254,9 @@ class Scheduler:
             return 0.0
         wait_s = self.queue.estimate_wait_s(self._identity.tenancy.choose_lane(request.tenant), at_s, request.due_at_s)
         if request.is_late:
-            late_s = [job.expected_s for job in self.running.values() if job.late_at_s <= at_s] + [each[1] for each in self.queue.late]
+            late_s = [job.expected_s for job in self.running.values() if job.late_at_s <= at_s] + [
+                each.expected_s for each in self.queue.late
+            ]
             wait_s += self.pace.estimate(at_s) * sum(late_s) / self.queue.num_workers
         return wait_s
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from itertools import count, groupby
+from typing import NamedTuple
 
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.errors import InvalidConfig
@@ -25,6 +26,18 @@ from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refuse_if_late
 from drlctl.runtime.protocol.events import Run
 from drlctl.runtime.protocol.queue.batcher import Batch, compute_hold_until_s, gather
 from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Lane, Waiting
+
+LATE_RESERVE = 1.25
+"""While others wait, a late job starts only with this multiple of its duration left. In overload, each would otherwise time out midway."""
+
+
+class LateJob(NamedTuple):
+    """A waiting job of a late request."""
+
+    job: Run
+    expected_s: float
+    tenant: str
+    due_at_s: float
 
 
 class TenantQueue:
@@ -60,8 +73,8 @@ class TenantQueue:
         self.num_workers = num_workers
         self.running: dict[int, tuple[float, float]] = {}
         """Worker -> start and expected duration of its batch."""
-        self.late: deque[tuple[Run, float, str]] = deque()
-        """The waiting jobs of late requests, with their expected durations and tenants. No load figure includes them."""
+        self.late: deque[LateJob] = deque()
+        """The waiting jobs of late requests. No load figure includes them."""
         self._hold_until_s = math.inf
 
     def offer(
@@ -83,14 +96,14 @@ class TenantQueue:
         batch.
         """
         tenant = tenant or self._first
-        refusal = self._check_room(tenant, [each[2] for each in self.late] if is_late else [])
+        refusal = self._check_room(tenant, [each.tenant for each in self.late] if is_late else [])
         if refusal is None:
             refusal = self._check_quota_and_time(tenant, expected_s, expires_at_s, remainder_s, at_s)
         if refusal is not None:
             return refusal
         self._quotas[tenant].take(expected_s, at_s)
         if is_late:
-            self.late.append((job, expected_s, tenant))
+            self.late.append(LateJob(job, expected_s, tenant, expires_at_s - remainder_s))
             return None
         if len(self.running) < self.num_workers and not self._fair.num_waiting:
             self._fair.rest()  # the queue was idle, so no tenant is held back for its earlier use
@@ -128,8 +141,11 @@ class TenantQueue:
             return [], []
         late = self._drop_late(at_s)
         lead = self._fair.choose_tenant()
-        if lead is None and self.late:
-            job, expected_s, _ = self.late.popleft()
+        while lead is None and self.late:
+            job, expected_s, _, due_at_s = self.late.popleft()
+            if self.late and self._admission and at_s + LATE_RESERVE * self._pace.estimate(at_s) * expected_s > due_at_s:
+                late.append(job)
+                continue
             self.running[self.idle_worker] = (at_s, expected_s)
             return [job], late
         if lead is None:
@@ -162,7 +178,7 @@ class TenantQueue:
     def drop(self, request_id: int) -> None:
         """Remove the waiting job of a request."""
         self._fair.keep(lambda item: item.job.request_id != request_id)
-        self.late = deque(each for each in self.late if each[0].request_id != request_id)
+        self.late = deque(each for each in self.late if each.job.request_id != request_id)
 
     def clear_waiting(self) -> None:
         """Remove all waiting jobs, and reset rate limits and shares. Running jobs continue."""
