@@ -179,10 +179,11 @@ class Scheduler:
         if job.is_stopping and (stop := CancelRun(rows[0].worker)) in self._out:  # it would hit the worker's next job
             self._out.remove(stop)
         took_s = at_s - job.started_at_s
+        is_preempted = job.is_stopping and job.attempts and rows[0].error
+        pace = self.pace.estimate(at_s) if is_preempted else self.pace.last
         # A job that was cut short shows only that the node is at least this slow.
-        if job.expected_s and (not job.is_stopping or took_s > self.pace.last * job.expected_s):
+        if job.expected_s and (not job.is_stopping or took_s > pace * job.expected_s):
             self._last_expected_s = job.expected_s
-            is_preempted = job.is_stopping and job.attempts and rows[0].error
             self.pace.add(took_s * (PREEMPTED_FACTOR if is_preempted else 1.0), job.expected_s, at_s)
         for row in rows:
             if job.is_stopping and row.error and (attempt := job.attempts.pop(row.request_id, None)) is not None:
