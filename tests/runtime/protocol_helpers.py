@@ -265,5 +265,5 @@ def runs(instructions: list[Instruction]) -> list[Run]:
 
 
 def release_move(node: NodeMachine, target: str | None) -> None:
-    """Let an edge's release say that its service is at `target`. The edge acts at its next report."""
+    """Let an edge's release say that its service is at `target`. The edge acts at its next rollout."""
     node.get_feature(Releases).present = HeldRelease(None, node.models.in_use, None, target)

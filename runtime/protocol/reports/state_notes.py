@@ -9,8 +9,7 @@ import traceback
 from collections.abc import Mapping
 from pathlib import Path
 
-from drlctl.runtime.messages import Message
-from drlctl.runtime.protocol.events import Event, Note, Received
+from drlctl.runtime.protocol.events import Note, Received
 
 FAILURES_S = 10.0
 """Shortest time between two lines about failed requests."""
@@ -85,8 +84,8 @@ class StateNotes:
         return []
 
 
-def make_fault_note(event: Event | Message, exc: Exception) -> Note:
-    """The note about a programming error that an event revealed."""
+def make_fault_note(event: object, exc: Exception) -> Note:
+    """The note about a programming error that an event, a message or a hook revealed."""
     where = traceback.extract_tb(exc.__traceback__)[-1]
     named = type(event.message if isinstance(event, Received) else event).__name__
     details = {"event": named, "error": f"{type(exc).__name__}: {exc}", "at": f"{Path(where.filename).name}:{where.lineno}"}

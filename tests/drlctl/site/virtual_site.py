@@ -35,6 +35,7 @@ from drlctl.site.follower import RunningMember, make_query
 from drlctl.site.machine import Machine, NodeOptions, exchange, read_machine, save_machine
 from drlctl.site.releases import ReleaseFolder, read_site_key
 from drlctl.site.tokens import decode_token, to_sign
+from tests.runtime.protocol_helpers import make_node
 
 parse_once = cache(parse_description)
 
@@ -192,7 +193,7 @@ class VirtualMachine:
         self.instance = str(next(self.site.ids))
         self._member = RunningMember(self.folder, read_machine(self.folder))
         self._record = ReleaseRecord(self.folder / "release.json")
-        self._releases = Releases(HeldRelease(self._record.last, {}), lambda _: None)
+        self._releases = Releases(make_node().node, HeldRelease(self._record.last, {}))
         if self._record.last is not None:
             self._record.begin_probation(self._record.last)
             self._record.end_loading(self.site.now_s)

@@ -8,9 +8,9 @@ from collections import Counter
 import msgspec
 import pytest
 
-from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Failure, Offer, Result, StartEpisode
+from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Failure, Offer, Result, Rollout, StartEpisode
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source, Tick
+from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source
 from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
 from drlctl.runtime.protocol.peers.heartbeat import compute_patience_s
 from drlctl.runtime.routes import ROUTINGS, Routing
@@ -89,7 +89,7 @@ class Edges(Network):
 
     def redirect(self, name: str, target: str) -> None:
         release_move(self.processes[name].machine.node, target)
-        self.processes[name].handle(Tick(at_s=self.clock.now_s, memory_bytes=1))
+        self.processes[name].receive("controller", machines.CONTROLLER, Rollout())
 
 
 @pytest.mark.slow
@@ -302,7 +302,10 @@ def test_another_edge_answers_what_one_has_refused_or_failed(status: str) -> Non
             super().send(sender, send)
 
     network = OneFails(0, routing="round-robin")
-    network.processes[DEVICE].machine.decider.fallback = FixedFallback(lambda _: decision((0, 3)))
+    network.client_decides = False
+    device = network.processes[DEVICE].machine
+    device.decider.fallback = FixedFallback(lambda _: decision((0, 3)))
+    device.node.scheduler.pace.assume(10.0)  # else the device itself is the fastest backup
     for request_id in range(30):
         network.submit(request_id, None, 2.0)
         network.wait(0.5)

@@ -86,11 +86,14 @@ def test_a_stopped_node_finishes_what_it_has(name: str) -> None:
         stop_at_s = clock.now_s + 0.2
         for request_id in range(20):
             clock.at(clock.now_s + network.rng.uniform(0, 0.4), network.submit, request_id, decision((0, 3)), 1.0)
-        clock.at(stop_at_s, network.stop, name)
-        clock.run(clock.now_s + 0.6)
+        clock.run(stop_at_s)
+        network.stop(name)
+        # An edge does not have the requests that wait for its credits.
+        held = {each.submit.request_id for each in network.processes[DEVICE].machine.requests.values() if each.options and name == EDGE}
+        clock.run(clock.now_s + 0.4)
         for request_id, (sent_at_s, _, _) in network.sent.items():
             answers = network.outcomes[request_id]
-            if sent_at_s < stop_at_s:
+            if sent_at_s < stop_at_s and request_id not in held:
                 assert [outcome.status for _, outcome in answers] == ["ok"], f"seed {seed}: request {request_id}"
             for answered_at_s, outcome in answers:
                 assert outcome.status == "ok" or (outcome.status == "peer_lost" and answered_at_s < sent_at_s + 0.01)

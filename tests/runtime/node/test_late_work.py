@@ -72,6 +72,17 @@ def test_a_request_that_has_overrun_its_slo_gives_up_its_room() -> None:
     assert [each.status for each in site.finish()] == ["overload", "ok"]
 
 
+def test_a_node_that_is_slower_than_usual_learns_it_again_after_a_pause() -> None:
+    site = ExactSite(ON_DEVICE)
+    site.pace = 3.0
+    site.request(number=10)
+    site.wait(5.0)
+    for _ in range(20):
+        site.request(1.5 * JOB_S, grace_s=5.0)
+        site.wait(JOB_S)
+    assert len(site.outcomes) >= 10 + 5
+
+
 def test_late_work_of_one_tenant_leaves_room_for_that_of_another() -> None:
     tenancy = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")))
     site = ExactSite(ON_DEVICE, device={"tenancy": tenancy, "max_waiting": 4})

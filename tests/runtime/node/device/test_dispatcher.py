@@ -187,7 +187,7 @@ def test_an_episode_and_an_application_get_the_same_outcomes(has_outage: bool, g
     """The load is twice the capacity."""
 
     def play(start: StartEpisode | None) -> list[tuple[object, ...]]:
-        site = ExactSite(choose_least_backlog, has_cloud=False)
+        site = ExactSite(choose_least_backlog, has_cloud=False, device={"slowdown": 4.1})  # so that no two events coincide
         if start is not None:
             site.tell(start)
         site.wait(0.5)

@@ -124,7 +124,7 @@ def test_the_same_work_again_is_answered_by_the_edge_at_once(given_: Decision, s
     assert runs(out) == sent(out, "up") == []
     (span,) = result.spans
     assert (span.reuse_s, span.dwell_s, span.queue_s, span.compute_s) == pytest.approx((LOOK_S, LOOK_S, 0.0, 0.0))
-    (logits,) = [from_frames(item.frames)[1] for item in out if getattr(item, "target", "") == "down"][0]  # type: ignore[union-attr]
+    ((logits,),) = [from_frames(item.frames)[1] for item in out if getattr(item, "target", "") == "down"]  # type: ignore[union-attr]
     np.testing.assert_array_equal(logits, LOGITS)
 
 
