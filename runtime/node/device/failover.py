@@ -108,6 +108,8 @@ class Failover:
             }
             if peer in waiting or any(status in REFUSALS for status in failed.values()) or not (self._hedges or up.takes_work):
                 continue
+            if EDGE in failed and any(other.connection.takes_work for other in peers.routes if other is not peer):
+                continue  # a broken edge may also fail to forward, and only one more attempt is allowed
             tiers = [tier for tier in (EDGE, CLOUD) if TIERS[tier] in up.servers and tier not in failed]
             if first.top in tiers and not up.leads_to_cloud:
                 cuts = first.decision.cuts
