@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.messages import Cancel, Failure, Pong, Receipt, Result
 from drlctl.runtime.messages.common import LARGEST
-from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.events import Send, Tick
 from drlctl.runtime.routes import ROUTINGS
 from tests.runtime.faults.network import DECISIONS, DEVICE, EDGE, Process
 from tests.runtime.faults.seeds import seed_cases
@@ -47,6 +47,8 @@ def simulate(seed: int) -> tuple[Edges, set[int]]:
     network.forged_share = rng.choice([0.0, 0.5])
     network.client_decides = rng.random() < 0.5
     network.processes[DEVICE].machine.decider.fallback = FixedFallback(lambda _: rng.choice(DECISIONS))
+    for process in network.processes.values():
+        process.handle(Tick(at_s=clock.now_s, num_workers=rng.choice([1, 1, 3])))
     lasts_s = rng.choice([0.1, 0.5, 1.0])
     cancelled = set(rng.sample(range(NUM_REQUESTS), 10))
     for request_id in range(NUM_REQUESTS):

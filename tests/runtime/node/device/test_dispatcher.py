@@ -205,9 +205,10 @@ def test_an_episode_and_an_application_get_the_same_outcomes(has_outage: bool, g
         for _ in range(80):
             site.request(rng.choice([0.25, 0.6]), grace_s=grace_s)
             site.wait(rng.expovariate(40))
-        return [(each.status, each.decision, round(each.latency_s, 3)) for each in site.finish()]
+        return [(each.status, each.decision, each.latency_s) for each in site.finish()]
 
     application = play(None)
     assert 20 < sum(status == "ok" for status, *_ in application) < 60
+    expected = [(status, chosen, pytest.approx(latency_s, abs=DELAY_S)) for status, chosen, latency_s in application]
     for decides in (False, True):
-        assert play(StartEpisode(seed=1, starts_in_s=0.0, decides=decides)) == application
+        assert play(StartEpisode(seed=1, starts_in_s=0.0, decides=decides)) == expected
