@@ -173,6 +173,8 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     """Whether the request cannot meet its SLO any more. It then gives way to all other work, and the budget ends at its timeout."""
     keeps_place: bool = False
     """Whether requests with earlier deadlines may not overtake it. Urgent audits and emulated background load set it."""
+    deadline_s: NotNegative = 0.0
+    """The time that the request had at first, which tells urgent requests from patient ones; 0 if it is unknown."""
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)

@@ -65,7 +65,7 @@ class Estimator:
             wan_s = wan_delays_s + estimate.wan_bytes / max(up.links[0].rate_bytes_per_s, FLOOR_BYTES_PER_S)
         edge_s, least_edge_s, estimate.edge_load_s = self._estimate_server(attempt, up, EDGE)
         cloud_s, least_cloud_s, estimate.cloud_load_s = self._estimate_server(attempt, up, CLOUD)
-        load = peer.expect_load(at_s)
+        load = peer.expect_load(request, at_s)
         uplink = up.view_link(at_s)
         answer_s = uplink.answer_s and uplink.expect_answer_s(self.sizes.estimate_answer_bytes(request))
 

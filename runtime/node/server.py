@@ -150,6 +150,7 @@ class ServerMachine:
             wants_objects=work.wants_objects,
             sender=event.peer,
             arrived_at_s=event.at_s,
+            deadline_s=work.deadline_s,
             due_at_s=event.at_s + min(work.budget_s, LONGEST_S),
             expires_at_s=event.at_s + min(work.budget_s + work.grace_s, LONGEST_S),
             is_late=work.is_late,

@@ -15,6 +15,8 @@ from drlctl.runtime.protocol.events import Inspected
 from drlctl.runtime.protocol.identity import HostedModel, Plan
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
+PATIENT_FACTOR = 2.0
+"""A request counts as patient beside one that had less than its time divided by this."""
 LONGEST_S = 1e9
 """Longer deadlines are cut to this, so that sums of times stay finite."""
 
@@ -62,6 +64,8 @@ class Request:
     """The client or node that gets the response; empty if the node itself has made the request."""
 
     arrived_at_s: float
+    deadline_s: float = 0.0
+    """The time that its client has given it; 0 if that is unknown."""
     due_at_s: float
     """The deadline by which it is scheduled. For late work, this is the timeout."""
     expires_at_s: float
@@ -75,6 +79,11 @@ class Request:
     """The fingerprint and thumbnail of its input, if a hook has asked for them."""
     attempts: list[Attempt] = field(default_factory=list)
     """The attempts that have started. A server makes only one."""
+
+    def overtakes(self, other: Request) -> bool:
+        """Whether it is so much more urgent than another request of its tenant that it need not wait for that one."""
+        is_urgent = 0 < PATIENT_FACTOR * self.deadline_s < other.deadline_s and not self.is_late
+        return is_urgent and self.tenant == other.tenant and not other.keeps_place
 
     @property
     def has_typical_input(self) -> bool:

@@ -11,8 +11,9 @@ from __future__ import annotations
 import math
 
 from drlctl.envs.simulation.compiled import attempts, dispatcher, failover, hops, pipeline, routing
-from drlctl.envs.simulation.compiled.state import DEVICE, ENDED, NONE, RESULT, DeviceState, SimulatedRequest, World
+from drlctl.envs.simulation.compiled.state import DEVICE, ENDED, LOCAL, NONE, RESULT, DeviceState, SimulatedRequest, World
 from drlctl.runtime import accounts
+from drlctl.runtime.latency import LEAD_S
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 
@@ -159,7 +160,9 @@ def _resume(world: World, request: SimulatedRequest, signal: int) -> bool:
         request.is_unsure = False
         request.is_answered = True
         return True
-    if signal == NONE and is_at_risk:
+    if signal == NONE and is_at_risk and world.attempts[request.last_attempt].state == LOCAL:
+        request.hedge_at_s = world.env.now_s + LEAD_S  # a backup can start only after the device's own stages
+    elif signal == NONE and is_at_risk:
         request.hedge_at_s = math.inf
         failover.suspect(world, request)
     if request.is_unsure:  # a cascade falls back on the response of its first model

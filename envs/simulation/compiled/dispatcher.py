@@ -238,7 +238,10 @@ def _may_decide(world: World, request: SimulatedRequest) -> bool:
     own = world.nodes[request.node]
     if own.num_wanted >= own.cores:
         return False
-    return not may_return or is_safe(failover.estimate_backup_s(world, request), request.due_at_s - now_s, world.env.constants.deadline_s)
+    backup_s = failover.estimate_backup_s(world, request)
+    deadline_s = world.env.constants.deadline_s
+    left_s = request.due_at_s - now_s
+    return not may_return or is_safe(backup_s, left_s, deadline_s) or (backup_s <= left_s and not is_safe(backup_s, deadline_s, deadline_s))
 
 
 def _may_start(world: World, attempt: SimulatedAttempt) -> bool:

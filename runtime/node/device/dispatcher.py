@@ -34,8 +34,6 @@ LAST_SHARE = 0.1
 """With this share of its deadline left, a request is decided even without a credit."""
 LONG_OUTAGE_S = 30.0
 """No request waits for a server that has been silent for longer."""
-PATIENT_FACTOR = 2.0
-"""Attempts that had this many times as much time as a request do not count against its credits, because it overtakes them."""
 NUM_SCANNED = 16
 """Only this many requests at each end of a long queue are considered, which bounds the work for an event."""
 ANSWERING_S = 0.01
@@ -69,7 +67,7 @@ class Dispatcher:
         """Let a request wait for its decision, unless it can be decided now. Returns whether it waits."""
         if not (request.tenant in self.queues or request.caller.questions) and self._may_decide(request, {}, at_s):
             return False
-        self._enqueue(request, request.due_at_s - LAST_SHARE * request.submit.deadline_s)
+        self._enqueue(request, request.due_at_s - LAST_SHARE * request.deadline_s)
         return True
 
     def submit(self, request: DeviceRequest, attempt: Attempt, at_s: float) -> None:
@@ -189,7 +187,7 @@ class Dispatcher:
                     return request, option  # it fails at once, so that the request can go elsewhere
                 if self._may_start(request, option, known, at_s):
                     estimate = self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
-                    if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.submit.deadline_s):
+                    if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
                         return request, option
                     risky = request, option
         return risky
@@ -202,8 +200,8 @@ class Dispatcher:
                 break
             for option in other.options[:1]:
                 estimate = option.estimate
-                is_kept = estimate.expected_at_s + SAFETY_SHARE * other.submit.deadline_s <= other.due_at_s
-                if is_kept and option.route in (None, peer.connection.name):
+                is_kept = estimate.expected_at_s + SAFETY_SHARE * other.deadline_s <= other.due_at_s
+                if is_kept and not request.overtakes(other) and option.route in (None, peer.connection.name):
                     ahead.uplink_bytes += estimate.uplink_bytes
                     ahead.edge_s += estimate.edge_load_s
                     ahead.cloud_s += estimate.cloud_load_s
@@ -229,7 +227,11 @@ class Dispatcher:
             return False
         if not any(may_return(peer, at_s) for peer in routes):
             return True
-        return is_safe(self._failover.estimate_backup_s(request, at_s), request.due_at_s - at_s, request.submit.deadline_s)
+        backup_s = self._failover.estimate_backup_s(request, at_s)
+        left_s = request.due_at_s - at_s
+        is_safe_here = is_safe(backup_s, left_s, request.deadline_s)
+        # A request that would never have been safe here takes its chance.
+        return is_safe_here or (backup_s <= left_s and not is_safe(backup_s, request.due_at_s - request.arrived_at_s, request.deadline_s))
 
     def _may_start(self, request: DeviceRequest, attempt: Attempt, known: dict[object, bool], at_s: float) -> bool:
         peer = self._node.peers.find(attempt.route)
@@ -241,7 +243,7 @@ class Dispatcher:
         return self._has_credit(request, peer, attempt.plan.top, known, at_s)
 
     def _has_credit(self, request: DeviceRequest, peer: Peer | None, tier: int, known: dict[object, bool], at_s: float) -> bool:
-        key = peer, tier, request.is_late, request.submit.deadline_s
+        key = peer, tier, request.is_late, request.deadline_s
         if key not in known:
             known[key] = self._has_idle_worker(request, at_s) if peer is None else self._has_open_window(request, peer, tier, at_s)
         return known[key]
@@ -277,7 +279,7 @@ def _select_ahead(attempts: Iterable[Attempt], request: DeviceRequest, at_s: flo
     ahead = []
     for attempt in attempts:
         other = attempt.request
-        is_as_urgent = at_s < other.due_at_s <= other.arrived_at_s + PATIENT_FACTOR * request.submit.deadline_s
+        is_as_urgent = at_s < other.due_at_s and not request.overtakes(other)
         if request.is_late or (other.tenant == request.tenant and is_as_urgent and not other.is_late):
             ahead.append(attempt)
     return ahead

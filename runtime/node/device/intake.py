@@ -91,6 +91,7 @@ class Intake:
             wants_objects=submit.wants_objects,
             sender=event.peer,
             arrived_at_s=event.at_s,
+            deadline_s=submit.deadline_s,
             due_at_s=event.at_s + min(max(0.0, left_s), LONGEST_S),
             expires_at_s=event.at_s + min(max(0.0, left_s + submit.grace_s), LONGEST_S),
             submit=submit,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from drlctl.runtime.latency import LEAD_S
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.node.device.decider import Decider
 from drlctl.runtime.node.device.dispatcher import Dispatcher
@@ -114,6 +115,8 @@ class RequestFlow:
                 if isinstance(end, Response):
                     return end
                 failure = end
+            elif is_at_risk and request.attempts and request.attempts[-1].state in ("queued", "computing"):
+                request.hedge_at_s = self.now_s + LEAD_S  # a backup can start only after the device's own stages
             elif is_at_risk:
                 request.hedge_at_s = math.inf
                 self.failover.suspect(request, self.now_s)

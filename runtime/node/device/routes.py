@@ -132,7 +132,7 @@ class Routes:
         """A route as the policy sees it for this request. `failing`: the tiers that the route's circuit breakers avoid."""
         up = peer.connection
         hosted = request.hosted
-        load = peer.expect_load(at_s)
+        load = peer.expect_load(request, at_s)
         ahead = self._dispatcher.sum_waiting(request, peer)
         for other in self._node.peers.active:
             if other is peer or other.connection in up.on_same_link:

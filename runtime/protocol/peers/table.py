@@ -29,7 +29,7 @@ from drlctl.runtime.protocol.identity import CLOUD, EDGE
 from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.breaker import Breakers
 from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.request import Attempt
+from drlctl.runtime.protocol.request import Attempt, Request
 from drlctl.runtime.transport.codecs.payload import Payload
 
 MAX_ABANDONED = 4096
@@ -103,13 +103,13 @@ class Peer:
             return b""
         return (self.offer.moved_to or "").encode()
 
-    def expect_load(self, at_s: float) -> RouteLoad:
-        """The servers' last reports, plus the attempts that those cannot contain, minus the work done since."""
+    def expect_load(self, request: Request, at_s: float) -> RouteLoad:
+        """The servers' last reports, plus the attempts that those cannot contain, minus the work done since, as a request finds them."""
         up = self.connection
         load = RouteLoad()
         edge = up.servers.get("edge")
         cloud = up.servers.get("cloud")
-        edge_free_at_s = cloud_free_at_s = cloud_at_s = 0.0
+        edge_free_at_s = cloud_free_at_s = cloud_at_s = patient_edge_s = patient_cloud_s = 0.0
         if edge is not None:
             edge_free_at_s = contention.expect_free_at_s(edge.backlog_s, up.reported_at_s, up.others_load, at_s)
         if cloud is not None:
@@ -119,6 +119,12 @@ class Peer:
             if attempt.request.is_late:
                 continue
             estimate = attempt.estimate
+            if request.overtakes(attempt.request):
+                patient_edge_s = max(patient_edge_s, estimate.edge_load_s)
+                patient_cloud_s = max(patient_cloud_s, estimate.cloud_load_s)
+                edge_free_at_s -= estimate.edge_load_s * (attempt.acknowledged_at_s <= up.reported_at_s)
+                cloud_free_at_s -= estimate.cloud_load_s * (attempt.acknowledged_at_s <= cloud_at_s)
+                continue
             there_at_s = min(estimate.arrives_at_s, at_s)
             if attempt.plan.has_stages[EDGE]:
                 load.num_on_edge += 1
@@ -131,8 +137,9 @@ class Peer:
                 load.wan_bytes += estimate.wan_bytes
                 if attempt.acknowledged_at_s > cloud_at_s:
                     cloud_free_at_s = max(cloud_free_at_s, there_at_s) + estimate.cloud_load_s
-        load.edge_s = max(0.0, edge_free_at_s - at_s)
-        load.cloud_s = max(0.0, cloud_free_at_s - at_s)
+        # A patient job may be running. The request waits for it for at most half of its time, so on average for a quarter.
+        load.edge_s = max(min(patient_edge_s, request.deadline_s / 4), edge_free_at_s - at_s)
+        load.cloud_s = max(min(patient_cloud_s, request.deadline_s / 4), cloud_free_at_s - at_s)
         return load
 
     def send(self, attempt: Attempt, stage: int, payload: Payload, round_trip_s: float, at_s: float) -> Send:
@@ -145,6 +152,7 @@ class Peer:
             stage=stage,
             budget_s=link_estimate.compute_budget_s(self.connection.estimate, request.due_at_s - at_s - round_trip_s, at_s),
             grace_s=request.expires_at_s - request.due_at_s,
+            deadline_s=request.deadline_s,
             is_late=request.is_late,
             keeps_place=request.keeps_place,
             tenant=request.tenant,

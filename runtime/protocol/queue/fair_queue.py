@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
 import msgspec
@@ -85,12 +85,15 @@ class Lane:
     tag_s: float = 0.0
     """Virtual time at which its next job may start, in seconds of service per unit of weight."""
 
-    def find_place(self, deadline_at_s: float) -> tuple[int, float]:
-        """The index at which a job with this deadline would wait, and the expected seconds of the jobs before it."""
+    def find_place(self, deadline_at_s: float, overtaken: Container[int] = ()) -> tuple[int, float]:
+        """The index at which a job with this deadline would wait, and the expected seconds of the jobs before it.
+
+        `overtaken`: the ids of requests that it passes whatever their deadlines are.
+        """
         index = len(self.jobs)
         ahead_s = self.waiting_s
         for item in reversed(self.jobs):
-            if item.expires_at_s <= deadline_at_s or item.keeps_place:
+            if (item.expires_at_s <= deadline_at_s or item.keeps_place) and item.job.request_id not in overtaken:
                 return index, max(0.0, ahead_s)
             index -= 1
             ahead_s -= item.expected_s
@@ -107,12 +110,12 @@ class FairQueue:
         self.virtual_s = 0.0
         """Virtual time, in seconds of service per unit of weight. Only `clear` decreases it."""
 
-    def push(self, tenant: str, item: Waiting) -> None:
+    def push(self, tenant: str, item: Waiting, overtaken: Container[int] = ()) -> None:
         """Insert a job into the tenant's lane, by its deadline."""
         lane = self.lanes[tenant]
         if not lane.jobs:
             lane.tag_s = self._compute_return_tag_s(lane)
-        lane.jobs.insert(lane.find_place(item.expires_at_s)[0], item)
+        lane.jobs.insert(lane.find_place(item.expires_at_s, overtaken)[0], item)
         lane.waiting_s += item.expected_s
         self.num_waiting += 1
 
@@ -162,7 +165,7 @@ class FairQueue:
         """Expected seconds of all waiting jobs."""
         return sum(lane.waiting_s for lane in self.lanes.values())
 
-    def estimate_ahead_s(self, tenant: str, deadline_at_s: float = math.inf) -> float:
+    def estimate_ahead_s(self, tenant: str, deadline_at_s: float = math.inf, overtaken: Container[int] = ()) -> float:
         """Expected seconds of the waiting jobs that would start before a job that the tenant offered now.
 
         Exact for a single tenant whose jobs run alone and do not expire. With several tenants, jobs that others offer later with a
@@ -170,7 +173,7 @@ class FairQueue:
         make the estimate too high.
         """
         own = self.lanes[tenant]
-        _, own_s = own.find_place(deadline_at_s)
+        _, own_s = own.find_place(deadline_at_s, overtaken)
         start_s = (own.tag_s if own.jobs else self._compute_return_tag_s(own)) + own_s / own.weight
         return own_s + sum(_sum_before_s(lane, start_s) for lane in self.lanes.values() if lane is not own)
 

@@ -4,6 +4,7 @@ A job is this node's stages of one attempt, or of several in a batch. Workers ge
 with one Computed or ComputedBatch. These are plain data, so a worker may be a thread, a process or a simulation.
 
 Late work runs only on a worker that nothing else needs. It is preempted as soon as other work waits, and then starts again.
+A patient job is preempted if an urgent request of its tenant would otherwise need over half of its time.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.tenancy import Refusal
+from drlctl.runtime.latency import SAFETY_SHARE
 from drlctl.runtime.messages import TIERS, Speed
 from drlctl.runtime.protocol.admission import Pace, refuse_if_late
 from drlctl.runtime.protocol.events import CancelRun, Computed, Instruction, Run, RunBatch
@@ -63,6 +65,8 @@ class Scheduler:
         self._tier = TIERS.index(identity.tier)
         self._has_rate_limits = any(tenant.rate_requests_per_s is not None for tenant in identity.tenancy.tenants)
         self._out = out
+        self._dropped: list[Attempt] = []
+        """Preempted attempts that the queue has not taken back."""
         self._last_expected_s = 0.0
         """Expected duration of the last job that has updated the pace."""
         self._alone_s: dict[Segment, float] = {}
@@ -82,6 +86,9 @@ class Scheduler:
             if refusal is not None:
                 return refusal
         run = self._make_run(attempt)
+        overtaken, preempted = self._make_way(request, self.pace.estimate(at_s) * expected_s + remainder_s, at_s)
+        running = self.queue.running.copy()
+        self.queue.running.update(dict.fromkeys(preempted, (at_s, 0.0)))
         refusal = self.queue.offer(
             run,
             expected_s,
@@ -91,12 +98,29 @@ class Scheduler:
             remainder_s=remainder_s,
             key=self._make_batch_key(request.hosted.manifest, run),
             is_late=request.is_late,
-            keeps_place=request.keeps_place,
+            keeps_place=request.keeps_place or bool(overtaken or preempted),
+            overtaken=overtaken,
         )
+        self.queue.running.update(running)
         if refusal is None:
             attempt.state = "queued"
             self.queued[request.request_id] = attempt
+            for worker in preempted:
+                self._stop(worker, self.running[worker], at_s)
         return refusal
+
+    def _make_way(self, request: Request, needed_s: float, at_s: float) -> tuple[set[int], list[int]]:
+        """The ids of the patient requests that an urgent one passes, and at most one worker to preempt: the one that started last."""
+        if len(self.running) + len(self.queued) < self.queue.num_workers:
+            return set(), []
+        overtaken = {request_id for request_id, each in self.queued.items() if request.overtakes(each.request)}
+        for worker, job in reversed(self.running.items()):
+            if not job.is_stopping and all(request.overtakes(each.request) for each in job.attempts.values()):
+                wait_s = self.queue.estimate_wait_s(request.tenant, at_s, request.due_at_s, overtaken)
+                left_s = request.due_at_s - at_s
+                if wait_s > max(SAFETY_SHARE * (left_s - needed_s), left_s / 2 - needed_s):
+                    return overtaken, [worker]
+        return overtaken, []
 
     def _make_run(self, attempt: Attempt) -> Run:
         request = attempt.request
@@ -128,7 +152,8 @@ class Scheduler:
     def start_next(self, counters: Counter[str], at_s: float) -> list[Attempt]:
         """Start jobs on idle workers, and preempt late work. Returns the attempts that were dropped, because they would end too late."""
         queue = self.queue
-        dropped: list[Attempt] = []
+        dropped = [attempt for attempt in self._dropped if attempt.state == "queued"]
+        self._dropped.clear()
         self.next_start_at_s = math.inf
         while self.queued and len(self.running) < queue.num_workers:
             worker = queue.idle_worker
@@ -189,6 +214,11 @@ class Scheduler:
             if job.is_stopping and row.error and (attempt := job.attempts.pop(row.request_id, None)) is not None:
                 attempt.state = "queued"
                 attempt.started_at_s = 0.0
+                if at_s < job.late_at_s:
+                    if self.offer(attempt, at_s) is not None:
+                        self._dropped.append(attempt)
+                        self.next_start_at_s = at_s
+                    continue
                 attempt.request.is_late = True
                 attempt.request.due_at_s = attempt.request.expires_at_s
                 self.queued[row.request_id] = attempt

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Container
 from itertools import count, groupby
 from typing import NamedTuple
 
@@ -89,6 +90,7 @@ class TenantQueue:
         key: Segment | None = None,
         is_late: bool = False,
         keeps_place: bool = False,
+        overtaken: Container[int] = (),
     ) -> Refusal | None:
         """Queue a job that is expected to take `expected_s` alone. Returns None if it is accepted.
 
@@ -98,7 +100,7 @@ class TenantQueue:
         tenant = tenant or self._first
         refusal = self._check_room(tenant, [each.tenant for each in self.late] if is_late else [])
         if refusal is None:
-            refusal = self._check_quota_and_time(tenant, expected_s, expires_at_s, remainder_s, at_s)
+            refusal = self._check_quota_and_time(tenant, expected_s, expires_at_s, remainder_s, overtaken, at_s)
         if refusal is not None:
             return refusal
         self._quotas[tenant].take(expected_s, at_s)
@@ -117,7 +119,7 @@ class TenantQueue:
             order=next(self._order),
             keeps_place=keeps_place,
         )
-        self._fair.push(tenant, item)
+        self._fair.push(tenant, item, overtaken)
         return None
 
     def count_passing(self, tenant: str, at_s: float) -> Refusal | None:
@@ -204,14 +206,14 @@ class TenantQueue:
         lanes = self._fair.lanes.items()
         return tuple(TenantBacklog(tenant=name, num_waiting=len(lane.jobs), backlog_s=lane.waiting_s) for name, lane in lanes)
 
-    def estimate_wait_s(self, tenant: str, at_s: float, deadline_at_s: float = math.inf) -> float:
+    def estimate_wait_s(self, tenant: str, at_s: float, deadline_at_s: float = math.inf, overtaken: Container[int] = ()) -> float:
         """Expected seconds that a job of the tenant ("": the first) would wait if offered now.
 
         Expiry shortens the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
         offer later may add to it (`FairQueue.estimate_ahead_s`). Takes time proportional to the number of waiting jobs.
         """
         ahead_s = (
-            self._fair.estimate_ahead_s(tenant if tenant in self._tenants else self._first, deadline_at_s)
+            self._fair.estimate_ahead_s(tenant if tenant in self._tenants else self._first, deadline_at_s, overtaken)
             if self._fair.num_waiting
             else 0.0
         )
@@ -229,7 +231,9 @@ class TenantQueue:
             return Refusal(reason="tenant_full", message=f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
         return None
 
-    def _check_quota_and_time(self, tenant: str, expected_s: float, expires_at_s: float, remainder_s: float, at_s: float) -> Refusal | None:
+    def _check_quota_and_time(
+        self, tenant: str, expected_s: float, expires_at_s: float, remainder_s: float, overtaken: Container[int], at_s: float
+    ) -> Refusal | None:
         """Apply the tenant's rate limit, and then admission control (runtime/protocol/admission.py)."""
         retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
         if retry_after_s > 0:
@@ -238,7 +242,7 @@ class TenantQueue:
         left_s = min(expires_at_s - remainder_s - at_s, math.inf if objective_s is None else objective_s)
         if left_s == math.inf or not self._admission:
             return None
-        wait_s = self.estimate_wait_s(tenant, at_s, expires_at_s)
+        wait_s = self.estimate_wait_s(tenant, at_s, expires_at_s, overtaken)
         pace = self._pace.estimate_least(at_s)
         # Without a recent measurement the pace may be 0. Only a job that need not wait profits, and shows if the node has become faster.
         if wait_s and not pace:

@@ -139,6 +139,17 @@ def test_a_slow_device_waits_for_the_end_of_an_outage(was_sent: bool) -> None:
     assert [(each.status, each.decision) for each in site.finish()] == [("ok", ON_EDGE)]
 
 
+@pytest.mark.parametrize("place", PLACES)
+def test_a_very_urgent_request_preempts_a_patient_one_which_starts_again(place: str) -> None:
+    site = ExactSite(PLACES[place])
+    site.request(number=2)
+    site.wait(0.01)
+    site.request(1.6 * JOB_S)
+    assert {each.status for each in site.finish()} == {"ok"}
+    assert site.started[place][:2] == [0, 2]
+    assert sorted(site.started[place][2:]) == [0, 1]
+
+
 def test_requests_that_wait_for_a_lost_server_go_elsewhere_at_once() -> None:
     site = ExactSite(ON_EDGE)
     site.request(number=5)
