@@ -297,21 +297,24 @@ class NodeLoop:
         self._num_stops += 1
         self._waker.wake()
 
-    def run(self, front: Frontend | None = None) -> None:
-        """Process events, and the requests of `front`, until `stop` is called."""
+    def run(self, front: Frontend | None = None, on_ready: Callable[[], None] | None = None) -> None:
+        """Process events, and the requests of `front`, until `stop` is called. From the call of `on_ready` on, requests are accepted."""
         self._read_engines()
         self.machine.node.update_condition(self._read_condition(), time.perf_counter())
-        while self._parent is not None and self._parent in self._sockets.poller.wait(0.0):
-            self._read_parent()
-            if self._num_stops:  # standard input may be a file, which an event loop cannot watch
-                return
-        with closing(make_event_loop()) if front is None else front.attach(self) as loop, self._sockets.poller.watch(loop, self._step):
+        with closing(make_event_loop()) if front is None else front.attach(self) as loop:
+            if on_ready is not None:
+                on_ready()
+            while self._parent is not None and self._parent in self._sockets.poller.wait(0.0):
+                self._read_parent()
+                if self._num_stops:  # standard input may be a file, which an event loop cannot watch
+                    return
             self._loop = loop
             self._ended: asyncio.Future[None] = loop.create_future()
             loop.call_soon(self._step)
             loop.call_soon(self.publish_status)
             try:
-                loop.run_until_complete(self._ended)
+                with self._sockets.poller.watch(loop, self._step):
+                    loop.run_until_complete(self._ended)
             finally:
                 self._ended.cancel()  # no further step, even after an interrupt
                 for reply in self._replies.values():
@@ -569,15 +572,18 @@ def run_node(
             "pid": os.getpid(),
             "providers": node.list_providers(),
         }
-        with suppress(OSError):  # it may go to a full disk
-            sys.stdout.write(msgspec.json.encode(ready).decode() + "\n")
-            sys.stdout.flush()
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.collect()
         gc.freeze()  # objects that exist now live until the end, and the garbage collector can skip them
-        node.run(front)
+        node.run(front, partial(_print_line, ready))
     gc.freeze()  # after a training job, collecting the objects of torch would delay the exit by a second
     return 0
+
+
+def _print_line(value: object) -> None:
+    with suppress(OSError):  # it may go to a full disk
+        sys.stdout.write(msgspec.json.encode(value).decode() + "\n")
+        sys.stdout.flush()
 
 
 def read_config_option() -> NodeConfig:

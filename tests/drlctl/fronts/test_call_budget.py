@@ -31,14 +31,15 @@ NUM_REQUESTS = 40
 
 
 def send_requests(connection: http.client.HTTPConnection, count: int) -> set[str]:
-    """Send JPEG files at RATE_PER_S, and return the tiers that computed them, or the errors."""
+    """Send JPEG files at RATE_PER_S, and return the tiers that computed them."""
     tiers = set()
     began_at_s = time.monotonic()
     for index in range(count):
         Image.effect_noise((64, 64), 50).convert("RGB").save(file := io.BytesIO(), "jpeg")
         connection.request("POST", "/v2/models/net/infer?deadline_s=1", file.getvalue())
         response = json.load(connection.getresponse())
-        tiers.add(response.get("error") or response["parameters"]["computed_on"])
+        assert "error" not in response
+        tiers.add(response["parameters"]["computed_on"])
         time.sleep(max(0.0, began_at_s + (index + 1) / RATE_PER_S - time.monotonic()))
     return tiers
 

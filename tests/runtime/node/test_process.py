@@ -62,10 +62,11 @@ def test_paths_count_from_the_configuration_s_folder(tmp_path: Path) -> None:
 def serving(config: NodeConfig, policies: PolicyStore | None = None, front: Frontend | None = None) -> Iterator[NodeLoop]:
     """A running node in its own thread."""
     with NodeLoop(config, policies=policies) as node:
-        thread = threading.Thread(target=node.run, args=(front,), name="node")
+        ready = threading.Event()
+        thread = threading.Thread(target=node.run, args=(front, ready.set), name="node")
         thread.start()
         try:
-            wait_until(lambda: front is None or node.machine.node.memory_bytes > 0, "the first tick")
+            assert ready.wait(30.0)
             yield node
         finally:
             node.stop()
