@@ -27,7 +27,7 @@ def test_a_node_refuses_a_file_with_another_hash(tmp_path: Path, monkeypatch: py
 
 
 def test_any_file_of_a_command_is_for_its_owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("drlctl.cli.app", lambda **_: (tmp_path / "file").touch())
+    monkeypatch.setattr("drlctl.cli.run", lambda: (tmp_path / "file").touch())
     monkeypatch.setattr(os, "environ", os.environ.copy())
     before = os.umask(0)
     try:

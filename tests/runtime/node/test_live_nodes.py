@@ -17,7 +17,7 @@ import zmq
 
 from drlctl.runtime.errors import PeerLost, SystemFailure
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.messages import Ack, Decision, Failure, Result, Submit, Work
+from drlctl.runtime.messages import Decision, Failure, Result, Submit, Work
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.transport.frames import MAX_FRAMES, to_frames
@@ -107,9 +107,7 @@ def test_nan_activations_are_refused(nodes: RunningNodes, context: Context, digi
     with Session(context, nodes.edge_address) as edge:
         for value, kind in ((tensor, Failure), (np.zeros_like(tensor), Result)):
             edge.send(Work(request_id=1, decision=decision((3, 7)), stage=3, budget_s=5.0), value)
-            answers = [edge.receive(5.0), edge.receive(5.0)]
-            assert isinstance(answers[0][0], Ack)  # type: ignore[index]
-            answer = answers[1][0]  # type: ignore[index]
+            answer = edge.receive(5.0)[0]  # type: ignore[index]
             assert isinstance(answer, kind)
             if isinstance(answer, Failure):
                 assert answer.status == "bad_input"
