@@ -69,6 +69,13 @@ def is_safe(latency_s: float, left_s: float, deadline_s: float) -> bool:
     return max(SAFETY * latency_s, latency_s + SAFETY_SHARE * deadline_s) <= left_s
 
 
+def is_device_fast_enough(latency_s: float, left_s: float, deadline_s: float, has_server: bool) -> bool:
+    """Whether a device's credit counts for a request. In an outage, a device that is never safe tries whatever may be on time."""
+    if has_server or is_safe(latency_s, deadline_s, deadline_s):
+        return is_safe(latency_s, left_s, deadline_s)
+    return latency_s <= left_s
+
+
 def choose_hedge_at_s(expected_at_s: float, backup_s: float, due_at_s: float, is_doubtful: bool, at_s: float) -> float:
     """When an attempt on a server counts as at risk, so that its request may get another.
 

@@ -26,7 +26,7 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.runtime import accounts
-from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_safe
+from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.node.device.dispatcher import ANSWERING_S, LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
 
 # ---------------------------------------------------------------- one request
@@ -229,8 +229,9 @@ def _find_first_option(world: World, request: SimulatedRequest, hop: int) -> int
 def _may_decide(world: World, request: SimulatedRequest) -> bool:
     """Whether a machine has a credit for a request. The device's counts only if it is fast enough, or if no server may return."""
     now_s = world.env.now_s
-    may_return = False
+    may_return = has_server = False
     for hop in hops.list_node_hops(world, request.node):
+        has_server |= world.hops[hop].heartbeat.is_reachable
         may_return |= _may_return(world.hops[hop], now_s)
         for tier in range(EDGE, CLOUD + 1):
             if hops.has_server(world.hops[hop], tier) and _has_open_window(world, hop, tier):
@@ -238,7 +239,8 @@ def _may_decide(world: World, request: SimulatedRequest) -> bool:
     own = world.nodes[request.node]
     if own.num_wanted >= own.cores:
         return False
-    return not may_return or is_safe(failover.estimate_backup_s(world, request), request.due_at_s - now_s, world.env.constants.deadline_s)
+    backup_s = failover.estimate_backup_s(world, request)
+    return not may_return or is_device_fast_enough(backup_s, request.due_at_s - now_s, world.env.constants.deadline_s, has_server)
 
 
 def _may_start(world: World, attempt: SimulatedAttempt) -> bool:

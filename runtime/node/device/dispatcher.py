@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from drlctl.runtime.accounts import is_used_up
-from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_safe
+from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.ledger import Ledger
@@ -229,7 +229,9 @@ class Dispatcher:
             return False
         if not any(may_return(peer, at_s) for peer in routes):
             return True
-        return is_safe(self._failover.estimate_backup_s(request, at_s), request.due_at_s - at_s, request.submit.deadline_s)
+        backup_s = self._failover.estimate_backup_s(request, at_s)
+        has_server = any(peer.connection.takes_work for peer in routes)
+        return is_device_fast_enough(backup_s, request.due_at_s - at_s, request.submit.deadline_s, has_server)
 
     def _may_start(self, request: DeviceRequest, attempt: Attempt, known: dict[object, bool], at_s: float) -> bool:
         peer = self._node.peers.find(attempt.route)
