@@ -11,8 +11,9 @@ from __future__ import annotations
 import math
 
 from drlctl.envs.simulation.compiled import attempts, dispatcher, failover, hops, pipeline, routing
-from drlctl.envs.simulation.compiled.state import DEVICE, ENDED, NONE, RESULT, DeviceState, SimulatedRequest, World
+from drlctl.envs.simulation.compiled.state import DEVICE, ENDED, LOCAL, NONE, RESULT, DeviceState, SimulatedRequest, World
 from drlctl.runtime import accounts
+from drlctl.runtime.latency import OVERDUE_S
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
 
@@ -160,7 +161,7 @@ def _resume(world: World, request: SimulatedRequest, signal: int) -> bool:
         request.is_answered = True
         return True
     if signal == NONE and is_at_risk:
-        request.hedge_at_s = math.inf
+        request.hedge_at_s = world.env.now_s + OVERDUE_S if world.attempts[request.first_attempt].state == LOCAL else math.inf
         failover.suspect(world, request)
     if request.is_unsure:  # a cascade falls back on the response of its first model
         request.is_answered = True

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from drlctl.runtime.latency import OVERDUE_S
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.node.device.decider import Decider
 from drlctl.runtime.node.device.dispatcher import Dispatcher
@@ -115,7 +116,8 @@ class RequestFlow:
                     return end
                 failure = end
             elif is_at_risk:
-                request.hedge_at_s = math.inf
+                # A backup cannot start while the device computes its part of the first attempt, so it is considered again soon.
+                request.hedge_at_s = self.now_s + OVERDUE_S if first.state in ("queued", "computing") else math.inf
                 self.failover.suspect(request, self.now_s)
             if first.unsure is not None:  # a cascade falls back on the response of its first model
                 return self._use_unsure(request, first, first.unsure)
