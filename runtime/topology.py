@@ -224,9 +224,9 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Factor by which all times of the scenario are longer than in the system that it describes. It changes nothing; results mention it."""
     telemetry_period_s: Annotated[float, msgspec.Meta(ge=0.005, le=60)] = 0.1
     """Time between two heartbeats of a node to the tier above."""
-    peer_timeout_s: Positive | None = None
+    peer_timeout_s: NotNegative = 0.0
     """Silence after which another node counts as lost. If `telemetry_period_s` is longer, it counts from an unanswered heartbeat.
-    Default: 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""
+    0 means 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""
     idle_after_s: Positive = 20.0
     """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute.
     With fewer than eight requests in such a time, it sends less than one of each for a request."""
@@ -385,7 +385,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     @property
     def silence_s(self) -> float:
         """Silence after which another node counts as lost."""
-        if self.peer_timeout_s is None:
+        if not self.peer_timeout_s:
             return MISSED_PERIODS * self.telemetry_period_s
         return self.peer_timeout_s
 
