@@ -26,7 +26,7 @@ from tests.runtime.faults.seeds import seeds
 pytestmark = pytest.mark.slow
 
 NUM_EVENTS = 20
-TRUSTS = {"device": {"edge"}, "edge": {"device", "edge"}, "cloud": {"edge"}}
+TRUSTS = {"device": {"edge"}, "edge": {"device"}, "cloud": {"edge"}}
 """As in docs/reference/security.md."""
 
 
