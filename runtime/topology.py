@@ -25,7 +25,7 @@ from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.providers import CPU, append_cpu
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Positive
+from drlctl.runtime.messages.common import LARGEST, AtLeastOne, NotNegative, Positive
 from drlctl.runtime.routes import Routing
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
