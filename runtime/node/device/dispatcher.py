@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from drlctl.runtime.accounts import is_used_up
-from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_safe
+from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.ledger import Ledger
@@ -228,10 +228,8 @@ class Dispatcher:
         if not any(may_return(peer, at_s) for peer in routes):
             return True
         backup_s = self._failover.estimate_backup_s(request, at_s)
-        left_s = request.due_at_s - at_s
-        is_safe_here = is_safe(backup_s, left_s, request.deadline_s)
-        # A request that would never have been safe here takes its chance.
-        return is_safe_here or (backup_s <= left_s and not is_safe(backup_s, request.due_at_s - request.arrived_at_s, request.deadline_s))
+        has_server = any(peer.connection.takes_work for peer in routes)
+        return is_device_fast_enough(backup_s, request.due_at_s - at_s, request.deadline_s, has_server)
 
     def _may_start(self, request: DeviceRequest, attempt: Attempt, known: dict[object, bool], at_s: float) -> bool:
         peer = self._node.peers.find(attempt.route)
