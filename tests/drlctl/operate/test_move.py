@@ -22,6 +22,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.keys.keyring import Keyring, Role, make_keys
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.features.service import Service
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.protocol.peers.edge_choice import SILENT, UNTRUSTED
 from drlctl.runtime.topology import Topology, strip_emulation
@@ -30,7 +31,6 @@ from drlctl.runtime.transport.sockets import Context
 from tests.keys import allow
 from tests.runtime.live_helpers import wait_until
 from tests.runtime.node.test_process import serving
-from tests.runtime.protocol_helpers import release_move
 
 MODEL, DEADLINE_S = "digits-cnn", 30.0
 ON_EDGE = Decision(model=MODEL, variant="fp32", cuts=(0, 7), exit=2)
@@ -80,8 +80,8 @@ def move_between(source: NodeLoop, target: NodeLoop, wait_s: float = 60.0) -> Mo
     """Move without a controller. Tests of releases have the command."""
 
     def release() -> None:
-        release_move(target.machine.node, None)
-        release_move(source.machine.node, target.address)
+        target.machine.node.get_feature(Service).moved_to = None
+        source.machine.node.get_feature(Service).moved_to = target.address
 
     with Context() as context:
         return move(context, source.address, target.address, wait_s, print, release)
