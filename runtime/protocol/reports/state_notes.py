@@ -63,7 +63,8 @@ class StateNotes:
             return []
         now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_")) and name != "failed_late"}
         new = _count_growth(now, self._failures)
-        if not new:
+        if not any(name.startswith("failed_") for name in new):  # a refused request may still have got its response
+            self._failures = now
             return []
         self._failures = now
         self._failures_at_s = at_s
