@@ -88,7 +88,7 @@ def test_a_stopped_node_finishes_what_it_has(name: str) -> None:
             clock.at(clock.now_s + network.rng.uniform(0, 0.4), network.submit, request_id, decision((0, 3)), 1.0)
         clock.run(stop_at_s)
         network.stop(name)
-        # An edge does not have the requests that wait for its credits.
+        # Requests that wait for the credits of a stopping edge fail when the device hears of the stop, within 20 ms.
         held = {each.submit.request_id for each in network.processes[DEVICE].machine.requests.values() if each.options and name == EDGE}
         clock.run(clock.now_s + 0.4)
         for request_id, (sent_at_s, _, _) in network.sent.items():
@@ -96,7 +96,9 @@ def test_a_stopped_node_finishes_what_it_has(name: str) -> None:
             if sent_at_s < stop_at_s and request_id not in held:
                 assert [outcome.status for _, outcome in answers] == ["ok"], f"seed {seed}: request {request_id}"
             for answered_at_s, outcome in answers:
-                assert outcome.status == "ok" or (outcome.status == "peer_lost" and answered_at_s < sent_at_s + 0.01)
+                assert outcome.status == "ok" or (
+                    outcome.status == "peer_lost" and answered_at_s < max(sent_at_s + 0.01, stop_at_s + 0.021)
+                )
         clock.run(clock.now_s + 2.0)
         assert not process.alive
 
