@@ -214,6 +214,11 @@ class Quota:
         if self._requests is not None:
             self._requests.take(1.0, at_s)
 
+    def refund_request(self, at_s: float) -> None:
+        """Give back the request of a job that will be charged again. Its compute seconds stay charged, because it has used the worker."""
+        if self._requests is not None:
+            self._requests.take(-1.0, at_s)
+
 
 def _make_bucket(rate: float | None, burst: float | None) -> TokenBucket | None:
     if rate is not None and burst is not None:

@@ -214,7 +214,9 @@ class Scheduler:
             if job.is_stopping and row.error and (attempt := job.attempts.pop(row.request_id, None)) is not None:
                 attempt.state = "queued"
                 attempt.started_at_s = 0.0
+                tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
                 if at_s < job.late_at_s:
+                    self.queue.refund_request(tenant, at_s)
                     if self.offer(attempt, at_s) is not None:
                         self._dropped.append(attempt)
                         self.next_start_at_s = at_s
@@ -222,7 +224,6 @@ class Scheduler:
                 attempt.request.is_late = True
                 attempt.request.due_at_s = attempt.request.expires_at_s
                 self.queued[row.request_id] = attempt
-                tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
                 expected_s = self.estimate_s(attempt.request, attempt.plan)
                 self.queue.late.appendleft(LateJob(self._make_run(attempt), expected_s, tenant, attempt.request.due_at_s))
         return job.attempts

@@ -122,6 +122,10 @@ class TenantQueue:
         self._fair.push(tenant, item, overtaken)
         return None
 
+    def refund_request(self, tenant: str, at_s: float) -> None:
+        """Call this before a preempted job is offered again, so that its request counts once."""
+        self._quotas[tenant].refund_request(at_s)
+
     def count_passing(self, tenant: str, at_s: float) -> Refusal | None:
         """Count a request that is only passed on towards its tenant's rate limit. Returns None if it may pass."""
         quota = self._quotas.get(tenant)

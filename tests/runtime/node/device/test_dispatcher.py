@@ -227,3 +227,14 @@ def test_an_episode_and_an_application_get_the_same_outcomes(
     assert 20 < sum(status == "ok" for status, *_ in application) < 60
     expected = [(status, chosen, pytest.approx(latency_s, abs=DELAY_S)) for status, chosen, latency_s in application]
     assert play(StartEpisode(seed=1, starts_in_s=0.0, decides=decides)) == expected
+
+
+@pytest.mark.parametrize("place", [DEVICE, EDGE])
+def test_a_preempted_job_counts_once_towards_its_rate_limit(place: str) -> None:
+    tenancy = TenancyConfig(tenants=(TenantConfig(name="a", rate_requests_per_s=0.01, burst_requests=2.0),))
+    site = ExactSite(PLACES[place], **{place: {"tenancy": tenancy}})
+    site.request(given=PLACES[place])
+    site.wait(0.01)
+    site.request(1.5 * JOB_S)
+    assert [each.status for each in site.finish()] == ["ok", "ok"]
+    assert site.started == {place: [0, 1, 0]}
