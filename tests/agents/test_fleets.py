@@ -105,7 +105,8 @@ def test_each_step_gets_the_cost_of_its_request_and_the_next_step_of_its_device(
     steps = env.take_steps()
     ids = ids[4:]
     np.testing.assert_array_equal(steps.costs[:, 0], [costs.get(key, np.nan) for key in ids])
-    following = [ids.index((episode, n + 1)) if n % 5 < 4 and (episode, n + 1) in ids else -1 for episode, n in ids]
+    devices = [(episode, request // 5) for episode, request in ids]
+    following = [devices.index(key, step + 1) if key in devices[step + 1 :] else -1 for step, key in enumerate(devices)]
     assert steps.following[:, 0].tolist() == following
 
 

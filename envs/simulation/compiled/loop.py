@@ -339,6 +339,7 @@ def _on_event(world: World, event: ScheduledEvent) -> int:
     elif kind == state.START:
         _on_start(world)
     elif kind == state.UPDATE_ACK:
+        hops.note_message(world.hops[event.hop], event.at_s)
         hops.on_ack(world, event.hop, event.transfer, event.at_s)
     elif kind == state.AGGREGATION:
         local_steps.on_aggregation(world)

@@ -169,7 +169,8 @@ def finish_job(world: World, node: int) -> int:
         workers.paced_at_s = job.done_at_s
     workers.num_wanted -= not job.is_cancelled
     workers.num_running -= 1
-    _move(world, node, lowest, turn)  # so that no gap remains
+    for later in range(turn, lowest, -1):  # close the gap
+        _move(world, node, later - 1, later)
     workers.done_at_s = math.inf
     for other in range(lowest + 1, workers.first):
         workers.done_at_s = min(workers.done_at_s, get_job(world, node, other).done_at_s)

@@ -140,15 +140,13 @@ class EventEpisode:
         """Schedule the training job from time zero to the last arrival."""
         topology = self._constants.topology
         client = self.clients[0]
-        connection = client.machine.node.peers.up
         uplink = client.device.links.up
-        assert connection is not None, "a simulated device has an edge"
         assert uplink is not None, "simulated links are emulated"
         downlink = EmulatedLink(topology.uplink.down_rate, make_line(topology.uplink), "uplink", "down", topology.telemetry_period_s)
         downlink.restart(seed, self._zero_s)
         last_s = self._zero_s + float(self.requests.arrival_s[-1])
         others = OtherClients(topology, job.num_clients, seed, self._zero_s)
-        simulated = SimulatedJob(job, tau, self._clock, connection, uplink, downlink, others, self._zero_s, last_s)
+        simulated = SimulatedJob(job, tau, self._clock, client.device, uplink, downlink, others, self._zero_s, last_s)
         client.machine.observer.job = simulated
         client.device.interrupt = simulated.interrupt
         return simulated

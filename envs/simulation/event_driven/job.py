@@ -13,11 +13,11 @@ import numpy as np
 
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.event_driven.clock import Clock
+from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.envs.simulation.job_rounds import JobRounds
 from drlctl.envs.simulation.other_clients import OtherClients
-from drlctl.runtime.messages import JobView, Round, TauSpec
+from drlctl.runtime.messages import Ack, JobView, Round, TauSpec
 from drlctl.runtime.protocol.events import Instruction
-from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.training.federated.job_view import ClientJobView
 from drlctl.runtime.transport.emulated_link import EmulatedLink
@@ -36,7 +36,7 @@ class SimulatedJob:
         job: TrainingJob,
         tau: TauSpec | None,
         clock: Clock,
-        connection: Connection,
+        device: VirtualNode,
         uplink: EmulatedLink,
         downlink: EmulatedLink,
         others: OtherClients,
@@ -50,7 +50,9 @@ class SimulatedJob:
         self.rounds = JobRounds(job, 1, tau)
         self._job = job
         self._clock = clock
-        self._connection = connection
+        assert device.machine.node.peers.up is not None, "a simulated device has an edge"
+        self._device = device
+        self._connection = device.machine.node.peers.up
         self._uplink = uplink
         self._downlink = downlink
         self._others = others
@@ -112,7 +114,7 @@ class SimulatedJob:
         self._connection.expect_ack(transfer_id, num_bytes, now_s)
         landed_s = self._uplink.send_payload(transfer_id, num_bytes, now_s)
         acknowledged_s = landed_s + self._uplink.line.delay_s
-        self._clock.at(acknowledged_s, self._connection.on_ack, transfer_id, acknowledged_s)
+        self._clock.at(acknowledged_s, self._device.receive, "up", self._connection.name, Ack(request_id=transfer_id))
         self._clock.at(max(landed_s, self._others_at_s) + self._job.aggregation_s, self._aggregate)
 
     def _aggregate(self) -> None:

@@ -71,7 +71,9 @@ def test_energy_is_predicted_as_it_is_charged(cut: int) -> None:
     """Predicted energy equals the charged energy, even if the deadline passes during sending."""
     scenario = make_fixed_scenario()
     slow = LinkConfig(rate=ConstantRate(bytes_per_s=10_000))
-    scenario = without_admission(msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=slow)))
+    scenario = without_admission(
+        msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=slow, hedge=False))
+    )
     system = EventSystem(scenario, msgspec.structs.replace(make_profile(scenario), overheads=Overheads()))
     step = system.reset(1)
     assert step.observation is not None

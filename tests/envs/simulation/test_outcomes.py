@@ -66,12 +66,12 @@ def test_breakdowns_tile_the_latency(outcomes: tuple[Outcome, ...]) -> None:
 @pytest.mark.slow
 def test_outcomes_come_in_the_order_they_end(system: EventSystem, outcomes: tuple[Outcome, ...]) -> None:
     """Outcomes are sorted by the time at which they end."""
-    step, arrivals = system.reset(SEED), {}
+    step, due_s = system.reset(SEED), {}
     for _ in range(300):
         assert step.observation is not None
-        arrivals[step.observation.request_id] = step.observation.at_s
+        due_s[step.observation.request_id] = step.observation.at_s + step.observation.deadline_s
         step = system.execute(any_decisions(system)[step.observation.request_id])
-    ends = [arrivals[outcome.request_id] + outcome.latency_s for outcome in outcomes]
+    ends = [due_s[outcome.request_id] - outcome.deadline_s + outcome.latency_s for outcome in outcomes]
     assert all(later >= earlier - 1e-9 for earlier, later in itertools.pairwise(ends))
 
 

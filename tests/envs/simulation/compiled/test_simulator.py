@@ -14,10 +14,11 @@ from drlctl.envs.observation_batch import JOB_ROWS, RAW_FIELDS
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.workload import BackgroundConfig
+from drlctl.envs.workload import BackgroundConfig, draw_requests
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig, TierConfig
 from drlctl.runtime.transport.link_rates import CellularRate
@@ -60,11 +61,11 @@ def worlds() -> dict[str, Scenario]:
         "real links": changed(topology__wan=LinkConfig(emulated=False), topology__uplink=LinkConfig(emulated=False)),
         "few in flight": changed(topology__max_in_flight=3),
         "several cores": changed(
-            topology__hedge=False,  # backups would fill the device, and only nodes drop jobs that have waited longer than expected
             topology__device=TierConfig(full_model_s=0.06, cores=2),
             topology__edge=TierConfig(full_model_s=0.01, cores=3),
             workload__rate_per_s=40.0,
         ),
+        "overload": changed(workload__rate_per_s=250.0, workload__burst_rate_per_s=250.0, topology__max_in_flight=64),
         "no neighbours": changed(background=BackgroundConfig()),
         "longer than the trace": changed(workload__rate_per_s=1.2, workload__burst_rate_per_s=2.0),
         "receiving draws power": changed(objective=PRICED, topology__radio_power=RECEIVING),
@@ -168,7 +169,7 @@ def test_the_same_seeds_give_the_same_episodes() -> None:
 
 
 def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
-    """The pending cost is the cost of the requests in flight if all later ones are dropped."""
+    """The pending cost is the cost of the requests in flight if all undecided ones are dropped, plus the latency of those so far."""
     scenario, profile = with_free_results(busy_scenario()), without_overheads(make_profile())
     decisions = list_valid_decisions(profile)
     actions = random_actions(len(decisions))
@@ -176,7 +177,11 @@ def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
     sim.reset(SEEDS)
     watched.reset(SEEDS)
     ended: list[set[int]] = [set() for _ in SEEDS]
+    decided: list[dict[int, Decision]] = [{} for _ in SEEDS]
+    longest_wait_s = 0.0
     for index, row in enumerate(actions[:60]):
+        for env, request in enumerate(sim.request_ids.tolist()):
+            decided[env][request] = decisions[row[env]]
         expected, step = sim.step(row), watched.step(row)
         assert (step.reward == expected.reward).all()
         assert (step.raw.matrix == expected.raw.matrix).all()
@@ -185,11 +190,14 @@ def test_pending_cost_is_the_cost_of_requests_in_flight() -> None:
         pending = watched.pending_cost
         if index % 20 == 19:
             for env, seed in enumerate(SEEDS):
-                decided = {k: decisions[a] for k, a in enumerate(actions[: index + 1, env])}
-                outcomes = EventSystem(scenario, profile).replay(seed, decided)
-                left = [compute_cost(scenario.objective, o) for o in outcomes if o.request_id <= index and o.request_id not in ended[env]]
-                assert pending[env] == pytest.approx(sum(left), abs=1e-9)
+                outcomes = EventSystem(scenario, profile).replay(seed, decided[env])
+                left = [compute_cost(scenario.objective, o) for o in outcomes if o.request_id in decided[env].keys() - ended[env]]
+                undecided_s = np.delete(draw_requests(scenario.workload, seed, 1).arrival_s, list(decided[env]))
+                waited_s = (sim.at_s[env] - undecided_s).clip(0).sum()
+                longest_wait_s = max(longest_wait_s, waited_s)
+                assert pending[env] == pytest.approx(sum(left) + scenario.objective.latency_per_s * waited_s, abs=1e-9)
                 assert left
+    assert longest_wait_s > 0.01
 
 
 def test_errors_may_be_expectations() -> None:

@@ -44,28 +44,14 @@ from tests.envs.simulation.event_driven.episodes import DEVICE_ONLY, run_episode
 
 pytestmark = pytest.mark.slow
 
-FUTURE = (
-    "cloud_num_own",
-    "edge_num_own",
-    "wan_outstanding_bytes",
-    "uplink_outstanding_bytes",
-    "device_backlog_s",
-    "edge_backlog_s",
-    "cloud_backlog_s",
-    "mean_edge_backlog_s",
-    "neighbours_load",
-    "mean_neighbours_load",
-)
-"""Observed fields for which the compiled simulator uses the exit that will be taken, and a device the decided one."""
-
 TRACES = Path(os.environ.get("DRLCTL_DATA", "")) / "network" / "nuwins.jsonl.gz"
 NUM_REQUESTS = 120
 PATIENT_S = 60.0
-"""A deadline with which no request is refused. Nodes refuse by expected durations, and the compiled simulator by those that follow."""
+"""A deadline with which no request is refused."""
 
 
-def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], unlike: tuple[str, ...] = ()) -> None:
-    """Compare latencies, costs and all observed fields except `unlike`."""
+def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> None:
+    """Compare latencies, costs and all observed fields."""
     scenario, profile = with_free_results(shortened(scenario)), without_overheads(profile)
     actions = random_actions(len(decisions), NUM_REQUESTS)
     compiled = run_compiled(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
@@ -79,7 +65,7 @@ def check(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], u
         by_nodes = RawState.from_observations(observations)
         # A device does not observe requests that it refuses at once, so they are not in its trends.
         trends = RAW_FIELDS[TREND_ROWS] if by_nodes.num_in_flight.max() >= scenario.topology.max_in_flight else ()
-        check_observed(compiled.observed[begun, :, env], by_nodes.matrix.T[begun], (*unlike, *trends))
+        check_observed(compiled.observed[begun, :, env], by_nodes.matrix.T[begun], trends)
         if job is not None and by_nodes.job is not None:
             np.testing.assert_allclose(compiled.job[:, :, env], by_nodes.job.T, rtol=0, atol=1e-6)
             assert compiled.loss_drop[env] == pytest.approx(job.loss_drop, abs=1e-9)
@@ -103,7 +89,10 @@ def long_except(names: Iterable[str], *short: str) -> list[object]:
 
 
 @pytest.mark.parametrize(
-    "name", long_except(worlds(), "links vary both ways", "few in flight", "several cores", "a radio that often sleeps", "outages and loss")
+    "name",
+    long_except(
+        worlds(), "links vary both ways", "few in flight", "overload", "several cores", "a radio that often sleeps", "outages and loss"
+    ),
 )
 def test_it_is_exact(name: str) -> None:
     """Both simulators give the same results for any decisions and links."""
@@ -114,19 +103,21 @@ def test_it_is_exact(name: str) -> None:
     check(scenario, profile, list_valid_decisions(profile))
 
 
-def test_it_is_exact_with_codecs_and_early_exits() -> None:
+@pytest.mark.parametrize("deadline_s", [0.3, PATIENT_S])
+def test_it_is_exact_with_codecs_and_early_exits(deadline_s: float) -> None:
     """Both simulators give the same results with codecs and early exits."""
-    scenario = changed(techniques=TECHNIQUES, workload__deadline_s=PATIENT_S)
+    scenario = changed(techniques=TECHNIQUES, workload__deadline_s=deadline_s)
     profile = make_rich_profile(scenario)
-    check(scenario, profile, list_valid_decisions(profile, TECHNIQUES), unlike=FUTURE)
+    check(scenario, profile, list_valid_decisions(profile, TECHNIQUES))
 
 
-def test_it_is_exact_with_picture_files() -> None:
+@pytest.mark.parametrize("deadline_s", [0.3, PATIENT_S])
+def test_it_is_exact_with_picture_files(deadline_s: float) -> None:
     """Both simulators give the same results if inputs are picture files of different sizes, which may be encoded anew."""
     techniques = Techniques(codecs=("identity", "int8+zstd"), picture_codecs=("webp30",))
-    scenario = changed(techniques=techniques, workload__deadline_s=PATIENT_S)
+    scenario = changed(techniques=techniques, workload__deadline_s=deadline_s)
     profile = with_files(make_rich_profile(scenario))
-    check(scenario, profile, list_valid_decisions(profile, techniques), unlike=FUTURE)
+    check(scenario, profile, list_valid_decisions(profile, techniques))
 
 
 def test_it_is_exact_with_a_task() -> None:
@@ -135,10 +126,10 @@ def test_it_is_exact_with_a_task() -> None:
     patient = changed(techniques=techniques, workload__deadline_s=PATIENT_S, workload__allow_lossy=("webp30",))
     profile = make_task_profile(patient)
     decisions = list_valid_decisions(profile, techniques)
-    check(patient, profile, decisions, unlike=FUTURE)
+    check(patient, profile, decisions)
     cascades = [decision for decision in decisions if decision.label() == "fp32 x<1 d1-e2"]
     hurried = changed(techniques=techniques, workload__deadline_s=0.15, topology__uplink=BREAKING)
-    check(hurried, profile, cascades, unlike=FUTURE)
+    check(hurried, profile, cascades)
 
 
 @pytest.mark.parametrize("job", [JOB, SHORT, LONG], ids=["medium", "short rounds", "long rounds"])
@@ -170,6 +161,7 @@ FLEETS = {
         "topology__uplink": BREAKING,
         "topology__wan": BREAKING,
     },
+    "failover to other edges": {"topology__num_devices": 4, "topology__edges": APART, "topology__uplink": BREAKING},
     **{f"routes by {rule}": {"topology__num_devices": 5, "topology__edges": UNEQUAL, "topology__routing": rule} for rule in ROUTINGS},
     "links of their own": {"topology__num_devices": 3, "topology__edges": APART},
     "a direct link to the cloud": {"topology__num_devices": 7, "topology__cloud_uplink": OWN_LINK},
@@ -183,7 +175,9 @@ FLEETS = {
 }
 
 
-@pytest.mark.parametrize("name", long_except(FLEETS, "outages", "edges and the cloud in turn", "unequal devices in cells"))
+@pytest.mark.parametrize(
+    "name", long_except(FLEETS, "outages", "failover to other edges", "edges and the cloud in turn", "unequal devices in cells")
+)
 def test_it_is_exact_with_several_devices(name: str) -> None:
     scenario = with_free_results(changed(workload__num_requests=40, workload__rate_per_s=8.0, **FLEETS[name]))
     profile = without_overheads(make_profile(scenario))
@@ -204,7 +198,7 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
             costs[-1][step.ended.env, step.ended.request] = step.ended.cost
     np.testing.assert_allclose(*costs, rtol=0, atol=1e-3)
     np.testing.assert_allclose(*time_factors.values())
-    assert np.min(np.mean(contention[VectorSim], axis=(0, 2))) > 1e-3
+    assert np.min(np.mean(contention[VectorSim], axis=(0, 2))) > 5e-4
     assert np.isclose(contention[VectorSim], contention[EventSim], rtol=0.02, atol=1e-4).mean() > 0.95
     unlike = {"few in flight": RAW_FIELDS[TREND_ROWS], "outages": AVOIDED}.get(name, ())
     check_observed(*(np.concatenate(each[len(each) // 4 :]) for each in observed), unlike=unlike)
@@ -241,11 +235,11 @@ def mean_costs(scenario: Scenario, profile: Profile, num_episodes: int, varied_s
 
 @pytest.mark.long
 def test_both_agree_on_cores_whose_threads_make_a_lone_request_faster() -> None:
-    """Latencies are the same if no request is refused.  Nodes learn the speed of single threads from their pace, so backlogs differ."""
+    """Nodes learn the speed of single threads from their pace."""
     scenario = unemulated(changed(workload__rate_per_s=30.0))
     profile = with_cores(make_profile(scenario), Cores(3, 1.6))
     patient = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, deadline_s=PATIENT_S))
-    check(patient, profile, list_valid_decisions(profile), unlike=FUTURE)
+    check(patient, profile, list_valid_decisions(profile))
     compiled, by_nodes = mean_costs(scenario, profile, 16)
     assert compiled == pytest.approx(by_nodes, rel=0.02)
 

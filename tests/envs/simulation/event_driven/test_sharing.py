@@ -107,20 +107,21 @@ def test_quotas_refuse_the_rest() -> None:
 
 @pytest.mark.slow
 def test_admission_refuses_what_would_be_late() -> None:
-    """Admission control refuses requests that would miss their deadline, and others succeed more often."""
+    """Requests that would miss their deadline are shed before they are sent, and others succeed more often."""
     overloaded = wide(steady(1.6 / alone_s()))
     hasty = msgspec.structs.replace(overloaded.workload, deadline_s=0.2)
     overloaded = msgspec.structs.replace(overloaded, workload=hasty)
     hopeful, strict = outcomes_with(without_admission(overloaded), EDGE_ONLY), outcomes_with(overloaded, EDGE_ONLY)
-    early = [outcome for outcome in strict if outcome.status == "overload" and outcome.latency_s < 0.1 * outcome.deadline_s]
-    assert len(early) > 20
+    shed = [outcome for outcome in strict if outcome.status == "overload" and not outcome.link_bytes[0]]
+    assert len(shed) > 20
+    assert max(outcome.latency_s for outcome in shed) < hasty.deadline_s - 0.99 * alone_s()
     assert sum(outcome.status == "ok" for outcome in strict) > sum(outcome.status == "ok" for outcome in hopeful)
     assert {outcome.status for outcome in strict} == {"ok", "overload"}
 
 
 def test_a_full_queue_refuses() -> None:
-    """The queue refuses requests beyond `max_waiting`."""
-    outcomes = outcomes_with(with_tier(wide(steady(2.0 / alone_s())), "edge", max_waiting=5), EDGE_ONLY, SEED)
+    """The queue refuses requests beyond `max_waiting`. Other users fill it, because credits keep a device from doing so."""
+    outcomes = outcomes_with(with_tier(wide(steady(0.5 / alone_s(), 1.5 / alone_s())), "edge", max_waiting=5), EDGE_ONLY, SEED)
     assert any("full with 5 jobs" in outcome.message for outcome in outcomes)
     waited = [outcome.breakdown.queue_s[1] for outcome in outcomes if outcome.status == "ok"]
     assert max(waited) <= 6 * alone_s() + 1e-9

@@ -32,13 +32,13 @@ def test_executing_is_replaying() -> None:
     """Deciding requests one by one gives the same outcomes as `replay` with all decisions."""
     system = made()
     decisions = any_decisions(system)
-    step, executed, ends = system.reset(SEED), [], {}
+    step, executed, due_s = system.reset(SEED), [], {}
     while step.observation is not None:
-        ends[step.observation.request_id] = step.observation.at_s
+        due_s[step.observation.request_id] = step.observation.at_s + step.observation.deadline_s
         step = system.execute(decisions[step.observation.request_id])
         executed += step.outcomes
     assert tuple(executed) == system.replay(SEED, decisions)
-    ended_s = [ends[outcome.request_id] + outcome.latency_s for outcome in executed]
+    ended_s = [due_s[outcome.request_id] - outcome.deadline_s + outcome.latency_s for outcome in executed]
     assert all(later >= earlier - 1e-9 for earlier, later in itertools.pairwise(ended_s))
 
 
