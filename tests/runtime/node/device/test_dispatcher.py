@@ -139,6 +139,17 @@ def test_a_slow_device_waits_for_the_end_of_an_outage(was_sent: bool) -> None:
     assert [(each.status, each.decision) for each in site.finish()] == [("ok", ON_EDGE)]
 
 
+@pytest.mark.parametrize("place", PLACES)
+def test_a_very_urgent_request_preempts_a_patient_one_which_starts_again(place: str) -> None:
+    site = ExactSite(PLACES[place])
+    site.request(number=2)
+    site.wait(0.01)
+    site.request(1.6 * JOB_S)
+    assert {each.status for each in site.finish()} == {"ok"}
+    assert site.started[place][:2] == [0, 2]
+    assert sorted(site.started[place][2:]) == [0, 1]
+
+
 def test_requests_that_wait_for_a_lost_server_go_elsewhere_at_once() -> None:
     site = ExactSite(ON_EDGE)
     site.request(number=5)
@@ -188,10 +199,15 @@ def test_a_split_request_that_is_at_risk_before_it_is_sent_is_still_hedged() -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("grace_s", [0.0, 1.0])
+@pytest.mark.parametrize(("decides", "deadlines_s", "grace_s"), [(True, [0.43], 0.0), (False, [0.27, 0.6], 0.0), (False, [0.27, 0.6], 1.0)])
 @pytest.mark.parametrize("has_outage", [False, True])
-def test_an_episode_and_an_application_get_the_same_outcomes(has_outage: bool, grace_s: float) -> None:
-    """The load is twice the capacity."""
+def test_an_episode_and_an_application_get_the_same_outcomes(
+    has_outage: bool, decides: bool, deadlines_s: list[float], grace_s: float
+) -> None:
+    """The load is twice the capacity.
+
+    An agent's decision comes in a later event, after a worker may have started another job. That matters only with unequal deadlines.
+    """
 
     def play(start: StartEpisode | None) -> list[tuple[object, ...]]:
         site = ExactSite(choose_least_backlog, has_cloud=False, device={"slowdown": 4.1})  # so that no two events coincide
@@ -203,11 +219,11 @@ def test_an_episode_and_an_application_get_the_same_outcomes(has_outage: bool, g
             site.clock.at(site.clock.now_s + 0.5, lose_edge, site)
             site.clock.at(site.clock.now_s + 1.0, site.start, EDGE)
         for _ in range(80):
-            site.request(rng.choice([0.25, 0.6]), grace_s=grace_s)
+            site.request(rng.choice(deadlines_s), grace_s=grace_s)
             site.wait(rng.expovariate(40))
-        return [(each.status, each.decision, round(each.latency_s, 3)) for each in site.finish()]
+        return [(each.status, each.decision, each.latency_s) for each in site.finish()]
 
     application = play(None)
     assert 20 < sum(status == "ok" for status, *_ in application) < 60
-    for decides in (False, True):
-        assert play(StartEpisode(seed=1, starts_in_s=0.0, decides=decides)) == application
+    expected = [(status, chosen, pytest.approx(latency_s, abs=DELAY_S)) for status, chosen, latency_s in application]
+    assert play(StartEpisode(seed=1, starts_in_s=0.0, decides=decides)) == expected

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 
 import pytest
@@ -38,8 +39,8 @@ STEPS = st.lists(
 
 
 @given(STEPS, st.integers(1, 6), CREDITS)
-def test_one_tenant_is_first_come_first_served(steps: list[tuple[object, ...]], max_waiting: int, credit_s: float) -> None:
-    """With one tenant, the queue equals a FIFO queue."""
+def test_jobs_that_keep_their_place_are_served_in_order(steps: list[tuple[object, ...]], max_waiting: int, credit_s: float) -> None:
+    """With one tenant, the queue then equals a FIFO queue."""
     plain, queue = FifoQueue(max_waiting), TenantQueue(max_waiting, TenancyConfig(credit_s=credit_s, admission=False))
     at_s = 0.0
     for number, (kind, seconds, *rest) in enumerate(steps):
@@ -48,7 +49,9 @@ def test_one_tenant_is_first_come_first_served(steps: list[tuple[object, ...]], 
             (left_s,) = rest
             assert isinstance(left_s, float)
             job = run(number)
-            assert plain.offer(job, seconds, at_s + left_s) == (queue.offer(job, seconds, at_s + left_s, at_s=at_s) is None)
+            assert plain.offer(job, seconds, at_s + left_s) == (
+                queue.offer(job, seconds, at_s + left_s, at_s=at_s, keeps_place=True) is None
+            )
         elif kind == "start":
             job_or_none, expired = plain.start_next(at_s)
             assert queue.start_next(at_s) == ([job_or_none] if job_or_none is not None else [], expired)
@@ -116,8 +119,10 @@ def test_each_job_ends_in_one_way(arrivals: list[Arrival], tenancy: TenancyConfi
         assert not fate.started_at_s >= fate.arrival.at_s + fate.arrival.left_s
         assert fate.num_together <= batching.max_batch
     for name in "abc":
-        starts = [fate.started_at_s for fate in fates if fate.arrival.tenant == name and ends(fate)[2]]
-        assert starts == sorted(starts)
+        started = [fate for fate in fates if fate.arrival.tenant == name and ends(fate)[2]]
+        for first, second in itertools.permutations(started, 2):
+            if second.arrival.at_s < first.started_at_s < second.started_at_s:
+                assert first.arrival.at_s + first.arrival.left_s <= second.arrival.at_s + second.arrival.left_s, "earliest deadline first"
 
 
 @given(ARRIVALS, BATCHING)
