@@ -43,12 +43,12 @@ from drlctl.runtime.protocol.peers import heartbeat
 
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, MORE_ATTEMPTS, AGGREGATED = 1, 2, 4, 8, 16, 32
 """The reasons for an early return, as bits. AGGREGATED: a training round has ended, and the caller must set the work of the next."""
-_STEPS, _WORKER, _ARRIVAL, _TICK, _EVENT, _BACKGROUND = range(6)
+_ARRIVAL, _BACKGROUND, _EVENT, _STEPS, _WORKER, _TICK, _DECISION = range(7)
 """The kinds of things that the loop handles. Of two that are due at the same time, the one with the smaller number comes first.
 
 _EVENT is an entry of the heap `world.events`, _ARRIVAL a request of the workload, and _BACKGROUND one of another user. The rest are timers
 of a node: the local steps of a training round end (_STEPS), a computation ends (_WORKER), or a deadline, a heartbeat or a timer of
-the dispatcher is due (_TICK).
+the dispatcher is due (_TICK). _DECISION is the event DECIDED, which comes after all that the question has caused.
 """
 
 
@@ -241,12 +241,13 @@ def _run(world: World) -> int:
 
 
 def _handle_next(world: World) -> int:
-    """Advance to the next thing that is due, handle it, and return the node at which it happened."""
+    """Advance to the next thing that is due, handle it, and return the node that must settle, or NONE."""
     env = world.env
     what, at_s = _find_next(world)
     env.now_s = max(env.now_s, at_s)
     node = world.timers[1].node  # the root of the tree is the earliest timer
-    if what == _EVENT:
+    is_of_job = what == _STEPS or (what == _EVENT and world.events[1].kind >= state.AGGREGATION)
+    if what in (_EVENT, _DECISION):
         event = take_event(world)
         node = _on_event(world, event)
         release(world, event.request)
@@ -264,6 +265,9 @@ def _handle_next(world: World) -> int:
         _on_tick(world, node)
     else:
         local_steps.on_steps_done(world)
+    if is_of_job:  # the dispatcher does not see it
+        _plan(world, node)
+        return NONE
     return node
 
 
@@ -300,7 +304,7 @@ def _find_next(world: World) -> tuple[int, float]:
     env = world.env
     first = world.timers[1].what, world.timers[1].at_s
     if env.num_events:
-        first = _pick_earlier(first, _EVENT, world.events[1].at_s)
+        first = _pick_earlier(first, _DECISION if world.events[1].kind == state.DECIDED else _EVENT, world.events[1].at_s)
     first = _pick_earlier(first, _ARRIVAL, env.zero_s + world.arrivals[env.next_arrival].at_s)
     return _pick_earlier(first, _BACKGROUND, env.zero_s + world.background_s[env.next_background])
 
