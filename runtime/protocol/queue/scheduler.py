@@ -155,6 +155,7 @@ class Scheduler:
         dropped = [attempt for attempt in self._dropped if attempt.state == "queued"]
         self._dropped.clear()
         self.next_start_at_s = math.inf
+        num_started = 0
         while self.queued and len(self.running) < queue.num_workers:
             worker = queue.idle_worker
             rows, too_late = queue.start_next(at_s)
@@ -162,7 +163,8 @@ class Scheduler:
             if not rows:
                 self.next_start_at_s = queue.next_start_at_s
                 break
-            self._start(worker, rows, at_s)
+            self._out.insert(num_started, self._start(worker, rows, at_s))
+            num_started += 1
             if len(rows) > 1:
                 counters.update(batches=1, batched_requests=len(rows))
         num_needed = queue.num_waiting - (queue.num_workers - len(self.running))
@@ -176,7 +178,7 @@ class Scheduler:
             num_needed -= 1
         return dropped
 
-    def _start(self, worker: int, rows: list[Run], at_s: float) -> None:
+    def _start(self, worker: int, rows: list[Run], at_s: float) -> Run | RunBatch:
         # A job that only encodes has no expected duration, so it does not update the pace.
         expected_s = self.queue.running[worker][1] if rows[0].start < rows[0].stop else 0.0
         job = self.running[worker] = _RunningJob({}, at_s, expected_s, late_at_s=at_s)
@@ -191,9 +193,8 @@ class Scheduler:
         if self.queue.num_workers > 1 and (len(self.running) > 1 or self.queued):
             rows = [replace(row, worker=worker, is_alone=False) for row in rows]
         if len(rows) == 1:
-            self._out.insert(0, rows[0])
-        else:
-            self._out.insert(0, RunBatch(rows=tuple(rows), fixed_fraction=self._identity.fixed_fractions[rows[0].model][rows[0].variant]))
+            return rows[0]
+        return RunBatch(rows=tuple(rows), fixed_fraction=self._identity.fixed_fractions[rows[0].model][rows[0].variant])
 
     def finish(self, rows: Sequence[Computed], at_s: float) -> dict[int, Attempt]:
         """Free the worker that has computed these rows. Returns the attempts that get their results; preempted ones are queued again."""
