@@ -54,6 +54,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     Requests with deadlines arrive at a device.  For each one the agent chooses how to run the deep-learning model: which layers run
     on the device, on the edge and in the cloud, at which exit the request leaves the network, and in which variant and codec.
+    The device asks when a machine has a credit, so a request may have waited, and a later one may come first.
 
     | | |
     |---|---|

@@ -166,7 +166,7 @@ def _choose_folder(out: Path, *, resume: bool, overwrite: bool) -> Path:
 
 def _print_json(training: Training, results: list[Trained], offered: Trained | None) -> None:
     from drlctl.agents.learned.bundle import load_bundle
-    from drlctl.envs.simulation.supported import list_training_gaps
+    from drlctl.envs.simulation.supported import list_unmodelled
 
     shown = [
         {
@@ -176,7 +176,7 @@ def _print_json(training: Training, results: list[Trained], offered: Trained | N
             "is_rule": one.is_rule,
             "is_offered": one is offered,
             "seconds": one.seconds,
-            "not_modelled": list_training_gaps(training.scenario),
+            "not_modelled": list_unmodelled(training.scenario),
         }
         for one in results
     ]

@@ -3,9 +3,6 @@
     compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits, cascades, the radio and a job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
-Early exits are in between.  The compiled simulator has them, but its devices know each request's exit in advance.  That is good enough
-for training, but not for a comparison of policies, which asks `is_compiled`.
-
 Commands print the features that are not modelled.  The error between simulator and live system in a run's report shows their effect.
 """
 
@@ -38,11 +35,6 @@ def has_numba() -> bool:
     return find_spec("numba") is not None
 
 
-def is_compiled(scenario: Scenario) -> bool:
-    """Whether the compiled simulator models this scenario as fully as the event-driven one does."""
-    return not list_event_driven_features(scenario) and not scenario.techniques.early_exit
-
-
 def choose_training_steps(scenario: Scenario) -> int:
     """Number of decisions to train on: the scenario's `training.timesteps`, or as many as its simulator runs in a minute or two."""
     if list_event_driven_features(scenario):
@@ -63,19 +55,11 @@ def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
     return tuple(features)
 
 
-def list_training_gaps(scenario: Scenario) -> tuple[str, ...]:
-    """The scenario's features that the simulator for training does not model."""
-    if list_event_driven_features(scenario) or not scenario.techniques.early_exit:
-        return list_unmodelled(scenario)
-    early_exit = "techniques.early_exit (simulated devices have each request's exit in advance, so their backlogs are exact)"
-    return (*list_unmodelled(scenario), early_exit)
-
-
 def describe_training_gaps(scenario: Scenario) -> list[str]:
     """Lines to print before training: reasons for the slower simulator, and features that it does not model."""
     return [
         *(f"training uses the slower event-driven simulator because of {text}" for text in list_event_driven_features(scenario)),
-        *describe_unmodelled(list_training_gaps(scenario)),
+        *describe_unmodelled(list_unmodelled(scenario)),
     ]
 
 
@@ -99,7 +83,7 @@ def _list_tier_features(scenario: Scenario, tier: Tier) -> Iterator[str]:
 
 
 def _differs_from_fifo(tenancy: TenancyConfig) -> bool:
-    """Whether requests may be served in another order than that of their arrival, or refused."""
+    """Whether requests may be served in another order than that of their deadlines, or refused."""
     return len(tenancy.tenants) > 1 or not tenancy.admission or _strip_weight(tenancy.tenants[0]) != TenantConfig(name="any")
 
 

@@ -1,4 +1,4 @@
-"""Compiles the event loop with numba, once, in one or two minutes. numba keeps the result beside the code, or in the user's cache."""
+"""Compiles the event loop with numba, once, in two or three minutes. numba keeps the result beside the code, or in the user's cache."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def _compile(function: FunctionType, digest: str) -> Any:
         log.debug("each process compiles the simulator, because numba has no folder for it: %s", exc)
         return numba.njit(**OPTIONS)(named)
     if function is loop.advance_all and not any(Path(compiled.stats.cache_path).glob(f"*{named.__qualname__}*")):
-        log.warning("compiling the simulator, which takes one or two minutes and happens once")
+        log.warning("compiling the simulator, which takes two or three minutes and happens once")
     return compiled
 
 

@@ -25,7 +25,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
-from drlctl.envs.simulation.supported import is_compiled
+from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, name_term_column, tabulate_records
 from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, is_batched, run_on_all_devices
@@ -88,7 +88,7 @@ class Clairvoyant:
 def choose_simulator(scenario: Scenario, policies: Iterable[EvaluatedPolicy]) -> Simulator:
     """The compiled simulator if it models the scenario, and each policy decides many requests at once and needs no outcomes."""
     deciders = (policy.policy if isinstance(policy, WithTau) else policy for policy in policies)
-    if all(map(is_batched, deciders)) and is_compiled(scenario):
+    if all(map(is_batched, deciders)) and not list_event_driven_features(scenario):
         return "compiled"
     return "event-driven"
 

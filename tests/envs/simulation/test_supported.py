@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import pytest
 
 from drlctl.envs.inputs import InputsConfig
@@ -13,7 +12,6 @@ from drlctl.envs.simulation.supported import (
     describe_training_gaps,
     describe_unmodelled,
     list_event_driven_features,
-    list_training_gaps,
     list_unmodelled,
 )
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
@@ -46,14 +44,13 @@ NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
     ({"techniques": Techniques(codecs=("identity", "int8"))}, "techniques.codecs"),
 )
 
-NOT_TRAINED_ON: tuple[tuple[dict[str, Any], str], ...] = (({"techniques": Techniques(early_exit=True)}, "techniques.early_exit"),)
-
 KNOWN: tuple[dict[str, Any], ...] = (
     {"topology": Topology(device=TierConfig(filter=FilterConfig()))},  # frames of no stream
     {"topology": Topology(edge=TierConfig(tenancy=TenancyConfig(tenants=(TenantConfig(name="us", weight=2.0),), credit_s=1.0)))},
     {"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32)},
     {"topology": Topology(edge=TierConfig(batching=BatchingConfig(max_hold_s=0.1)))},
     {"techniques": Techniques(codecs=("identity", "identity+zstd"))},
+    {"techniques": Techniques(early_exit=True)},
 )
 
 
@@ -63,7 +60,7 @@ def test_keys_that_need_events_are_named(changes: dict[str, Any], key: str) -> N
     scenario = Scenario(name="any", **changes)
     texts = list_event_driven_features(scenario)
     assert [text.split(" (")[0] for text in texts] == [key]
-    assert list_training_gaps(scenario) == ()
+    assert list_unmodelled(scenario) == ()
     assert describe_training_gaps(scenario) == [f"training uses the slower event-driven simulator because of {texts[0]}"]
 
 
@@ -73,19 +70,7 @@ def test_keys_that_are_not_modelled_are_named(changes: dict[str, Any], key: str)
     scenario = Scenario(name="any", **changes)
     texts = list_unmodelled(scenario)
     assert [text.split(" (")[0] for text in texts] == [key]
-    assert list_training_gaps(scenario) == texts
     assert describe_training_gaps(scenario)[-1] == describe_unmodelled(texts)[0] == f"not modelled by the simulator: {texts[0]}"
-
-
-@pytest.mark.parametrize(("changes", "key"), NOT_TRAINED_ON)
-def test_keys_that_training_ignores_are_named(changes: dict[str, Any], key: str) -> None:
-    """A key that only the event-driven simulator models is named only if training uses the compiled one."""
-    scenario = Scenario(name="any", **changes)
-    assert [text.split(" (")[0] for text in list_training_gaps(scenario)] == [key]
-    assert list_unmodelled(scenario) == ()
-    edge = TierConfig(batching=BatchingConfig(max_batch=2))
-    batching = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, edge=edge))
-    assert list_training_gaps(batching) == ()
 
 
 @pytest.mark.parametrize("changes", KNOWN)

@@ -21,7 +21,7 @@ from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig, TierConfig
-from drlctl.runtime.transport.link_rates import CellularRate
+from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 from tests.envs.busy import busy_scenario
 from tests.envs.profiles import (
     make_profile,
@@ -65,7 +65,13 @@ def worlds() -> dict[str, Scenario]:
             topology__edge=TierConfig(full_model_s=0.01, cores=3),
             workload__rate_per_s=40.0,
         ),
-        "overload": changed(workload__rate_per_s=250.0, workload__burst_rate_per_s=250.0, topology__max_in_flight=64),
+        "overload": changed(
+            workload__rate_per_s=80.0,
+            workload__burst_rate_per_s=80.0,
+            workload__deadline_s=0.7,
+            topology__max_in_flight=64,
+            topology__uplink=LinkConfig(rate=ConstantRate(bytes_per_s=60_000), delay_s=0.01),
+        ),
         "no neighbours": changed(background=BackgroundConfig()),
         "longer than the trace": changed(workload__rate_per_s=1.2, workload__burst_rate_per_s=2.0),
         "receiving draws power": changed(objective=PRICED, topology__radio_power=RECEIVING),
