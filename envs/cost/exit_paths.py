@@ -17,6 +17,7 @@ lossy codec is used on both links, an answer counts as right if it is right with
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -74,15 +75,16 @@ def find_right_answers(profile: Profile, decision: Decision, exit: int, split: s
     return right
 
 
-def list_decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> list[int]:
+@lru_cache(maxsize=1024)
+def list_decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> tuple[int, ...]:
     """Indices of the tiers that decode a picture file on an exit path of `end` stages.  The tiers before the last send it as it came.
 
     The first tier that computes decodes the file; in a task, each tier that computes does.  With a picture codec, only the device does.
     """
     if is_for_pictures(decision.codec):
-        return [0]
+        return (0,)
     computing = [tier for tier, (_, start, stop) in enumerate(list_tier_stages(decision.cuts, end)) if start < stop]
-    return computing if is_task else computing[:1]
+    return tuple(computing if is_task else computing[:1])
 
 
 def compute_late_error(profile: Profile, decision: Decision, exit: int, split: str) -> float:

@@ -20,7 +20,7 @@ only if the smaller one is unsure.  A bundle, the files of a trained policy, sto
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -43,6 +43,10 @@ PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FAC
 """The fields of CostModel that have one entry for each exit path."""
 
 
+def _are_amounts(values: Sequence[float]) -> bool:
+    return all(map(math.isfinite, values)) and min(values, default=0.0) >= 0
+
+
 class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Inputs that are picture files of different sizes.  The cost model has the costs of a file of mean size."""
 
@@ -53,7 +57,7 @@ class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Further seconds for a file of any size; None: unknown."""
 
     def __post_init__(self) -> None:
-        if not all(math.isfinite(value) and value >= 0 for value in (self.mean_bytes, *self.decode_s_per_byte, *(self.decode_s or ()))):
+        if not _are_amounts((self.mean_bytes, *self.decode_s_per_byte, *(self.decode_s or ()))):
             raise InvalidProfile(f"cost model: sizes and decoding times of files must be finite and >= 0, got {self}")
 
     def slowed(self, factors: Sequence[float]) -> FileInputs:
@@ -156,16 +160,16 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
                 raise InvalidProfile(
                     f"cost model: {name} has {len(values)} entries for {len(self.exit_path_decision)} exit paths, needs one each"
                 )
-            if not all(math.isfinite(value) and value >= 0 for value in values):
+            if not _are_amounts(values):
                 raise InvalidProfile(f"cost model: every {name} must be finite and >= 0")
-        if len(self.joules) not in (0, len(self.exit_path_decision)) or not all(0 <= joules < math.inf for joules in self.joules):
+        if len(self.joules) not in (0, len(self.exit_path_decision)) or not _are_amounts(self.joules):
             raise InvalidProfile("cost model: joules must be finite and >= 0, one for each exit path or none")
         if len(self.late_error) != len(self.exit_path_decision) * bool(self.models) or not all(0 <= one <= 1 for one in self.late_error):
             raise InvalidProfile("cost model: a task needs a late_error in 0..1 for each exit path")
         self._check_exits()
         self._check_shares()
         for _, times_s in self.reference_s:
-            if len(times_s) != self.exit_ends[-1] + len(self.exit_ends) or not all(0 <= time_s < math.inf for time_s in times_s):
+            if len(times_s) != self.exit_ends[-1] + len(self.exit_ends) or not _are_amounts(times_s):
                 raise InvalidProfile("cost model: reference_s must be finite and >= 0, one for each stage and each exit")
         if len(self.similarity) not in (0, len(self.decisions)):
             raise InvalidProfile(
@@ -191,7 +195,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         num_exits = len(self.exit_ends)
         if num_exits == 0 or self.exit_ends[0] < 1 or list(self.exit_ends) != sorted(set(self.exit_ends)):
             raise InvalidProfile(f"cost model: exit_ends must rise from at least 1, got {self.exit_ends}")
-        last = max(*self.exit_path_exit, *(decision.exit for decision in self.decisions))
+        last = max(*self.exit_path_exit, *[decision.exit for decision in self.decisions])
         if last >= num_exits:
             raise InvalidProfile(f"cost model: exit {last} does not exist; exits are 0..{num_exits - 1}")
 
@@ -199,8 +203,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         if list(self.exit_path_decision) != sorted(self.exit_path_decision):
             raise InvalidProfile("cost model: exit_path_decision must rise")
         shares = np.bincount(np.array(self.exit_path_decision), np.array(self.exit_path_share))
-        if not np.allclose(shares, 1.0, rtol=0, atol=1e-6):
-            worst = int(np.abs(shares - 1.0).argmax())
+        worst = int(np.abs(shares - 1.0).argmax())
+        if abs(shares[worst] - 1.0) > 1e-6:
             raise InvalidProfile(f"cost model: the exit path shares of decision {worst} must sum to 1, got {shares[worst]:g}")
         if max(self.expected_error) > 1:
             raise InvalidProfile(f"cost model: every expected_error must be in 0..1, got {max(self.expected_error):g}")
@@ -269,10 +273,11 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         # Each model of a task is one stage.  So the device has run the first one, and the request goes on to a later one.
         return np.array(is_cascade & (self.exit_path_cuts[0] > 0) & (self.exit_path_ends > 1) & bool(self.models))
 
-    def _list_decodings(self) -> Iterator[tuple[int, int]]:
+    def _list_decodings(self) -> list[tuple[int, int]]:
         """(exit path, index of a tier that decodes its picture file), by rising tiers."""
-        for exit_path, (owner, end) in enumerate(zip(self.exit_path_decision, self.exit_path_ends.tolist(), strict=True)):
-            yield from ((exit_path, tier) for tier in list_decoding_tiers(self.decisions[owner], end, is_task=bool(self.models)))
+        paths = enumerate(zip(self.exit_path_decision, self.exit_path_ends.tolist(), strict=True))
+        is_task = bool(self.models)
+        return [(path, tier) for path, (owner, end) in paths for tier in list_decoding_tiers(self.decisions[owner], end, is_task=is_task)]
 
     @cached_property
     def per_file_byte(self) -> dict[str, np.ndarray]:
@@ -316,7 +321,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         # For each exit path that stays: the new index of its decision, and its own old index.
         exit_paths = [(new, exit_path) for new, old in enumerate(keep) for exit_path in np.flatnonzero(owners == old).tolist()]
         per_exit_path = (*PER_EXIT_PATH[1:], *(name for name in ("joules", "late_error") if getattr(self, name)))
-        columns = {name: tuple(getattr(self, name)[exit_path] for _, exit_path in exit_paths) for name in per_exit_path}
+        columns = {name: tuple([getattr(self, name)[exit_path] for _, exit_path in exit_paths]) for name in per_exit_path}
         if self.similarity:
             columns["similarity"] = tuple(self.similarity[index] for index in keep)
         return msgspec.structs.replace(self, decisions=tuple(decisions), exit_path_decision=tuple(new for new, _ in exit_paths), **columns)

@@ -43,7 +43,7 @@ Arrays inside are [term, V or D, N], so that rows of states are contiguous.  So 
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 import msgspec
@@ -204,7 +204,7 @@ class Predictor:
         self._sends = self.uses["uplink"].astype(dtype)
         self._on_edge = self.uses["edge"].astype(dtype)
         self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
-        self._plain = np.array([_find_plain(cost_model, decision) for decision in cost_model.decisions])
+        self._plain = np.array(_list_plain(cost_model.decisions, cost_model.exit_ends))
         objective = cost_model.objective
         self._miss_prices = (objective.miss + objective.error * (1 - cost_model.mean("expected_error"))).astype(dtype)[:, None]
         """[D, 1] what a miss adds to the cost: its own weight, and that of the right answer which is lost."""
@@ -458,13 +458,18 @@ class _FileEffects:
         return build_tensor_terms(self._cost_model).reshape(3, -1, len(COLUMNS)).astype(self._dtype)
 
 
-def _find_plain(cost_model: CostModel, decision: Decision) -> int:
-    """Index of the decision that sends the plain input to the same last server.  If there is none, the index of `decision` itself."""
-    p, q = decision.cuts
-    end = cost_model.exit_ends[decision.exit]
-    plain = msgspec.structs.replace(decision, cuts=(0, end if q == end else 0), codec="identity")
-    works_before_sending = p < end and (p > 0 or decision.codec != "identity")
-    return cost_model.find(plain if works_before_sending and plain in cost_model else decision)
+@lru_cache(maxsize=32)
+def _list_plain(decisions: tuple[Decision, ...], exit_ends: tuple[int, ...]) -> tuple[int, ...]:
+    """[D] index of the decision that sends the plain input to the same last server.  If there is none, the decision's own index."""
+    indices = {decision: index for index, decision in enumerate(decisions)}
+    found = []
+    for decision in decisions:
+        p, q = decision.cuts
+        end = exit_ends[decision.exit]
+        plain = msgspec.structs.replace(decision, cuts=(0, end if q == end else 0), codec="identity")
+        works_before_sending = p < end and (p > 0 or decision.codec != "identity")
+        found.append(indices[plain if works_before_sending and plain in indices else decision])
+    return tuple(found)
 
 
 def _compute_powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:

@@ -81,17 +81,22 @@ def _change_speed(profile: Profile, tier: Tier, reported: TierSpeed) -> Profile:
 
 def fit_to_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostModel:
     """The cost model with these speeds.  Other tiers stay as they are, and so does a cost model that names no speeds of its own."""
-    for tier, speed in speeds.items():
-        cost_model = _fit_to_speed(cost_model, tier, speed)
-    return cost_model
+    if cost_model.speeds is None or not speeds:
+        return cost_model
+    before = dict(zip(TIERS, cost_model.speeds, strict=True))
+    now = before | {tier: reported.speed for tier, reported in speeds.items()}
+    return replace(
+        cost_model,
+        **{f"{tier}_s": _fit_times(cost_model, tier, before[tier], now[tier]) for tier in speeds},
+        files=cost_model.files and cost_model.files.slowed([now[tier].decoding / before[tier].decoding for tier in TIERS]),
+        speeds=tuple(now.values()),
+        tier_cores=tuple(speeds[tier].cores if tier in speeds else cost_model.cores(tier) for tier in TIERS),
+    )
 
 
-def _fit_to_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostModel:
-    """Rescale one tier to its reported speed.  A tier without stages only encodes a picture, so it follows the speed of decoding."""
-    if model.speeds is None:
-        return model
+def _fit_times(model: CostModel, tier: Tier, before: Speed, now: Speed) -> tuple[float, ...]:
+    """[V] a tier's times at its new speed.  A tier without stages only encodes a picture, so it follows the speed of decoding."""
     index = TIERS.index(tier)
-    before, now = model.speeds[index], reported.speed
     decoding = now.decoding / before.decoding
     # [4, V] for the V exit paths: 0, the cuts p and q, and the end.  Tier i runs the stages from row i to row i + 1, and none past the end.
     bounds = np.minimum([0 * model.exit_path_ends, *model.exit_path_cuts, model.exit_path_ends], model.exit_path_ends)
@@ -101,34 +106,29 @@ def _fit_to_speed(model: CostModel, tier: Tier, reported: TierSpeed) -> CostMode
     )
     decoding_s = model.decoding_s[f"{tier}_s"]  # the part of the tier's time that decodes the picture file
     times_s = decoding * decoding_s + factors * np.maximum(0.0, getattr(model, f"{tier}_s") - decoding_s)
-    return replace(
-        model,
-        **{f"{tier}_s": tuple(times_s.tolist())},
-        files=model.files and model.files.slowed([decoding if each == tier else 1.0 for each in TIERS]),
-        speeds=tuple(now if each == tier else speed for each, speed in zip(TIERS, model.speeds, strict=True)),
-        tier_cores=tuple(reported.cores if each == tier else model.cores(each) for each in TIERS),
-    )
+    return tuple(times_s.tolist())
 
 
 def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops: np.ndarray) -> np.ndarray:
     """float64 [V]: for each exit path, the slowdown of the stages [start, stop) and of the heads that it runs after them."""
     decisions = [model.decisions[owner] for owner in model.exit_path_decision]
-    slowdowns = np.array([speed.get_slowdown(decision.variant) for decision in decisions])
+    variants = np.array([decision.variant for decision in decisions])
+    is_early = np.array([decision.early_exit for decision in decisions])
+    exits = np.array([decision.exit for decision in decisions])
     num_stages = model.exit_ends[-1]
     ends = np.array([*range(1, num_stages + 1), *model.exit_ends])  # the cut after each stage, and then the cut at each exit's head
     is_run = (starts[:, None] < ends) & (ends <= stops[:, None])  # [V, stages + exits]
     # With early exit a request runs every head that it passes, and otherwise only that of its own exit.
-    is_run[:, num_stages:] &= [
-        [decision.early_exit or exit == decision.exit for exit in range(len(model.exit_ends))] for decision in decisions
-    ]
-    # Where the reference times are known, a mean weighted by them replaces the slowdown of the whole variant.
-    for variant, reference_s in model.reference_s:
-        weights_s = is_run * reference_s
-        is_known = weights_s.any(axis=1) & np.array([decision.variant == variant for decision in decisions])
+    is_run[:, num_stages:] &= is_early[:, None] | (exits[:, None] == np.arange(len(model.exit_ends)))
+    is_part = is_early | (stops - starts < num_stages)
+    slowdowns = np.empty(len(decisions))
+    for variant in set(variants.tolist()):
+        has_variant = variants == variant
+        slowdowns[has_variant] = speed.get_slowdown(variant)
+        # Where the reference times are known, a mean weighted by them replaces the slowdown of the whole variant.
+        weights_s = is_run * dict(model.reference_s).get(variant, 0.0)
+        is_known = weights_s.any(axis=1) & has_variant
         slowdowns[is_known] = weights_s[is_known] @ list_slowdowns(speed, variant, model.exit_ends) / weights_s[is_known].sum(axis=1)
-    # A backend computes only the whole model, so parts of it have a further slowdown.
-    for index, decision in enumerate(decisions):
-        slowdowns[index] *= speed.find_parts_factor(
-            decision.variant, stops[index] - starts[index] == num_stages and not decision.early_exit
-        )
+        # A backend computes only the whole model, so parts of it have a further slowdown.
+        slowdowns[has_variant & is_part] *= speed.find_parts_factor(variant, is_whole=False)
     return slowdowns

@@ -67,7 +67,8 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
         percents = dict(self.stage_percents).get(variant, ())
         if len(percents) != num_stages:
             percents = (100,) * num_stages
-        return [self.get_slowdown(variant) * percent / 100 for percent in percents]
+        slowdown = self.get_slowdown(variant)
+        return [slowdown * percent / 100 for percent in percents]
 
 
 class TenantBacklog(msgspec.Struct, frozen=True, kw_only=True):
