@@ -53,10 +53,10 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         data = np.full((1,) * len(manifest.own_inputs[0].shape or (1,)), data)
     if bgr and isinstance(data, str | os.PathLike | bytes | bytearray | memoryview | Image.Image):
         raise InvalidTensor("`bgr` is for a camera's array, but a file or a PIL image knows the order of its colours")
-    if isinstance(data, str | os.PathLike):
-        return _from_file(Path(data), manifest, index, is_drawing)
     if isinstance(data, bytes | bytearray | memoryview):
         return _from_content(bytes(data), manifest, is_drawing)
+    if isinstance(data, str | os.PathLike):
+        return _from_file(Path(data), manifest, index, is_drawing)
     if isinstance(data, Image.Image):
         return _from_image(data, manifest, is_drawing)
     if isinstance(data, Mapping):

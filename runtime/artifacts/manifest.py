@@ -257,23 +257,23 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """A picture file uint8 [number of bytes] -> the model's input. Raises InvalidPicture."""
         return decode_picture(file.data, self.input.shape[1], self.frame)
 
-    @property
+    @functools.cached_property
     def frame(self) -> Frame:
         """The input size of a model for pictures, and the preprocessing that fits pictures to it."""
         _, _, height, width = self.input.shape
         return Frame(height, width, self.pictures or PictureSpec())
 
-    @property
+    @functools.cached_property
     def is_detector(self) -> bool:
         """Whether it finds objects in pictures."""
         return bool(self.reading.boxes) and self.pictures is not None
 
-    @property
+    @functools.cached_property
     def inputs(self) -> tuple[TensorSpec, ...]:
         """The tensors of a request, which all variants share."""
         return next(iter(self.variants.values())).cuts[0]
 
-    @property
+    @functools.cached_property
     def input(self) -> TensorSpec:
         """The first tensor of a request, which for most models is the only one."""
         return self.inputs[0]

@@ -69,8 +69,8 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
 
 def softmax(logits: np.ndarray) -> np.ndarray:
     """Logits [..., C] -> probabilities with the sum 1, float64 [..., C], without overflow."""
-    exponentials = np.exp(logits.astype(np.float64, copy=False) - logits.max(axis=-1, keepdims=True))
-    return exponentials / exponentials.sum(axis=-1, keepdims=True)
+    exponentials = np.exp(logits.astype(np.float64, copy=False) - np.maximum.reduce(logits, axis=-1, keepdims=True))
+    return exponentials / np.add.reduce(exponentials, axis=-1, keepdims=True)
 
 
 def sigmoid(logits: np.ndarray) -> np.ndarray:

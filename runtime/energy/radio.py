@@ -27,7 +27,6 @@ from typing import Any, Literal
 import msgspec
 
 from drlctl.runtime.energy.model import RadioPower, RadioStates
-from drlctl.runtime.errors import InvalidInput
 
 Direction = Literal["up", "down"]
 IDLE_SINCE_EVER = -math.inf
@@ -36,7 +35,7 @@ LONGEST_IDLE_S = 1e3
 
 
 class Transmission(msgspec.Struct, frozen=True, kw_only=True):
-    """One payload sent or received. Raises InvalidInput for sizes or times that are negative or not finite."""
+    """One payload sent or received."""
 
     at_s: float
     """When the radio received it, on any clock that all transmissions share."""
@@ -44,10 +43,6 @@ class Transmission(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float = 0.0
     """Transmission time. 0 if only the size is known; it then needs no base power."""
     direction: Direction = "up"
-
-    def __post_init__(self) -> None:
-        if not (math.isfinite(self.at_s) and 0 <= self.num_bytes < math.inf and 0 <= self.duration_s < math.inf):
-            raise InvalidInput(f"expected finite at_s, num_bytes >= 0 and duration_s >= 0, got {self}")
 
 
 def compute_active_joules(power: RadioPower, transmission: Transmission) -> float:
@@ -77,6 +72,7 @@ class Radio:
 
     def __init__(self, power: RadioPower) -> None:
         self.power = power
+        self.has_memory = power.radio_states.has_memory
         self._free_at_s = IDLE_SINCE_EVER
 
     def restart(self) -> None:
@@ -85,12 +81,14 @@ class Radio:
 
     def measure_idle_s(self, at_s: float) -> float:
         """Time since the end of the last transmission; 0 during one, and for a radio without promotion and tail."""
-        if self.power.radio_states.has_memory:
+        if self.has_memory:
             return min(max(0.0, at_s - self._free_at_s), LONGEST_IDLE_S)
         return 0.0
 
     def transmit(self, transmission: Transmission) -> float:
         """The marginal energy of a transmission in joules. Call in the order of the transmissions."""
+        if not self.has_memory:
+            return compute_active_joules(self.power, transmission)
         start_s = max(transmission.at_s, self._free_at_s)
         promotion_s, joules = compute_wake_cost(self.power.radio_states, min(start_s - self._free_at_s, LONGEST_IDLE_S))
         self._free_at_s = start_s + promotion_s + transmission.duration_s

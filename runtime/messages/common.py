@@ -59,6 +59,7 @@ Fraction = Annotated[float, msgspec.Meta(ge=0.0, le=1.0)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
 AtLeastOne = Annotated[int, msgspec.Meta(ge=1)]
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_CHARS)]
+RequestId = Annotated[int, msgspec.Meta(ge=0, lt=NUM_REQUEST_IDS)]
 Software = Annotated[str, msgspec.Meta(max_length=64)]
 """The version of drlctl that a process runs; empty if it is unknown."""
 Version = Annotated[str, msgspec.Meta(max_length=64)]
@@ -105,12 +106,6 @@ def check_request_id(owner: object, request_id: int) -> None:
     """Raise ValueError for an id outside the range of request ids."""
     if not 0 <= request_id < NUM_REQUEST_IDS:
         raise ValueError(f"{type(owner).__name__}.request_id must be in 0..2^50 - 1, got {request_id}")
-
-
-def check_tenant(tenant: str) -> None:
-    """Raise ValueError for a tenant name that is too long."""
-    if len(tenant) > MAX_NAME_CHARS:
-        raise ValueError(f"a tenant's name has at most {MAX_NAME_CHARS} characters, got {len(tenant)}")
 
 
 # ----------------------------------------------------------------

@@ -15,6 +15,7 @@ from drlctl.runtime.messages.common import (
     Finite,
     Fraction,
     NotNegative,
+    RequestId,
     Reused,
     Status,
     Tier,
@@ -22,7 +23,6 @@ from drlctl.runtime.messages.common import (
     WantsObjects,
     check_not_negative,
     check_request_id,
-    check_tenant,
 )
 
 MAX_LABEL_CHARS = 1000
@@ -108,12 +108,11 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     def __post_init__(self) -> None:
         check_request_id(self, self.request_id)
-        check_tenant(self.tenant)
-        # Here and below, the fast comparison runs for every message. The slower call only names the wrong field.
+        # The fast comparison runs for every message. The slower call only names the wrong field.
         if not (0.0 <= self.deadline_s < INF and 0.0 <= self.waited_s < INF and 0.0 <= self.grace_s < INF):
             check_not_negative(self, "deadline_s", "waited_s", "grace_s")
-        if len(self.stream) > MAX_NAME_CHARS:
-            raise ValueError(f"Submit.stream must have at most {MAX_NAME_CHARS} characters, got {len(self.stream)}")
+        if (num_chars := max(len(self.tenant), len(self.stream))) > MAX_NAME_CHARS:
+            raise ValueError(f"the name of a tenant or stream must have at most {MAX_NAME_CHARS} characters, got {num_chars}")
 
     @property
     def timeout_s(self) -> float:
@@ -149,12 +148,12 @@ class Refused(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
     """A node to the node above: continue this request at `stage`. The tensors of that cut follow."""
 
-    request_id: int
+    request_id: RequestId
     decision: Decision
     stage: int
-    budget_s: float
+    budget_s: NotNegative
     """Time from the arrival of this message until the answer must leave, so that it meets the request's deadline."""
-    tenant: str = ""
+    tenant: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
     """Tenant that the request is accounted to; empty: the node's first tenant."""
     fresh: bool = False
     """Always compute the answer: no node uses or fills a cache or filter for this request."""
@@ -173,12 +172,6 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     """Whether the request cannot meet its SLO any more. It then gives way to all other work, and the budget ends at its timeout."""
     keeps_place: bool = False
     """Whether requests with earlier deadlines may not overtake it. Urgent audits and emulated background load set it."""
-
-    def __post_init__(self) -> None:
-        check_request_id(self, self.request_id)
-        check_tenant(self.tenant)
-        if not 0.0 <= self.budget_s < INF:
-            check_not_negative(self, "budget_s")
 
 
 class Ack(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -203,32 +196,21 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
 class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Durations of one request on one node."""
 
-    queue_s: float = 0.0
-    compute_s: float = 0.0
-    codec_s: float = 0.0
-    dwell_s: float = 0.0
+    queue_s: NotNegative = 0.0
+    compute_s: NotNegative = 0.0
+    codec_s: NotNegative = 0.0
+    dwell_s: NotNegative = 0.0
     """From the arrival of the Work until the answer left."""
-    upstream_s: float = 0.0
+    upstream_s: NotNegative = 0.0
     """Part of the dwell: from handing the work to the upward link until the answer was back."""
     sent_bytes: int = 0
     """Bytes sent up for this request."""
     returned_bytes: int = 0
     """Bytes received from above for this request."""
-    reuse_s: float = 0.0
+    reuse_s: NotNegative = 0.0
     """Part of the dwell: inspecting the input for cache and filter."""
     batch: int = 0
     """Size of the batch that this request was computed in; 0 if nothing was computed."""
-
-    def __post_init__(self) -> None:
-        if not (
-            0.0 <= self.queue_s < INF
-            and 0.0 <= self.reuse_s < INF
-            and 0.0 <= self.compute_s < INF
-            and 0.0 <= self.codec_s < INF
-            and 0.0 <= self.dwell_s < INF
-            and 0.0 <= self.upstream_s < INF
-        ):
-            check_not_negative(self, "queue_s", "compute_s", "codec_s", "dwell_s", "upstream_s", "reuse_s")
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -309,9 +291,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Reason for a status other than `ok`."""
     decision: Decision | None = None
     decided_by: DecidedBy = "nobody"
-    latency_s: float = 0.0
+    latency_s: NotNegative = 0.0
     """From the intended arrival until the answer or the failure. The way between client and device counts only as in `client_s`."""
-    deadline_s: float = 0.0
+    deadline_s: NotNegative = 0.0
     breakdown: Breakdown = Breakdown()
     exit: int | None = None
     """Exit that answered; lower than the decision's after an early exit."""
@@ -320,7 +302,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Softmax probability of the prediction."""
     correct: bool | None = None
     """Whether the prediction is right; None without a label."""
-    energy_joules: float = 0.0
+    energy_joules: NotNegative = 0.0
     """Modelled energy of the device: compute above idle, and radio (runtime/energy/model.py)."""
     link_bytes: tuple[int, int] = (0, 0)
     """Bytes sent up over the uplink and over the wan, headers included."""
@@ -348,7 +330,3 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The site's deadline for the client's next requests that name none; 0 if there is no site."""
     next_timeout_s: NotNegative = 0.0
     """The site's timeout for those requests."""
-
-    def __post_init__(self) -> None:
-        if not (0.0 <= self.latency_s < INF and 0.0 <= self.deadline_s < INF and 0.0 <= self.energy_joules < INF):
-            check_not_negative(self, "latency_s", "deadline_s", "energy_joules")

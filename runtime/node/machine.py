@@ -167,7 +167,7 @@ class NodeMachine:
                 self.out += self.episodes.answer()
             case _ if peer is not self.peers.above or not self.notify(event):
                 self.counters["unexpected"] += 1
-        if not peer.attempts:  # a peer that wants to stop may do so now
+        if not peer.attempts and not peer.connection.takes_work:  # a peer that wants to stop may do so now
             self.out += peer.connection.release()
 
     def _on_connection(self, event: events.ConnectionChanged) -> None:
@@ -264,7 +264,7 @@ class NodeMachine:
             backlog_s=self.scheduler.queue.backlog_s(at_s),
             num_waiting=self.scheduler.queue.num_waiting,
             memory_bytes=self.memory_bytes,
-            num_overruns=self.counters["overruns"],
+            num_overruns=self.counters.get("overruns", 0),
             tenants=self.scheduler.queue.list_backlogs() if len(self.identity.tenancy.tenants) > 1 else (),
             pace=self.scheduler.pace.estimate_least(at_s),
             versions=self.models.versions,

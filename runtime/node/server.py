@@ -6,8 +6,6 @@ telemetry. Work carries the version too, because a node may have restarted since
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Cancel, Failure, Result, Span, StatusQuery, StatusReport, Work, make_local_id
@@ -21,8 +19,7 @@ from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.frames import count_frame_bytes
 
 
-@dataclass(slots=True, eq=False, kw_only=True)
-class ServerRequest(Request):
+class ServerRequest(Request, kw_only=True):
     """An unfinished request on a server."""
 
     work: Work

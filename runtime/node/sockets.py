@@ -54,7 +54,7 @@ class NodeSockets:
 
     def count_traffic(self) -> int:
         """Total bytes of traffic so far with the addresses to which the node has connected."""
-        return round(sum(traffic_bytes[address] for address in self._addresses))
+        return round(sum(map(traffic_bytes.__getitem__, self._addresses)))
 
     def add(self, source: Source, address: bytes, instead: str = "") -> None:
         """Connect to a peer or a controller. Events have its `address`, even if another is used `instead`. Raises InvalidConfig."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
 from typing import Literal
 
 import msgspec
@@ -37,8 +36,7 @@ class Failed(msgspec.Struct, frozen=True):
     """Outputs that are well-formed, but not finite."""
 
 
-@dataclass(slots=True, eq=False, kw_only=True)
-class Request:
+class Request(msgspec.Struct, eq=False, kw_only=True):
     """An unfinished request."""
 
     request_id: int
@@ -73,7 +71,7 @@ class Request:
 
     inspected: Inspected | None = None
     """The fingerprint and thumbnail of its input, if a hook has asked for them."""
-    attempts: list[Attempt] = field(default_factory=list)
+    attempts: list[Attempt] = msgspec.field(default_factory=list)
     """The attempts that have started. A server makes only one."""
 
     @property
@@ -89,8 +87,7 @@ class Request:
         return self.inspected.at_s - self.arrived_at_s
 
 
-@dataclass(slots=True, eq=False)
-class Attempt:
+class Attempt(msgspec.Struct, eq=False):
     """One way to compute a request: a decision and a route."""
 
     request: Request
@@ -100,7 +97,7 @@ class Attempt:
     state: Literal["new", "queued", "computing", "upstream", "ended"] = "new"
     end: Response | Failed | None = None
     """None until it has ended, and if it was cancelled."""
-    estimate: Estimate = field(default_factory=Estimate)
+    estimate: Estimate = msgspec.field(default_factory=Estimate)
 
     queued_at_s: float = 0.0
     started_at_s: float = 0.0

@@ -213,7 +213,7 @@ class Participant:
 
     def view(self, at_s: float) -> JobView | None:
         """Progress of a job that trains on this node, or None."""
-        if isinstance(self._role, FederatedClient):
+        if self._role is not None and isinstance(self._role, FederatedClient):
             return self._role.view(at_s)
         return None
 

@@ -241,6 +241,8 @@ class Dispatcher:
         return self._has_credit(request, peer, attempt.plan.top, known, at_s)
 
     def _has_credit(self, request: DeviceRequest, peer: Peer | None, tier: int, known: dict[object, bool], at_s: float) -> bool:
+        if peer is not None and not peer.attempts:
+            return peer.connection.takes_work
         key = peer, tier, request.is_late, request.submit.deadline_s
         if key not in known:
             known[key] = self._has_idle_worker(request, at_s) if peer is None else self._has_open_window(request, peer, tier, at_s)
@@ -254,7 +256,7 @@ class Dispatcher:
     def _has_open_window(self, request: DeviceRequest, peer: Peer, tier: int, at_s: float) -> bool:
         if not peer.connection.takes_work:
             return False
-        if not peer.attempts or not (ahead := _select_ahead(peer.attempts.values(), request, at_s)):
+        if not (ahead := _select_ahead(peer.attempts.values(), request, at_s)):
             return True
         if sum([each.estimate.window_share for each in ahead if each.plan.top == tier]) >= 1:
             return False

@@ -68,7 +68,8 @@ class Intake:
         payload = event.payload
         variant = next(iter(manifest.variants))
         is_file = manifest.is_file(payload.specs)
-        manifest.check_tensors(variant, 0, payload.specs)
+        if not is_file:
+            manifest.check_tensors(variant, 0, payload.specs)
         if submit.wants_objects and not (manifest.is_detector and (is_file or payload.specs == manifest.inputs)):
             raise InvalidInput("wants_objects needs a detector, and one picture as a file or as pixels; ask for the tensors instead")
         if submit.tenant and self._node.identity.tenancy.choose_lane(submit.tenant) not in self._shares:

@@ -242,6 +242,8 @@ class DeviceMachine:
 
     def _find_next_version(self, submit: Submit) -> str:
         """The version of the model to which the client should change; empty if it need not change."""
+        if not self.node.models.other_versions and submit.version == self.node.models.versions.get(submit.model):
+            return ""
         hosted = self.assigner.find_next_model(submit.model)
         if hosted is not None and submit.version not in ("", hosted.version):
             return hosted.version

@@ -114,7 +114,7 @@ class Outcomes:
         is_ping = isinstance(send.message, Ping)
         if self._ledger.has_prices:
             self._ledger.charge_traffic(accounts.estimate_traffic(send.num_bytes) if send.num_bytes else is_ping * accounts.HEARTBEAT_BYTES)
-        if is_ping and self._radio.power.radio_states.has_memory:
+        if is_ping and self._radio.has_memory:
             joules = self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
             self.heartbeat_joules += joules
             accounts.spend(self._ledger.balance.energy, joules)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Generator
-from dataclasses import dataclass, field
 from typing import Literal, TypeVar
 
 import msgspec
@@ -23,8 +22,7 @@ T = TypeVar("T")
 Flow = Generator[None, Signal, T]
 
 
-@dataclass(slots=True, eq=False, kw_only=True)
-class DeviceRequest(Request):
+class DeviceRequest(Request, kw_only=True):
     """An unfinished request on the device."""
 
     submit: Submit
@@ -53,7 +51,7 @@ class DeviceRequest(Request):
     """Time that the decision took."""
     first: Attempt | None = None
     """The attempt that follows the decision; None while the request is undecided."""
-    options: list[Attempt] = field(default_factory=list)
+    options: list[Attempt] = msgspec.field(default_factory=list)
     """Attempts that wait for a credit. The first to get one starts, and the others are dropped."""
     hedge_at_s: float = math.inf
     """When it counts as at risk, unless it has a response by then."""

@@ -106,7 +106,7 @@ class Releases(Extension):
     @property
     def held(self) -> list[HeldRelease]:
         """The release in use, then the others that are ready."""
-        ready = (self.present, *(each.held for each in self._wanted.values()), self._former)
+        ready = (self.present, *[each.held for each in self._wanted.values()], self._former)
         return [release for release in dict.fromkeys(ready) if release is not None]
 
     @property
@@ -117,6 +117,12 @@ class Releases(Extension):
             held=tuple(release.ref.number for release in self.held if release.ref is not None),
             error=next((each.error for each in self._wanted.values() if each.error), ""),
         )
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether there is nothing to load, swap or drop."""
+        has_others = self.rollout.candidate or self._former or self._node.models.other_versions
+        return self.rollout.present == self.present.ref and not has_others
 
     # ------------------------------------------------------------ events
 
@@ -131,7 +137,7 @@ class Releases(Extension):
                 return self.on_loaded(event, copied or self.present.models)
             case ConnectionChanged(source="controller", change="opened" | "closed"):
                 self.is_connected = False  # also for a new connection, until the controller answers a report
-            case Tick():
+            case Tick() if not self._is_settled:
                 return [*self.advance(event.at_s), *self._drop_unused(event.at_s)]
         return ()
 

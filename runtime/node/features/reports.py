@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import operator
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -50,8 +50,10 @@ from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import ConnectionChanged, Instruction, Received, ReleaseLoaded, Send, Tick
 from drlctl.runtime.protocol.peers.heartbeat import find_next_multiple
 
-REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 1.0, 0.25
+REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
 """Time between two reports: usually, and during a rollout if requests have ended. Each report costs a device as much as a decision."""
+SLACK_S = 0.5
+"""A usual report may be this much early or late, so that it shares its wake-up with a heartbeat."""
 PINGS_PER_REPORT = 3
 """Pings per report on a device whose connection rests."""
 MAX_ORIGINS_BYTES = 32 * 1024
@@ -118,7 +120,7 @@ class Outbox:
         reports: list[DeviceReport] = []
         while self.held and len(reports) < MAX_AT_ONCE and at_s - self._asked_at_s < ANSWER_S:
             made_at_s, held = self.held.popleft()
-            origins = tuple(replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT)) for one in held.origins)
+            origins = tuple([replace(one, age_s=min(one.age_s + (at_s - made_at_s), MAX_AMOUNT)) for one in held.origins])
             reports.append(replace(report, ended=held.ended, origins=origins, num_omitted=held.num_omitted))
         return reports or [replace(report, ended=(), origins=())]
 
@@ -127,7 +129,9 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
     """The short form of an outcome."""
     parts = outcome.breakdown
     busy_s = map(operator.add, parts.compute_s, parts.codec_s)
-    amounts = _clamp_amounts((outcome.latency_s, outcome.deadline_s, outcome.energy_joules, *parts.queue_s, *busy_s, *parts.transfer_s))
+    values = (outcome.latency_s, outcome.deadline_s, outcome.energy_joules, *parts.queue_s, *busy_s, *parts.transfer_s)
+    # Some values come from clients and other nodes, so they may be outside the range that a controller accepts.
+    amounts: Any = tuple([min(max(0.0, value), MAX_AMOUNT) for value in values])
     latency_s, deadline_s, energy_joules = amounts[:3]
     is_special = outcome.reused != "no" or max(outcome.batch) > 1
     return Ended(
@@ -147,11 +151,6 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
         correct=outcome.correct,
         route=outcome.route[:MAX_NAME_CHARS],
     )
-
-
-def _clamp_amounts(values: Iterable[float]) -> Any:
-    """The values as a tuple, within the range that a controller accepts. Some of them come from clients and other nodes."""
-    return tuple([min(max(0.0, value), MAX_AMOUNT) for value in values])
 
 
 class ServerReports(Extension):
@@ -229,6 +228,8 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """Send the reports that are due, or bring the next one forward."""
         match event:
             case Tick():
+                if not self._rest_s and event.at_s >= self._reported_at_s + REPORT_PERIOD_S - SLACK_S:
+                    self.report_at(event.at_s)
                 return self._tick(event.at_s)
             case Received(source="controller", message=Rollout(candidate=candidate)):
                 self.outbox.on_answer()
@@ -267,7 +268,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     def _report(self, at_s: float) -> list[Send]:
         node = self._node
-        period_s = max(REPORT_PERIOD_S, PINGS_PER_REPORT * self._rest_s)
+        period_s = max(REPORT_PERIOD_S + SLACK_S, PINGS_PER_REPORT * self._rest_s)
         self.next_tick_at_s = find_next_multiple(IDLE_PERIOD_S, at_s) if period_s >= IDLE_PERIOD_S else at_s + period_s
         self._reported_at_s = at_s
         ended, origins = take_records(self._records, at_s)

@@ -27,7 +27,7 @@ from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import Extension, Notice
 from drlctl.runtime.protocol.events import Instruction, Note, Received, ReleaseLoaded, Send
-from drlctl.runtime.protocol.peers.edge_choice import OFFER_LASTS_S
+from drlctl.runtime.protocol.peers.edge_choice import OFFER_LASTS_S, SETTLED_ASK_S
 
 MAX_NAMED = 20
 """Largest number of devices that a DevicesReport names."""
@@ -83,7 +83,7 @@ class Service(Extension):
             case OfferQuery():
                 self.release(peer, at_s)
                 if query.used_by is not None:
-                    self._devices[peer] = query.used_by, at_s + OFFER_LASTS_S + (IDLE_PERIOD_S if query.is_idle else 0.0)
+                    self._devices[peer] = query.used_by, at_s + OFFER_LASTS_S + (IDLE_PERIOD_S if query.is_idle else SETTLED_ASK_S)
                 return [Send(target="down", peer=peer, message=self._make_offer(query.request_id, at_s))]
             case DevicesQuery():
                 names = tuple(self._list_users(at_s).values())

@@ -65,6 +65,8 @@ class Connection:
         self.name = name
         self.estimate = LinkEstimate()
         self.heartbeat = Heartbeat(period_s, timeout_s)
+        self.takes_work = False
+        """Whether the node is reachable and will not stop."""
         self.others_load = 0.0
         """Seconds of work per second that other senders offer to the node, from its last Pong."""
         self.others_shares: tuple[float, ...] = ()
@@ -114,6 +116,7 @@ class Connection:
         link_estimate.on_pong(self.estimate, round_trip_s, was_alone=True)
         heartbeat.on_progress(self.heartbeat, self.estimate, at_s)
         self.heartbeat.lost_at_s = at_s + self.heartbeat.timeout_s + round_trip_s
+        self.takes_work = self._leaving == "no"
 
     def restart(self, client: int, *, is_guest: bool) -> None:
         """Measure the rate again for a client's new episode. Earlier measurements are discarded, unless the client is a guest.
@@ -216,6 +219,7 @@ class Connection:
             if self.pong_at_s > 0:  # after a silence, whose pings are answered late
                 self._pinged.clear()
         self.heartbeat.is_unconfirmed = False
+        self.takes_work = self._leaving == "no"
         heartbeat.on_progress(self.heartbeat, self.estimate, at_s)
 
     def note_change(self, event: ConnectionChanged) -> None:
@@ -225,6 +229,7 @@ class Connection:
                 self.heartbeat.next_ping_at_s = event.at_s
                 self.estimate.clock_offset_s = math.inf
                 self._leaving = "no"
+                self.takes_work = self.is_reachable
             case "closed":
                 self.mark_lost("its connection closed")
             case "moving" if self.is_reachable and (self._on_the_way or not self.heartbeat.rest_s):
@@ -235,6 +240,7 @@ class Connection:
         if self.is_reachable:
             self._notes.append(Note(text="a node is lost", details={"node": self._shown_name, "reason": reason}, level="warning"))
             self._was_lost = True
+        self.takes_work = False
         heartbeat.on_loss(self.heartbeat, self.estimate)
 
     def take_loss(self) -> bool:
@@ -247,6 +253,7 @@ class Connection:
         """The node will stop. It finishes the work that it has."""
         if self._leaving == "no":
             self._leaving = "yes"
+            self.takes_work = False
             self._notes.append(Note(text="a node is leaving", details={"node": self._shown_name}))
 
     def release(self) -> list[Send]:
@@ -334,11 +341,6 @@ class Connection:
     def is_reachable(self) -> bool:
         """Whether the node is connected and has not been silent for too long, as `tick` found last."""
         return self.heartbeat.is_reachable
-
-    @property
-    def takes_work(self) -> bool:
-        """Whether the node is reachable and will not stop."""
-        return self.heartbeat.is_reachable and self._leaving == "no"
 
     def get_telemetry(self, at_s: float) -> tuple[NodeTelemetry, ...]:
         """Latest telemetry of the node and of those above it, with its current age; empty if the node takes no work."""

@@ -39,6 +39,8 @@ from drlctl.runtime.routes import Leg, estimate_finish_s
 
 ASK_S = 0.5
 """Time between two offer queries to each edge. At the start, also the wait for the first edge of the configuration."""
+SETTLED_ASK_S = 5.0
+"""Replaces ASK_S while a device has only one edge, whose heartbeats show no change. An edge announces its move unasked."""
 MAX_UNANSWERED = 3
 """Questions without an answer after which an edge counts as silent. The edge in use has heartbeats instead (connection.py)."""
 OFFER_LASTS_S = (MAX_UNANSWERED + 1) * ASK_S
@@ -81,6 +83,8 @@ class EdgeChoice:
         self._noted: set[tuple[bytes, str]] = set()
         self._ask_at_s = self._update_at_s = 0.0
         """When the next offer queries are due, and when `_update` is. An announcement makes only the update due at once."""
+        self._settled_until_s = 0.0
+        """Until when a settled device skips them."""
         self._patient_until_s = math.inf
         """Until when a device that has just started waits for its preferred edge, although another one is ready."""
         peers.by_name = {address: self._find_or_make_peer(address) for address in self._listed}
@@ -103,10 +107,10 @@ class EdgeChoice:
         out: list[Instruction] = []
         if isinstance(event, Announced):
             self._announced = [address.encode() for address in event.addresses]
-            self._update_at_s = event.at_s
+            self._update_at_s = self._settled_until_s = event.at_s
             return []
         if isinstance(event, Tick):
-            if event.at_s >= self._update_at_s:
+            if event.at_s >= self._update_at_s and not self._is_settled(event.at_s):
                 out = self._update(event.at_s)
             elif self._current.connection.is_reachable:  # between two updates, a Tick matters only without a working home edge
                 return []
@@ -116,7 +120,16 @@ class EdgeChoice:
 
     def wake(self, at_s: float) -> None:
         """Ask for offers at the next Tick."""
-        self._ask_at_s = self._update_at_s = at_s
+        self._ask_at_s = self._update_at_s = self._settled_until_s = at_s
+
+    def _is_settled(self, at_s: float) -> bool:
+        """Whether there is nothing to choose or to learn: the only edge works, is trusted, and has the models of its last offer."""
+        edge = self._current
+        up = edge.connection
+        if at_s >= self._settled_until_s or len(self._peers.by_name) > 1 or up.heartbeat.rest_s or edge.offer is None:
+            return False
+        has_same_models = "edge" in up.servers and up.servers["edge"].versions == edge.offer.models == self._versions
+        return has_same_models and edge.answers and up.takes_work and self._is_trusted(edge)
 
     def _on_edge(self, edge: Peer, event: Received | ConnectionChanged) -> list[Instruction]:
         edge.num_unanswered = 0
@@ -135,6 +148,8 @@ class EdgeChoice:
 
     def _on_offer(self, edge: Peer, offer: Offer, at_s: float) -> list[Instruction]:
         successor = edge.successor
+        if edge.offer is None or edge.offer.name != offer.name:
+            edge.label = offer.name
         edge.offer = offer
         edge.offered_at_s = at_s
         edge.answers = True
@@ -167,6 +182,7 @@ class EdgeChoice:
                 self._noted.add((edge.name, reason))
                 out.append(Note(text="an edge cannot be used", details={"edge": edge.name.decode(), "reason": reason}, level="warning"))
         if at_s >= self._ask_at_s:
+            self._settled_until_s = at_s + SETTLED_ASK_S
             self._ask_at_s = find_next_multiple(IDLE_PERIOD_S, at_s) if self._current.connection.heartbeat.rest_s else at_s + ASK_S
             for edge in self._peers.by_name.values():
                 edge.answers &= edge.num_unanswered < MAX_UNANSWERED
@@ -183,12 +199,16 @@ class EdgeChoice:
         addresses = dict.fromkeys([*self._listed, *used, *successors, *answering, *self._announced])
         return [address for address in addresses if address][:MAX_EDGES]
 
+    def _is_trusted(self, edge: Peer) -> bool:
+        return edge.name in self._listed or self._trusts(edge.name.decode())
+
     def _update_trust(self, edge: Peer) -> Peer:
         """Update whether the edge is trusted, which may change while the device runs, and return the edge."""
-        edge.is_trusted = edge.name in self._listed or self._trusts(edge.name.decode())
+        edge.is_trusted = self._is_trusted(edge)
         if not edge.is_trusted:
             edge.is_open = edge.answers = False
             edge.offer = None
+            edge.label = edge.name.decode()
             edge.connection.mark_lost(UNTRUSTED)
         return edge
 
@@ -224,7 +244,7 @@ class EdgeChoice:
             is_usable = self._is_ready(edge) and not edge.successor
             # A listed edge may be in use before its first offer, so the lack of an offer does not remove it.
             if edge in peers.further and not is_usable and (edge.offer is not None or not edge.is_trusted):
-                peers.further.remove(edge)
+                peers.remove_route(edge)
                 out += edge.connection.take_notes()
             elif is_usable and not any(same in peers.routes for same in self._list_aliases(edge)):
                 peers.add_route(edge)
@@ -237,7 +257,7 @@ class EdgeChoice:
         if self._link_to is not None:
             names = [edge.offer.name for edge in self._peers.routes if edge.offer is not None]
             for edge in self._peers.routes:
-                edge.has_namesake = edge.offer is not None and names.count(edge.offer.name) > 1
+                edge.label = edge.offer.name if edge.offer is not None and names.count(edge.offer.name) == 1 else edge.name.decode()
             links = {edge.connection: self._link_to(edge.label) for edge in self._peers.routes}
             for connection, name in links.items():
                 connection.on_same_link = [other for other in links if other is not connection and links[other] == name]

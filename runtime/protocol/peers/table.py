@@ -79,22 +79,16 @@ class Peer:
     """Number of periodic queries for its offer since the last sign of the edge."""
     round_trip_s: float = 0.0
     """Round trip of the last answered query."""
-    has_namesake: bool = False
-    """Whether the edge of another route has reported the same name."""
     num_sent: int = 0
     """Number of requests sent to this peer."""
+    name: bytes = field(init=False)
+    """Its address, which identifies it in `Peers.by_name` and `Attempt.route`."""
+    label: str = field(init=False)
+    """The name of the peer's route: the name in its offer, or its address if that name is unknown or ambiguous."""
 
-    @property
-    def name(self) -> bytes:
-        """Its address, which identifies it in `Peers.by_name` and `Attempt.route`. The name for people is `label`."""
-        return self.connection.name
-
-    @property
-    def label(self) -> str:
-        """The name of the peer's route: the name in its offer, or its address if that name is unknown or ambiguous."""
-        if self.offer is not None and not self.has_namesake:
-            return self.offer.name
-        return self.name.decode()
+    def __post_init__(self) -> None:
+        self.name = self.connection.name
+        self.label = self.name.decode()
 
     @property
     def successor(self) -> bytes:
@@ -209,17 +203,12 @@ class Peers:
         """The connection to `above`."""
         self.further: list[Peer] = []
         """The other edges to which a device sends requests."""
-        self.active = self.routes
+        self.routes = [self.above] if self.above is not None else []
+        """The peers that may get the stages of the next tier: `above`, then `further`."""
+        self.active = self.routes.copy()
         """The peers that get heartbeats: all routes, and former edges that still have requests."""
         self.by_name = {peer.name: peer for peer in self.active}
         """Address -> peer, for all known peers. On a device, edge_choice.py adds the edges that are not in use."""
-
-    @property
-    def routes(self) -> list[Peer]:
-        """The peers that may get the stages of the next tier, the node above first."""
-        if self.above is None:
-            return []
-        return [self.above, *self.further]
 
     def find(self, route: bytes | None) -> Peer | None:
         """The first server of a route. That is `above` for None, and for a route that was given up."""
@@ -236,11 +225,18 @@ class Peers:
             self._activate(peer)
         self.above = peer
         self.up = peer.connection
+        self.routes = [peer, *self.further]
 
     def add_route(self, peer: Peer) -> None:
         """Use this edge beside the node above."""
         self._activate(peer)
         self.further.append(peer)
+        self.routes.append(peer)
+
+    def remove_route(self, peer: Peer) -> None:
+        """Send no more requests to one of the further edges."""
+        self.further.remove(peer)
+        self.routes.remove(peer)
 
     def _activate(self, peer: Peer) -> None:
         """Make a peer active, and discard the link estimates and failures from any earlier use."""

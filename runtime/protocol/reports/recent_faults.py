@@ -5,7 +5,8 @@ NodeMachine calls `find` once a second, and puts the sentences into its Conditio
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
+from collections.abc import Mapping
 
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.messages.health import ProblemKind
@@ -31,17 +32,18 @@ class RecentFaults:
 
     def __init__(self, tier: Tier) -> None:
         self._failures = list(REMEDIES) if tier == "device" else ["failed_internal"]
-        self._before = Counter[str]()
+        self._before: Mapping[str, int] = {}
         """The counters before the first request that still counts as recent."""
-        self._since: deque[tuple[float, Counter[str]]] = deque()
-        """The time of each change, and the counters after it."""
+        self._since: deque[tuple[float, int, Mapping[str, int]]] = deque()
+        """The time of each change, and the number of ended requests and the counters after it."""
+        self._num_ended = 0
 
-    def find(self, counters: Counter[str], in_time: float | None, at_s: float) -> dict[ProblemKind, str]:
+    def find(self, counters: Mapping[str, int], in_time: float | None, at_s: float) -> dict[ProblemKind, str]:
         """Kind of fault -> its description. Call it once a second. `in_time`: the site's goal, which may allow more failures."""
         recent = self._count_recent(counters, at_s)
         num_ended = self._count_ended(recent)
         num_failed = num_ended - recent["results"]
-        num_fallbacks = sum(recent[name] for name in FALLBACKS)
+        num_fallbacks = sum([recent[name] for name in FALLBACKS])
         faults: dict[ProblemKind, str] = {}
         if num_failed >= FEWEST_FAULTS and num_failed > max(FAILED_SHARE, 1 - (in_time or 1)) * num_ended:
             cause = max(self._failures, key=recent.__getitem__)
@@ -53,17 +55,18 @@ class RecentFaults:
             )
         return faults
 
-    def _count_recent(self, counters: Counter[str], at_s: float) -> Counter[str]:
+    def _count_recent(self, counters: Mapping[str, int], at_s: float) -> dict[str, int]:
         """The growth of the counters over the recent requests. It stores a new change, and forgets those that are too old."""
-        if self._count_ended(counters) != self._count_ended(self._since[-1][1] if self._since else self._before):
-            self._since.append((at_s, counters.copy()))
+        if (num_ended := self._count_ended(counters)) != self._num_ended:
+            self._num_ended = num_ended
+            self._since.append((at_s, num_ended, dict(counters)))
         while self._since:
-            changed_at_s, oldest = self._since[0]
-            has_enough = self._count_ended(counters) - self._count_ended(oldest) >= ENOUGH_REQUESTS
+            changed_at_s, num_then, _ = self._since[0]
+            has_enough = num_ended - num_then >= ENOUGH_REQUESTS
             if at_s - changed_at_s < (RECENT_S if has_enough else LONGEST_S):
                 break
-            self._before = self._since.popleft()[1]
-        return counters - self._before
+            self._before = self._since.popleft()[2]
+        return {name: counters.get(name, 0) - self._before.get(name, 0) for name in ("results", *self._failures, *FALLBACKS)}
 
-    def _count_ended(self, counters: Counter[str]) -> int:
-        return counters["results"] + sum(counters[name] for name in self._failures)
+    def _count_ended(self, counters: Mapping[str, int]) -> int:
+        return sum([counters.get(name, 0) for name in ("results", *self._failures)])

@@ -62,8 +62,7 @@ class StateNotes:
         if at_s - self._failures_at_s < FAILURES_S:
             return []
         now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_")) and name != "failed_late"}
-        new = _count_growth(now, self._failures)
-        if not new:
+        if now == self._failures or not (new := _count_growth(now, self._failures)):
             return []
         self._failures = now
         self._failures_at_s = at_s

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from itertools import starmap
 from operator import attrgetter
 
 import msgspec
@@ -82,7 +83,7 @@ def unpack(payload: Payload) -> Unpacked:
     """Decode a payload. Raises MalformedMessage if its frames do not match its specifications and headers."""
     started_s = time.perf_counter()
     if payload.codec == IDENTITY:
-        tensors = [read_raw(frame, spec) for spec, frame in zip(payload.specs, payload.frames, strict=True)]
+        tensors = list(starmap(read_raw, zip(payload.frames, payload.specs, strict=True)))
     else:
         decode = find_codec(payload.codec).decode
         tensors = [decode(header, frame, spec) for header, frame, spec in zip(payload.headers, payload.frames, payload.specs, strict=True)]

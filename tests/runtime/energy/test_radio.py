@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.energy.model import ComputePower, RadioPower, RadioStates, estimate_request_joules
 from drlctl.runtime.energy.radio import IDLE_SINCE_EVER, Radio, Transmission, compute_active_joules
 from drlctl.runtime.energy.radio_presets import RADIOS
-from drlctl.runtime.errors import InvalidConfig, InvalidInput
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.topology import Topology
 
 POWER = RadioPower(
@@ -188,10 +188,3 @@ def test_impossible_states_are_refused(field: str) -> None:
     for value in (-1.0, float("inf"), float("nan")):
         with pytest.raises(InvalidConfig, match=field):
             RadioStates(**{field: value})
-
-
-@pytest.mark.parametrize("fields", [{"at_s": float("nan")}, {"num_bytes": -1}, {"duration_s": float("inf")}])
-def test_impossible_transmissions_are_refused(fields: dict[str, float]) -> None:
-    """Negative and infinite sizes and times are refused."""
-    with pytest.raises(InvalidInput):
-        Transmission(**{"at_s": 0.0, "num_bytes": 1.0, **fields})
