@@ -17,7 +17,7 @@ from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES
 from drlctl.runtime.messages.health import PROBLEM_KINDS
 
 LIVE_S = 5.0
-"""Time without a heartbeat after which the node counts as hung.  One is due each second."""
+"""Time without a heartbeat after which the node counts as hung.  One is due every second or two."""
 EVENTS: dict[str, str] = {
     "drift": "The queue price decided in place of the device's policy, because machines or links differ from those of its training.",
     "no_decision": "The same, because the policy raised an error, or its network gave a value that is not finite.",

@@ -107,10 +107,14 @@ class Engine:
             return self._twin
         return None
 
+    def _list_runners(self) -> list[tuple[str, _Runner]]:
+        """The loaded segments, each with its variant. Other threads may load and drop some meanwhile."""
+        return [(ref.key[0], runner) for ref in self._sessions.valuerefs() if (runner := ref()) is not None]
+
     def list_providers(self) -> dict[str, tuple[str, ...]]:
         """Variant -> the execution providers that compute its loaded segments."""
         used: dict[str, set[str]] = {}
-        for (variant, _), runner in self._sessions.copy().items():
+        for variant, runner in self._list_runners():
             used.setdefault(variant, set()).add(runner.session.provider)
         return {variant: tuple(sorted(names)) for variant, names in used.items()}
 
@@ -124,11 +128,11 @@ class Engine:
     @property
     def fallback(self) -> str:
         """Why a backend or an accelerator is not in use; empty if none has failed."""
-        return self._refusal or max((runner.session.fallback for runner in self._sessions.copy().values()), default="")
+        return self._refusal or max([runner.session.fallback for _, runner in self._list_runners()], default="")
 
     def check(self) -> None:
         """Check the backend, and try failed accelerators again. It may take seconds."""
-        for runner in list(self._sessions.copy().values()):
+        for _, runner in self._list_runners():
             runner.session.check()
 
     def preload(self, tier: Tier | None = None, variant: str | None = None) -> None:

@@ -22,7 +22,6 @@ from drlctl.runtime.messages.common import (
     Version,
     WantsObjects,
     check_not_negative,
-    check_request_id,
 )
 
 MAX_LABEL_CHARS = 1000
@@ -78,7 +77,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
 class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Client to device: a new request. The tensors of its input follow."""
 
-    request_id: int
+    request_id: RequestId
     model: str
     deadline_s: float
     decision: Decision | None = None
@@ -107,7 +106,6 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Time from the deadline to the timeout. 0 makes the deadline hard. Otherwise it is an SLO, and a later response has status `late`."""
 
     def __post_init__(self) -> None:
-        check_request_id(self, self.request_id)
         # The fast comparison runs for every message. The slower call only names the wrong field.
         if not (0.0 <= self.deadline_s < INF and 0.0 <= self.waited_s < INF and 0.0 <= self.grace_s < INF):
             check_not_negative(self, "deadline_s", "waited_s", "grace_s")
@@ -123,12 +121,9 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 class Cancel(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
     """Nobody waits for this Submit or Work any more. The receiver stops working on it, tells its upstream nodes, and does not reply."""
 
-    request_id: int
+    request_id: RequestId
     client: int = 0
     """The client number of the Work; 0 for a Submit."""
-
-    def __post_init__(self) -> None:
-        check_request_id(self, self.request_id)
 
 
 class Decided(msgspec.Struct, frozen=True, kw_only=True, tag=True):

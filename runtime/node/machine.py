@@ -229,7 +229,7 @@ class NodeMachine:
         if tick.speeds is not None and tick.speeds != self._own_speeds.speeds:
             self._own_speeds = replace(self._own_speeds, speeds=tick.speeds)
             self.scheduler.assume(tick.speeds.values())
-        # Only one Tick in a second has the memory, so it also triggers the slow chores.
+        # Only one Tick every second or two has the memory, so it also triggers the slow chores.
         for extension in self._extensions:
             if tick.at_s >= extension.next_tick_at_s or (tick.memory_bytes and events.Tick in extension.handles):
                 self.out += extension.handle(tick)

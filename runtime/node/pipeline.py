@@ -106,6 +106,7 @@ class Pipeline:
             self._counters["late_inspections"] += 1
             return None
         request.inspected = event
+        request.reuse_s = event.at_s - request.arrived_at_s
         return request
 
     def recall(self, request: Request, decision: Decision | None, at_s: float) -> Response | None:

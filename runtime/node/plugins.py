@@ -52,7 +52,7 @@ class Extension:
     """A feature with messages, timers or status of its own, such as training. runtime/protocol/permissions.py says who may send what."""
 
     handles: Collection[type] = ()
-    """The classes of the notices and of the received messages that `handle` gets. Tick stands for one Tick a second."""
+    """The classes of the notices and of the received messages that `handle` gets. Tick stands for one Tick every second or two."""
     next_tick_at_s = math.inf
     """From this time on, `handle` gets every Tick."""
 

@@ -11,7 +11,7 @@ readable, a thread has a result, an HTTP request is submitted, or a Tick is due.
     2. performs the returned instructions: it sends messages, and gives slow work to the threads in workers/
     3. sets the timer for the next Tick
 
-About once a second, the Tick also carries what only the process knows, such as its memory and its traffic (`_tick`).
+Every second or two, the Tick also carries what only the process knows, such as its memory and its traffic (`_tick`).
 """
 
 from __future__ import annotations
@@ -78,6 +78,8 @@ MAX_ROUNDS = 16
 """Most messages that one step reads from each socket before HTTP gets its turn."""
 CHORES_PERIOD_S, CHORES_SLACK_S = 0.9, 0.3
 """Shortest time between two rounds of the periodic chores, and how long they then wait for a Tick that is due anyway."""
+BUSY_CHORES_PERIOD_S = 1.9
+"""The same for a device that has had requests since the last round. It reports no more often either."""
 SPEEDS_PERIOD_S = 0.2
 """Shortest time between two readings of the node's speeds. A device reads them only when a Tick is due, so that no request waits."""
 UNUSED_SPEEDS_PERIOD_S = 4.0
@@ -100,7 +102,7 @@ class HealthObserver(Protocol):
     """Follows a node for its probes and status pages. Both methods must be quick."""
 
     def beat(self) -> None:
-        """Called about once a second while the event loop runs."""
+        """Called every second or two while the event loop runs."""
 
     def update(self, status: StatusReport) -> None:
         """Called when the node starts, when it begins to stop, and by `NodeLoop.publish_status`."""
@@ -150,6 +152,8 @@ class NodeLoop:
         self._num_stops = 0
         """Number of requests to stop. See `stop`."""
         self._next_chores_s = self._next_save_s = 0.0
+        self._num_requests = 0
+        """Accepted requests until the last round of chores."""
         self._speeds_at_s = -math.inf
         self._has_worked = False
         """Whether a job has begun or ended since the speeds were read at `_speeds_at_s`."""
@@ -439,7 +443,10 @@ class NodeLoop:
         if at_s < self._next_chores_s:
             self._handle(events.Tick(at_s=at_s, speeds=speeds))
             return
-        self._next_chores_s = at_s + CHORES_PERIOD_S
+        num_requests = self.machine.node.counters["requests"]
+        is_busy = self._config.tier == "device" and num_requests > self._num_requests
+        self._num_requests = num_requests
+        self._next_chores_s = at_s + (BUSY_CHORES_PERIOD_S if is_busy else CHORES_PERIOD_S)
         if self._engines_at_s < self._speeds_at_s:
             self._read_engines()
         condition = self._read_condition()  # first, so that it confirms no membership that is yet to be followed

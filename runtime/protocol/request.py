@@ -71,6 +71,8 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
 
     inspected: Inspected | None = None
     """The fingerprint and thumbnail of its input, if a hook has asked for them."""
+    reuse_s: float = 0.0
+    """Time from its arrival until that inspection had ended."""
     attempts: list[Attempt] = msgspec.field(default_factory=list)
     """The attempts that have started. A server makes only one."""
 
@@ -78,13 +80,6 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     def has_typical_input(self) -> bool:
         """Whether the input is an image file or has the model's usual shapes, for which sketches and thumbnails are calibrated."""
         return self.is_file or (self.stage == 0 and self.payload.specs == self.hosted.manifest.inputs)
-
-    @property
-    def reuse_s(self) -> float:
-        """Time from its arrival until its input was inspected; 0 without an inspection."""
-        if self.inspected is None:
-            return 0.0
-        return self.inspected.at_s - self.arrived_at_s
 
 
 class Attempt(msgspec.Struct, eq=False):

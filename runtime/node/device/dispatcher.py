@@ -84,7 +84,7 @@ class Dispatcher:
             self._pipeline.end(attempt, UNREACHABLE, at_s)
         elif estimate.least_s > left_s and self._node.identity.tenancy.admission:
             self._pipeline.refuse(attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s)
-        elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, {}, at_s)):
+        elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, peer, {}, at_s)):
             self._start(request, attempt, peer, at_s)
         else:
             self._pipeline.estimator.update(attempt, peer, at_s, self.sum_waiting(request, peer))
@@ -97,9 +97,10 @@ class Dispatcher:
         for option in options:
             self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
         for option in sorted(options, key=lambda each: each.estimate.expected_at_s):
+            peer = self._node.peers.find(option.route)
             is_on_time = option.estimate.expected_at_s <= request.due_at_s
-            if is_on_time and (option.plan.top == DEVICE or self._may_start(request, option, {}, at_s)):
-                self._start(request, option, self._node.peers.find(option.route), at_s)
+            if is_on_time and (option.plan.top == DEVICE or self._may_start(request, option, peer, {}, at_s)):
+                self._start(request, option, peer, at_s)
                 return
         waiting = [each for each in options if each.plan.top > DEVICE and may_return(self._node.peers.find(each.route), at_s)]
         self._await_credit(request, [*request.options, *waiting], at_s)
@@ -187,8 +188,9 @@ class Dispatcher:
             for option in request.options:
                 if option is request.first and ((peer := self._node.peers.find(option.route)) is None or not peer.connection.takes_work):
                     return request, option  # it fails at once, so that the request can go elsewhere
-                if self._may_start(request, option, known, at_s):
-                    estimate = self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
+                peer = self._node.peers.find(option.route)
+                if self._may_start(request, option, peer, known, at_s):
+                    estimate = self._pipeline.estimator.update(option, peer, at_s)
                     if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.submit.deadline_s):
                         return request, option
                     risky = request, option
@@ -231,8 +233,7 @@ class Dispatcher:
             return True
         return is_safe(self._failover.estimate_backup_s(request, at_s), request.due_at_s - at_s, request.submit.deadline_s)
 
-    def _may_start(self, request: DeviceRequest, attempt: Attempt, known: dict[object, bool], at_s: float) -> bool:
-        peer = self._node.peers.find(attempt.route)
+    def _may_start(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, known: dict[object, bool], at_s: float) -> bool:
         if peer is None:
             return False
         is_in_the_way = request.is_late and attempt.estimate.uplink_bytes > LEAD_S * peer.connection.estimate.rate_bytes_per_s

@@ -171,9 +171,9 @@ class Outcomes:
             request.reason = _explain_failover(first)
             node.counters["overdue" if request.reason == "overdue" else "decided_again"] += 1
         joules = self.measure_joules(request)
-        accounts.charge_energy(self._ledger.balance, joules, answer is not None and response.reused == "no")
         node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         if self._ledger.has_prices:
+            accounts.charge_energy(self._ledger.balance, joules, answer is not None and response.reused == "no")
             self._count_for_slo(request.caller, status)
         self.totals.add(last.plan if last is not None else None, request.decided_by, status, latency_s)
         edge, cloud = (*(last.upstream_spans if last is not None else ()), NO_SPAN, NO_SPAN)[:2]

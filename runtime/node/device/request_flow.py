@@ -48,11 +48,11 @@ class RequestFlow:
             yield
         if request.inspected is not None and request.inspected.error:
             return Failed("bad_input", request.inspected.error)
-        if (reused := pipeline.recall(request, None, self.now_s)) is not None:
+        if pipeline.hooks.answering and (reused := pipeline.recall(request, None, self.now_s)) is not None:
             return self._read(request, request.hosted.manifest.full_variant, reused)
         while True:
             first = request.first = yield from self._decide(request)
-            if (reused := pipeline.recall(request, first.plan.decision, self.now_s)) is not None:
+            if pipeline.hooks.answering and (reused := pipeline.recall(request, first.plan.decision, self.now_s)) is not None:
                 return self._read(request, first.plan.decision.variant, reused)
             end = yield from self._attempt(request, first)
             if isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:

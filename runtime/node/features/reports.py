@@ -52,8 +52,6 @@ from drlctl.runtime.protocol.peers.heartbeat import find_next_multiple
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
 """Time between two reports: usually, and during a rollout if requests have ended. Each report costs a device as much as a decision."""
-SLACK_S = 0.5
-"""A usual report may be this much early or late, so that it shares its wake-up with a heartbeat."""
 PINGS_PER_REPORT = 3
 """Pings per report on a device whose connection rests."""
 MAX_ORIGINS_BYTES = 32 * 1024
@@ -228,8 +226,6 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """Send the reports that are due, or bring the next one forward."""
         match event:
             case Tick():
-                if not self._rest_s and event.at_s >= self._reported_at_s + REPORT_PERIOD_S - SLACK_S:
-                    self.report_at(event.at_s)
                 return self._tick(event.at_s)
             case Received(source="controller", message=Rollout(candidate=candidate)):
                 self.outbox.on_answer()
@@ -266,10 +262,20 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             out += self._report(at_s)
         return out
 
+    def _find_next_at_s(self, at_s: float) -> float:
+        """The time of the next report. If heartbeats are frequent, it is that of the nearest one, so that the device wakes only once."""
+        period_s = max(REPORT_PERIOD_S, PINGS_PER_REPORT * self._rest_s)
+        if period_s >= IDLE_PERIOD_S:
+            return find_next_multiple(IDLE_PERIOD_S, at_s)
+        due_at_s = at_s + period_s
+        up = self._node.peers.up
+        if up is None or self._rest_s or up.heartbeat.period_s > period_s:
+            return due_at_s
+        return due_at_s - math.remainder(due_at_s - up.heartbeat.next_ping_at_s, up.heartbeat.period_s)
+
     def _report(self, at_s: float) -> list[Send]:
         node = self._node
-        period_s = max(REPORT_PERIOD_S + SLACK_S, PINGS_PER_REPORT * self._rest_s)
-        self.next_tick_at_s = find_next_multiple(IDLE_PERIOD_S, at_s) if period_s >= IDLE_PERIOD_S else at_s + period_s
+        self.next_tick_at_s = self._find_next_at_s(at_s)
         self._reported_at_s = at_s
         ended, origins = take_records(self._records, at_s)
         report = DeviceReport(

@@ -1,6 +1,6 @@
 """Health warnings from a node's counters: too many of its recent requests have failed, or were decided by the fallback.
 
-NodeMachine calls `find` once a second, and puts the sentences into its Condition, which goes into its status and its reports.
+NodeMachine calls `find` periodically, and puts the sentences into its Condition, which goes into its status and its reports.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class RecentFaults:
         self._num_ended = 0
 
     def find(self, counters: Mapping[str, int], in_time: float | None, at_s: float) -> dict[ProblemKind, str]:
-        """Kind of fault -> its description. Call it once a second. `in_time`: the site's goal, which may allow more failures."""
+        """Kind of fault -> its description. Call it periodically. `in_time`: the site's goal, which may allow more failures."""
         recent = self._count_recent(counters, at_s)
         num_ended = self._count_ended(recent)
         num_failed = num_ended - recent["results"]

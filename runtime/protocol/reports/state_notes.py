@@ -1,6 +1,6 @@
 """Notes for a node's log: errors, overload, failed requests, and whether the fallback decides.
 
-NodeMachine calls `check` once a second. The log thus gets a line for a change in the counters, and not one for each request.
+NodeMachine calls `check` periodically. The log thus gets a line for a change in the counters, and not one for each request.
 """
 
 from __future__ import annotations
