@@ -6,6 +6,7 @@ allocating arrays.  `BySize` keeps their arrays for each N.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -34,5 +35,4 @@ class BySize(dict[int, T]):
 
 def broadcast_constant(values: npt.ArrayLike, shape: tuple[int, ...]) -> npt.NDArray[Any]:
     """Values broadcast to a shape: as a copy if that is small, which halves numpy's overhead, else as a view."""
-    view = np.broadcast_to(values, shape)
-    return view.copy() if view.size <= SMALL else view
+    return np.full(shape, values) if math.prod(shape) <= SMALL else np.broadcast_to(values, shape)

@@ -11,6 +11,7 @@ unit vector of an input, [COLUMNS].  So their product is a matrix of coefficient
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 
 import msgspec
 import numpy as np
@@ -71,6 +72,7 @@ MAX_SECONDS, MAX_BYTES, MAX_RATE, MAX_COUNT = 1e4, 1e12, 1e12, 1e4
 _Columns = Mapping[str, FloatArray]
 
 
+@cache
 def _build_limits() -> tuple[FloatArray, FloatArray]:
     low = np.zeros((len(RAW_FIELDS), 1))
     high = np.full((len(RAW_FIELDS), 1), MAX_COUNT)
@@ -214,7 +216,7 @@ def build_linear_terms(cost_model: CostModel) -> FloatArray:
         "uplink_imposed": column["uplink_bytes"] * row["arrivals_uplink"] + column["uplink_bytes"] ** 2 / 2 * row["arrivals_pace"],
         "edge_imposed": edge_s * row["arrivals_edge"] + edge_s**2 / 2 * row["squared_edge"],
     }
-    return np.stack([terms[name] for name in LINEAR])
+    return np.array([terms[name] for name in LINEAR])
 
 
 def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
@@ -234,7 +236,7 @@ def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> 
         "uplink_imposed": change["uplink_bytes"] * (row["arrivals_uplink"] + mean["uplink_bytes"] * row["arrivals_pace"]),
         "edge_imposed": more_edge_s * (row["arrivals_edge"] + edge_s * row["squared_edge"]),
     }
-    return np.stack([terms[name] for name in LINEAR])
+    return np.array([terms[name] for name in LINEAR])
 
 
 def build_tensor_terms(cost_model: CostModel) -> FloatArray:
@@ -269,8 +271,8 @@ def _build_time_terms(model: CostModel, column: _Columns, row: _Columns, fixed: 
     `fixed`: factor of all times that do not depend on `column`.  It is 1 for the terms themselves, and 0 for their change per byte.
     """
     # Both are flags of the resources that an exit path uses.  Only `uses` includes the factor `fixed`.
-    uses = {name: fixed * flags for name, flags in find_uses(model).items()}
     is_used = {name: flags > 0 for name, flags in find_uses(model).items()}
+    uses = {name: fixed * flags for name, flags in is_used.items()}
     one = row["one"]
     overheads = model.overheads
     computing = {tier: column[f"{tier}_s"] * _compute_time_factor(model, tier, row) for tier in TIERS}

@@ -209,7 +209,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         if max(self.expected_error) > 1:
             raise InvalidProfile(f"cost model: every expected_error must be in 0..1, got {max(self.expected_error):g}")
 
-    @property
+    @cached_property
     def num_decisions(self) -> int:
         """The number of decisions, called D in array shapes."""
         return len(self.decisions)
@@ -238,7 +238,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         nearest = min(self.decisions, key=measure_distance)
         return f"{nearest.label()}: variant={nearest.variant!r}, cuts={nearest.cuts}, exit={nearest.exit}, codec={nearest.codec!r}"
 
-    @property
+    @cached_property
     def num_exit_paths(self) -> int:
         """The number of exit paths, called V in array shapes.  It equals D if no decision has early exit."""
         return len(self.exit_path_decision)

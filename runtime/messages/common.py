@@ -102,12 +102,6 @@ def check_not_negative(owner: object, *names: str) -> None:
             raise ValueError(f"{type(owner).__name__}.{name} must be finite and >= 0, got {value!r}")
 
 
-def check_request_id(owner: object, request_id: int) -> None:
-    """Raise ValueError for an id outside the range of request ids."""
-    if not 0 <= request_id < NUM_REQUEST_IDS:
-        raise ValueError(f"{type(owner).__name__}.request_id must be in 0..2^50 - 1, got {request_id}")
-
-
 # ----------------------------------------------------------------
 # Tensors on the wire
 

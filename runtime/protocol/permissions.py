@@ -92,6 +92,8 @@ class Permissions:
 
         Each reason is logged once.
         """
+        if source == "up" and type(message) not in _COMMANDS:
+            return ""
         reason = self._find_refusal(source, message, sender)
         if reason and reason not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged.add(reason)
@@ -103,10 +105,8 @@ class Permissions:
             if type(message) in _OF_CONTROLLERS:
                 return ""
             return f"a controller may not send {type(message).__name__}"
-        if source != "down":
-            if type(message) in _COMMANDS:
-                return f"only nodes below and clients may send {type(message).__name__}"
-            return ""
+        if source == "up":
+            return f"only nodes below and clients may send {type(message).__name__}"
         if self._keyring is None:
             return ""
         return self._find_key_refusal(message, sender, self._keyring)

@@ -19,7 +19,6 @@ Source: Dai et al., "Apparate", SOSP 2024, which watches early exits in this way
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import math
 import random
@@ -171,7 +170,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             return
         wanted = EXACT if served != EXACT else self._choose_unproven(request, summary)
         if wanted != served:
-            self._waiting.append(_Sample(dataclasses.replace(request), summary, served, wanted))
+            self._waiting.append(_Sample(replace(request), summary, served, wanted))
 
     def _choose_unproven(self, request: DeviceRequest, summary: np.ndarray) -> str:
         """Choose a lossy choice that lacks evidence for the classes of this exact answer.

@@ -210,7 +210,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             return
         if outcome.status == "bad_input" and (request is None or request.observation is None or request.turn is None):
             return  # only a canary counts it, because a broken model also fails on good inputs, or answers them with NaN
-        record = Record(make_local_id(caller.number, outcome.request_id), outcome)
+        record = Record(request.request_id if request is not None else make_local_id(caller.number, outcome.request_id), outcome)
         if request is not None and request.observation is not None:
             digest = request.policy.digest if request.policy is not None else ""
             record.origin = DecisionOrigin(observation=request.observation, reason=request.reason, digest=digest, turn=request.turn)

@@ -31,6 +31,7 @@ class Edges(Network):
         self._routing = routing
         self._listed, self.trusted = listed, set(trusted)
         self.contacted: set[str] = set()
+        self.num_offers = 0
         self.offered: dict[str, dict[str, str]] = {}
         """Edge -> the models that it offers instead of its own."""
         self._open: set[tuple[str, Process, Process]] = set()
@@ -55,6 +56,7 @@ class Edges(Network):
         self.clock.at(self.clock.now_s + 0.01, self._connect)
 
     def send(self, sender: Process, send: Send) -> None:
+        self.num_offers += isinstance(send.message, Offer)
         if sender.name in self.offered and isinstance(offer := send.message, Offer):
             send = msgspec.structs.replace(send, message=msgspec.structs.replace(offer, models=self.offered[sender.name]))
         super().send(sender, send)
@@ -112,6 +114,19 @@ def test_no_request_fails_when_the_edge_goes(how: str) -> None:
         assert network.results(EDGE) > 0 < network.results(OTHER)
         assert network.processes[DEVICE].machine.node.counters["edge_changes"] == 1
         assert network.processes[EDGE].alive == (how in ("move", "cut"))
+
+
+def test_an_only_edge_is_rarely_asked_but_counts_the_device_and_loses_its_trust_at_once() -> None:
+    network = Edges(0, (), (A,))
+    network.announce(A)
+    assert network.wait(1.5) == {A: "in use"}
+    num_offers = network.num_offers
+    network.wait(2.5)
+    assert network.num_offers == num_offers
+    edge = copy.deepcopy(network.processes[EDGE].machine)
+    assert sent(edge.handle(received(DevicesQuery(request_id=0), at_s=network.clock.now_s)), "down")[-1].num_devices == 1
+    network.trusted.clear()
+    assert network.wait(0.3) == {A: UNTRUSTED}
 
 
 @pytest.mark.slow

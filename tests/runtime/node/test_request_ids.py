@@ -8,27 +8,30 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.messages import NOBODY, NUM_REQUEST_IDS, Submit, Work, extract_client, extract_request_id, make_local_id
+from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.messages import NOBODY, NUM_REQUEST_IDS, Cancel, Submit, Work, extract_client, extract_request_id, make_local_id
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
+from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.session import make_session_ids
 from tests.runtime.protocol_helpers import decision
 
-ASKS: list[Callable[[int], object]] = [
+ASKS: list[Callable[[int], Submit | Work | Cancel]] = [
     lambda id: Submit(request_id=id, model="tiny", deadline_s=1.0),
     lambda id: Work(request_id=id, decision=decision((0, 3)), stage=0, budget_s=1.0),
+    lambda id: Cancel(request_id=id),
 ]
 
 
 @pytest.mark.parametrize("ask", ASKS)
-def test_ids_of_probes_and_transfers_are_none_of_requests(ask: Callable[[int], object]) -> None:
+def test_ids_of_probes_and_transfers_are_none_of_requests(ask: Callable[[int], Submit | Work | Cancel]) -> None:
     """Ids of probes are negative, and those of training transfers start at 2^50, above all request ids."""
     assert TRANSFER_BASE == NUM_REQUEST_IDS == 2**50
     for request_id in (0, NUM_REQUEST_IDS - 1):
-        ask(request_id)
+        from_frames(to_frames(ask(request_id)))
     for request_id in (-1, NUM_REQUEST_IDS):
-        with pytest.raises(ValueError, match=r"request_id must be in 0..2\^50 - 1"):
-            ask(request_id)
+        with pytest.raises(MalformedMessage, match="request_id"):
+            from_frames(to_frames(ask(request_id)))
 
 
 def test_sessions_have_ids_of_their_own() -> None:

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, name_segment
+from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Failure, LinkView, NodeTelemetry, Outcome, Pong, Result, Submit, TenantBacklog, Work
@@ -16,6 +17,7 @@ from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received,
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.transport.frames import from_frames, to_frames
 from tests.runtime import protocol_helpers as make
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, device_of, features, image, received, runs, sent, server_of, tick
 
@@ -244,8 +246,8 @@ def test_names_of_tenants_are_bounded() -> None:
     """Tenant names above 128 characters are refused."""
     with pytest.raises(ValueError, match="128 characters"):
         Submit(request_id=1, model="m", deadline_s=1.0, tenant="x" * 129)
-    with pytest.raises(ValueError, match="128 characters"):
-        Work(request_id=1, decision=decision((0, 3)), stage=0, budget_s=1.0, tenant="x" * 129)
+    with pytest.raises(MalformedMessage, match=r"128.*tenant"):
+        from_frames(to_frames(Work(request_id=1, decision=decision((0, 3)), stage=0, budget_s=1.0, tenant="x" * 129)))
 
 
 def test_runs_of_a_batch_carry_their_own_codec() -> None:

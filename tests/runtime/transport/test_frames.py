@@ -340,7 +340,7 @@ def test_numbers_that_are_no_durations_are_malformed(field: str, value: float) -
     header = bytes(to_frames(Work(request_id=1, decision=DECISION, stage=1, budget_s=0.2))[0])
     envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
     envelope[0][field] = value
-    with pytest.raises(MalformedMessage, match="budget_s must be finite"):
+    with pytest.raises(MalformedMessage, match=field):
         from_frames([MAGIC + msgspec.msgpack.encode(envelope)])
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.messages import Decided, DeviceReport, Rollout
+from drlctl.runtime.node.features.reports import DeviceReports
 from drlctl.runtime.protocol.events import ConnectionChanged
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, sent, submit, tick
 
@@ -19,7 +20,16 @@ def test_an_ended_request_is_reported_once_with_the_id_of_its_observation() -> N
     assert (ended.request_id, ended.status, ended.is_comparable) == (observation.request_id, "ok", True)
     assert ended.parts_s == pytest.approx((0.2, 0, 0, 0, 0))
     assert sent(device.handle(tick(1.3)), "controller") == []
-    assert [later.ended for later in sent(device.handle(tick(2.2)), "controller")] == [()]
+    assert [later.ended for later in sent(device.handle(tick(3.3)), "controller")] == [()]
+
+
+def test_a_report_is_due_with_a_heartbeat() -> None:
+    device = make_device(controller=True)
+    beat = device.node.peers.up.heartbeat
+    beat.period_s = 1.0
+    beat.next_ping_at_s = 1.7
+    assert sent(device.handle(tick(1.0)), "controller")
+    assert device.node.get_feature(DeviceReports).next_tick_at_s == pytest.approx(2.7)
 
 
 def test_refused_requests_are_reported_in_messages_that_a_controller_accepts() -> None:
@@ -28,23 +38,23 @@ def test_refused_requests_are_reported_in_messages_that_a_controller_accepts() -
         device.handle(submit(number, 1.0, decision((3, 3)), deadline_s=1e300))
     reports: list[DeviceReport] = sent(device.handle(tick(1.0)), "controller")
     device.handle(received(Rollout(), at_s=1.0, source="controller"))
-    reports += sent(device.handle(tick(2.0)), "controller")
+    reports += sent(device.handle(tick(3.1)), "controller")
     assert [len(report.ended) for report in reports] == [32, 32, 6]
 
 
-@pytest.mark.parametrize(("is_closed", "held"), [(True, [1, 2, 3]), (False, [2, 3])])
+@pytest.mark.parametrize(("is_closed", "held"), [(True, [1, 3, 5]), (False, [3, 5])])
 def test_requests_are_held_until_the_controller_answers_again(is_closed: bool, held: list[int]) -> None:
     device = make_device(controller=True, upstream=False)
     if is_closed:
         device.handle(ConnectionChanged(source="controller", change="closed", at_s=0.9))
-    for second in (1, 2, 3):
+    for second in (1, 3, 5):
         device.handle(submit(second, second))
         device.handle(computed(second, second, second + 0.25, [LOGITS]))
         (report,) = sent(device.handle(tick(second + 0.5)), "controller")
         assert len(report.ended) == (second not in held)
-    device.handle(received(Rollout(), at_s=4.0, source="controller"))
-    reports = sent(device.handle(tick(5.0)), "controller")
-    assert [(report.ended[0].request_id, report.origins[0].age_s) for report in reports] == [(second, 5 - second) for second in held]
+    device.handle(received(Rollout(), at_s=6.0, source="controller"))
+    reports = sent(device.handle(tick(7.0)), "controller")
+    assert [(report.ended[0].request_id, report.origins[0].age_s) for report in reports] == [(second, 7 - second) for second in held]
 
 
 def test_an_idle_device_does_not_keep_held_requests_until_its_next_minute() -> None:
