@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from drlctl.runtime.accounts import is_used_up
-from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_safe
+from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.ledger import Ledger
@@ -34,8 +34,6 @@ LAST_SHARE = 0.1
 """With this share of its deadline left, a request is decided even without a credit."""
 LONG_OUTAGE_S = 30.0
 """No request waits for a server that has been silent for longer."""
-PATIENT_FACTOR = 2.0
-"""Attempts that had this many times as much time as a request do not count against its credits, because it overtakes them."""
 NUM_SCANNED = 16
 """Only this many requests at each end of a long queue are considered, which bounds the work for an event."""
 ANSWERING_S = 0.01
@@ -69,7 +67,7 @@ class Dispatcher:
         """Let a request wait for its decision, unless it can be decided now. Returns whether it waits."""
         if not (request.tenant in self.queues or request.caller.questions) and self._may_decide(request, {}, at_s):
             return False
-        self._enqueue(request, request.due_at_s - LAST_SHARE * request.submit.deadline_s)
+        self._enqueue(request, request.due_at_s - LAST_SHARE * request.deadline_s)
         return True
 
     def submit(self, request: DeviceRequest, attempt: Attempt, at_s: float) -> None:
@@ -186,12 +184,12 @@ class Dispatcher:
             if request.first is None and self._may_decide(request, known, at_s):
                 return request, None
             for option in request.options:
-                if option is request.first and ((peer := self._node.peers.find(option.route)) is None or not peer.connection.takes_work):
-                    return request, option  # it fails at once, so that the request can go elsewhere
                 peer = self._node.peers.find(option.route)
+                if option is request.first and (peer is None or not peer.connection.takes_work):
+                    return request, option  # it fails at once, so that the request can go elsewhere
                 if self._may_start(request, option, peer, known, at_s):
                     estimate = self._pipeline.estimator.update(option, peer, at_s)
-                    if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.submit.deadline_s):
+                    if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
                         return request, option
                     risky = request, option
         return risky
@@ -204,8 +202,8 @@ class Dispatcher:
                 break
             for option in other.options[:1]:
                 estimate = option.estimate
-                is_kept = estimate.expected_at_s + SAFETY_SHARE * other.submit.deadline_s <= other.due_at_s
-                if is_kept and option.route in (None, peer.connection.name):
+                is_kept = estimate.expected_at_s + SAFETY_SHARE * other.deadline_s <= other.due_at_s
+                if is_kept and not request.overtakes(other) and option.route in (None, peer.connection.name):
                     ahead.uplink_bytes += estimate.uplink_bytes
                     ahead.edge_s += estimate.edge_load_s
                     ahead.cloud_s += estimate.cloud_load_s
@@ -231,7 +229,9 @@ class Dispatcher:
             return False
         if not any(may_return(peer, at_s) for peer in routes):
             return True
-        return is_safe(self._failover.estimate_backup_s(request, at_s), request.due_at_s - at_s, request.submit.deadline_s)
+        backup_s = self._failover.estimate_backup_s(request, at_s)
+        has_server = any(peer.connection.takes_work for peer in routes)
+        return is_device_fast_enough(backup_s, request.due_at_s - at_s, request.deadline_s, has_server)
 
     def _may_start(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, known: dict[object, bool], at_s: float) -> bool:
         if peer is None:
@@ -244,7 +244,7 @@ class Dispatcher:
     def _has_credit(self, request: DeviceRequest, peer: Peer | None, tier: int, known: dict[object, bool], at_s: float) -> bool:
         if peer is not None and not peer.attempts:
             return peer.connection.takes_work
-        key = peer, tier, request.is_late, request.submit.deadline_s
+        key = peer, tier, request.is_late, request.deadline_s
         if key not in known:
             known[key] = self._has_idle_worker(request, at_s) if peer is None else self._has_open_window(request, peer, tier, at_s)
         return known[key]
@@ -280,7 +280,7 @@ def _select_ahead(attempts: Iterable[Attempt], request: DeviceRequest, at_s: flo
     ahead = []
     for attempt in attempts:
         other = attempt.request
-        is_as_urgent = at_s < other.due_at_s <= other.arrived_at_s + PATIENT_FACTOR * request.submit.deadline_s
+        is_as_urgent = at_s < other.due_at_s and not request.overtakes(other)
         if request.is_late or (other.tenant == request.tenant and is_as_urgent and not other.is_late):
             ahead.append(attempt)
     return ahead
