@@ -256,8 +256,8 @@ def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
     values = (
         device.backlog_s,
         observation.arrival_rate_per_s,
-        uplink.expect_answer_s(observation.answer_bytes),
-        wan.expect_answer_s(observation.answer_bytes),
+        uplink.answer_s and uplink.expect_answer_s(observation.answer_bytes),
+        wan.answer_s and wan.expect_answer_s(observation.answer_bytes),
         uplink.delay_s,
         wan.delay_s,
         cloud.backlog_s,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.models.datasets.arrays import has_dtype, is_array_file, order_inputs, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
-from drlctl.runtime.pictures import MAX_PIXELS, convert_picture, put_channels_first, read_file, read_header
+from drlctl.runtime.pictures import MAX_PIXELS, Frame, convert_picture, put_channels_first, read_file, read_header
 
 Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | ArrayLike | Mapping[str, ArrayLike]
 """The input of one request.  docs/deploy/ask-from-python.md has all kinds."""
@@ -150,7 +151,7 @@ def _from_picture_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
     """A file, uint8 [number of bytes], is sent as it is.  Nodes decode it."""
     width, height, is_animated = read_header(content.data)
     frames = ("the model saw only the first of the file's frames",) if is_animated else ()
-    return RequestInput([content], (width, height), (*_describe_crop(manifest, width, height), *frames))
+    return RequestInput([content], (width, height), (*_describe_crop(manifest.frame, width, height), *frames))
 
 
 def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
@@ -160,7 +161,7 @@ def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> Req
         return RequestInput([load_drawing(image, manifest.input)])
     upright = convert_picture(image, "L" if manifest.input.shape[1] == 1 else "RGB")
     pixels = np.ascontiguousarray(put_channels_first(manifest.frame.fit(upright)))[None]
-    return RequestInput([pixels], upright.size, _describe_crop(manifest, *upright.size))
+    return RequestInput([pixels], upright.size, _describe_crop(manifest.frame, *upright.size))
 
 
 def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestInput:
@@ -169,7 +170,7 @@ def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestIn
     if bgr:
         pixels = pixels[::-1]
     height, width = frame.shape[:2]
-    return RequestInput([np.ascontiguousarray(pixels)[None]], (width, height), _describe_crop(manifest, width, height))
+    return RequestInput([np.ascontiguousarray(pixels)[None]], (width, height), _describe_crop(manifest.frame, width, height))
 
 
 def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:
@@ -187,10 +188,11 @@ def _to_image(frame: np.ndarray, bgr: bool) -> Image.Image:
     return Image.merge(image.mode, (red, green, blue, *alpha))
 
 
-def _describe_crop(manifest: Manifest, width: int, height: int) -> tuple[str, ...]:
-    if manifest.pictures is None or manifest.pictures.fit != "crop":
+@lru_cache(maxsize=64)
+def _describe_crop(frame: Frame, width: int, height: int) -> tuple[str, ...]:
+    if frame.spec.fit != "crop":
         return ()
-    share = manifest.frame.compute_seen_share(width, height)
+    share = frame.compute_seen_share(width, height)
     if share < 0.995:
         return (f"the model saw only the centre, {share:.0%} of the picture",)
     return ()

@@ -39,6 +39,7 @@ CROWD_MARGIN, CROWD_FIRST_MARGIN = 0.15, 4.0
 FIRST_REQUESTS = 10.0
 """Number of requests over which the extra margin of a device's first requests falls by a factor of e."""
 _NO_MARGIN_S = 1e-9
+_USUAL_FACTORS = FleetFactors()
 
 
 def estimate_crowd(raw: RawState, deadline_s: float) -> FloatArray:
@@ -67,7 +68,7 @@ class FleetPrice:
         self._demands = np.transpose([edge_s, cost_model.mean("wan_bytes"), cloud_s]).astype(dtype)
         """[D, 3] what each decision occupies: seconds of the edge, bytes on the wan, and seconds of the cloud."""
         self._sends = cost_model.mean("uplink_bytes")[:, None] > 0
-        self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or FleetFactors()), dtype)[:, None]
+        self.factors = np.array(msgspec.structs.astuple(cost_model.fleet_factors or _USUAL_FACTORS), dtype)[:, None]
         """[5, 1] the cost model's fleet factors, or the default ones."""
 
     def estimate_lost_s(self, raw: RawState, factors: FloatArray) -> FloatArray:

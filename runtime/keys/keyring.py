@@ -65,7 +65,7 @@ class Holder(msgspec.Struct, frozen=True, kw_only=True):
         return self.roles != ("invited",)
 
 
-_in_memory: dict[Path, tuple[Holder, ...]] = {}
+_in_memory: dict[str, tuple[Holder, ...]] = {}
 """Folder of a keyring -> the keys that this process uses in place of its `allowed.json` (`hold_allowed`)."""
 
 
@@ -113,7 +113,7 @@ class Keyring:
     def _get_holders(self) -> dict[bytes, Holder]:
         """X25519 key -> its holder."""
         # The file is checked every CHECK_S. A new list in memory applies at once.
-        if time.monotonic() >= self._check_at_s or _in_memory.get(self.folder, self._state) is not self._state:
+        if time.monotonic() >= self._check_at_s or _in_memory.get(str(self.folder), self._state) is not self._state:
             self._check_at_s = time.monotonic() + CHECK_S
             self.refresh()
         return self._by_curve_key
@@ -124,7 +124,7 @@ class Keyring:
             self._read()
 
     def _read(self) -> None:
-        state = _in_memory.get(self.folder) or read_file_state(self.folder / "allowed.json")
+        state = _in_memory.get(str(self.folder)) or read_file_state(self.folder / "allowed.json")
         if state == self._state:
             self._state = state  # it is equal, but `_get_holders` compares by identity
             return
@@ -180,14 +180,14 @@ def read_token(folder: Path) -> str:
 def hold_allowed(folder: Path, holders: tuple[Holder, ...]) -> None:
     """Make this process use these keys in place of the folder's list. An empty tuple restores that list."""
     if not holders:
-        _in_memory.pop(folder, None)
+        _in_memory.pop(str(folder), None)
     else:
-        _in_memory[folder] = holders
+        _in_memory[str(folder)] = holders
 
 
 def read_allowed(folder: Path) -> tuple[Holder, ...]:
     """The keys of others. Raises InvalidConfig."""
-    if (held := _in_memory.get(folder)) is not None:
+    if (held := _in_memory.get(str(folder))) is not None:
         return held
     path = folder / "allowed.json"
     if path.exists():

@@ -31,6 +31,7 @@ class WorkAhead(msgspec.Struct):
 
 
 NOTHING_AHEAD = WorkAhead()
+NO_WORK = (0.0, 0.0, 0.0)
 
 
 class Estimator:
@@ -63,8 +64,8 @@ class Estimator:
         if has_wan and up.links:
             wan_delays_s = 2 * up.links[0].delay_s
             wan_s = wan_delays_s + estimate.wan_bytes / max(up.links[0].rate_bytes_per_s, FLOOR_BYTES_PER_S)
-        edge_s, least_edge_s, estimate.edge_load_s = self._estimate_server(attempt, up, EDGE)
-        cloud_s, least_cloud_s, estimate.cloud_load_s = self._estimate_server(attempt, up, CLOUD)
+        edge_s, least_edge_s, estimate.edge_load_s = self._estimate_server(attempt, up, EDGE) if plan.reference_s[EDGE] else NO_WORK
+        cloud_s, least_cloud_s, estimate.cloud_load_s = self._estimate_server(attempt, up, CLOUD) if plan.reference_s[CLOUD] else NO_WORK
         load = peer.expect_load(request, at_s)
         uplink = up.view_link(at_s)
         answer_s = uplink.answer_s and uplink.expect_answer_s(self.sizes.estimate_answer_bytes(request))
@@ -92,8 +93,8 @@ class Estimator:
     def _estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> tuple[float, float, float]:
         """An attempt's expected and least compute time on an upstream tier, and what it adds to the backlog there."""
         server = up.servers.get(TIERS[tier])
-        if server is None or not attempt.plan.reference_s[tier]:
-            return 0.0, 0.0, 0.0
+        if server is None:
+            return NO_WORK
         request = attempt.request
         reference_s = attempt.plan.reference_s[tier] * request.scale * server.time_factor
         recent_s = reference_s * self._slowdowns.get(server.tier, 1.0) * server.pace

@@ -121,7 +121,7 @@ class Intake:
         pipeline = self._node.pipeline
         if len(pipeline.requests) >= self._max_in_flight:
             return "refused_queue_full", f"{self._max_in_flight} requests are in flight"
-        if (no_room := pipeline.explain_no_room(request.tenant, request.input_bytes)) is not None:
+        if pipeline.requests and (no_room := pipeline.explain_no_room(request.tenant, request.input_bytes)) is not None:
             return "refused_memory", no_room
         if len(self._shares) > 1:
             share = self._shares[self._node.identity.tenancy.choose_lane(request.tenant)]

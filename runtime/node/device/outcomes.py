@@ -128,7 +128,7 @@ class Outcomes:
             joules += attempt.sending_joules + self._computing_watts * (attempt.computed_at_s - attempt.started_at_s) / max(
                 1, attempt.batch
             )
-            if attempt.returned_bytes:
+            if attempt.returned_bytes and self._radio.power.states:  # without states, receiving is free
                 joules += self._radio.transmit(Transmission(at_s=attempt.answered_at_s, num_bytes=attempt.returned_bytes, direction="down"))
         return joules
 

@@ -21,6 +21,7 @@ from drlctl.runtime.messages.telemetry import NO_CONTENTION
 from drlctl.runtime.node.device.dispatcher import Dispatcher
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.estimator import WorkAhead
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, HostedModel
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -133,7 +134,7 @@ class Routes:
         up = peer.connection
         hosted = request.hosted
         load = peer.expect_load(request, at_s)
-        ahead = self._dispatcher.sum_waiting(request, peer)
+        ahead = self._dispatcher.sum_waiting(request, peer) if self._dispatcher.queues else WorkAhead()
         for other in self._node.peers.active:
             if other is peer or other.connection in up.on_same_link:
                 for attempt in other.attempts.values():

@@ -31,7 +31,7 @@ class Policies:
 
         `version`: empty for any. Without `takes_turns`, the request is no part of a trial.
         """
-        due, turn = self._find_due() if takes_turns else (self._releases.present, None)
+        due, turn = self._find_due() if takes_turns and self._releases.rollout.turn else (self._releases.present, None)
         if (hosted := due.models.get(model)) is not None and version in ("", hosted.version):
             if turn is not None:
                 self._counted = (self._turn_key, self._num_in_turn + 1)

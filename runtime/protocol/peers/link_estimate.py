@@ -148,8 +148,10 @@ def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: flo
 
     An empty answer would have come at `empty_at_s`. The rest is sending time.
     """
+    if num_bytes < PROBE_BYTES:
+        return
     is_known = get_recent_answer_s(link, at_s) > 0
-    if num_bytes < PROBE_BYTES or (is_known and 2 * num_bytes < link.answer_bytes):
+    if is_known and 2 * num_bytes < link.answer_bytes:
         return
     weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.answer_bytes else 1.0
     # An answer cannot use the link before the previous one has arrived.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import http.client
 import io
 import json
 import os
 import signal
+import socket
 import time
 from collections import Counter
 from pathlib import Path
@@ -25,20 +25,24 @@ from tests.drlctl.processes import daemon, run_joined, until
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 
+HEAD = b"POST /v2/models/net/infer?deadline_s=1 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nContent-Length: %d\r\n\r\n"
 MAX_CALLS = 400
 RATE_PER_S = 4
-NUM_REQUESTS = 40
+NUM_REQUESTS = 120
+"""Enough to average out the refits of the policy, which follow changes of the host's speed."""
 
 
-def send_requests(connection: http.client.HTTPConnection, count: int) -> set[str]:
+def send_requests(connection: socket.socket, count: int) -> set[str]:
     """Send JPEG files at RATE_PER_S, and return the tiers that computed them."""
     tiers = set()
     began_at_s = time.monotonic()
     for index in range(count):
         Image.effect_noise((64, 64), 50).convert("RGB").save(file := io.BytesIO(), "jpeg")
-        connection.request("POST", "/v2/models/net/infer?deadline_s=1", file.getvalue())
-        response = json.load(connection.getresponse())
-        assert "error" not in response
+        # One write, as by aiohttp. With two, the count would depend on whether the device wakes up between them.
+        connection.sendall(HEAD % len(file.getvalue()) + file.getvalue())
+        with http.client.HTTPResponse(connection) as reply:
+            reply.begin()
+            response = json.load(reply)
         tiers.add(response["parameters"]["computed_on"])
         time.sleep(max(0.0, began_at_s + (index + 1) / RATE_PER_S - time.monotonic()))
     return tiers
@@ -65,9 +69,9 @@ def test_an_offloaded_request_stays_within_the_call_budget(
         daemon(tmp_path / "site") as controller,
         run_joined(controller, "edge"),
         run_joined(controller, "device", "--http", "127.0.0.1:0", program=(counting_device.__file__,)) as device,
-        contextlib.closing(http.client.HTTPConnection(urlsplit(device.ready["http"]).netloc, timeout=LIMIT_S)) as connection,
+        socket.create_connection(("127.0.0.1", urlsplit(device.ready["http"]).port), LIMIT_S) as connection,
     ):
-        until(lambda: send_requests(connection, NUM_REQUESTS // 2) == {"edge"}, LIMIT_S)
+        until(lambda: send_requests(connection, NUM_REQUESTS // 6) == {"edge"}, LIMIT_S)
         take_calls(device.ready["pid"], file)
         assert send_requests(connection, NUM_REQUESTS) == {"edge"}
         calls = take_calls(device.ready["pid"], file)
