@@ -15,14 +15,13 @@ from drlctl.runtime.messages.common import (
     Finite,
     Fraction,
     NotNegative,
+    RequestId,
     Reused,
     Status,
     Tier,
     Version,
     WantsObjects,
     check_not_negative,
-    check_request_id,
-    check_tenant,
 )
 
 MAX_LABEL_CHARS = 1000
@@ -78,7 +77,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
 class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Client to device: a new request. The tensors of its input follow."""
 
-    request_id: int
+    request_id: RequestId
     model: str
     deadline_s: float
     decision: Decision | None = None
@@ -107,13 +106,11 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Time from the deadline to the timeout. 0 makes the deadline hard. Otherwise it is an SLO, and a later response has status `late`."""
 
     def __post_init__(self) -> None:
-        check_request_id(self, self.request_id)
-        check_tenant(self.tenant)
-        # Here and below, the fast comparison runs for every message. The slower call only names the wrong field.
+        # The fast comparison runs for every message. The slower call only names the wrong field.
         if not (0.0 <= self.deadline_s < INF and 0.0 <= self.waited_s < INF and 0.0 <= self.grace_s < INF):
             check_not_negative(self, "deadline_s", "waited_s", "grace_s")
-        if len(self.stream) > MAX_NAME_CHARS:
-            raise ValueError(f"Submit.stream must have at most {MAX_NAME_CHARS} characters, got {len(self.stream)}")
+        if (num_chars := max(len(self.tenant), len(self.stream))) > MAX_NAME_CHARS:
+            raise ValueError(f"the name of a tenant or stream must have at most {MAX_NAME_CHARS} characters, got {num_chars}")
 
     @property
     def timeout_s(self) -> float:
@@ -124,12 +121,9 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 class Cancel(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
     """Nobody waits for this Submit or Work any more. The receiver stops working on it, tells its upstream nodes, and does not reply."""
 
-    request_id: int
+    request_id: RequestId
     client: int = 0
     """The client number of the Work; 0 for a Submit."""
-
-    def __post_init__(self) -> None:
-        check_request_id(self, self.request_id)
 
 
 class Decided(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -149,12 +143,12 @@ class Refused(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
     """A node to the node above: continue this request at `stage`. The tensors of that cut follow."""
 
-    request_id: int
+    request_id: RequestId
     decision: Decision
     stage: int
-    budget_s: float
+    budget_s: NotNegative
     """Time from the arrival of this message until the answer must leave, so that it meets the request's deadline."""
-    tenant: str = ""
+    tenant: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
     """Tenant that the request is accounted to; empty: the node's first tenant."""
     fresh: bool = False
     """Always compute the answer: no node uses or fills a cache or filter for this request."""
@@ -175,12 +169,6 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     """Whether requests with earlier deadlines may not overtake it. Urgent audits and emulated background load set it."""
     deadline_s: NotNegative = 0.0
     """The time that the request had at first, which tells urgent requests from patient ones; 0 if it is unknown."""
-
-    def __post_init__(self) -> None:
-        check_request_id(self, self.request_id)
-        check_tenant(self.tenant)
-        if not 0.0 <= self.budget_s < INF:
-            check_not_negative(self, "budget_s")
 
 
 class Ack(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -205,32 +193,21 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
 class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Durations of one request on one node."""
 
-    queue_s: float = 0.0
-    compute_s: float = 0.0
-    codec_s: float = 0.0
-    dwell_s: float = 0.0
+    queue_s: NotNegative = 0.0
+    compute_s: NotNegative = 0.0
+    codec_s: NotNegative = 0.0
+    dwell_s: NotNegative = 0.0
     """From the arrival of the Work until the answer left."""
-    upstream_s: float = 0.0
+    upstream_s: NotNegative = 0.0
     """Part of the dwell: from handing the work to the upward link until the answer was back."""
     sent_bytes: int = 0
     """Bytes sent up for this request."""
     returned_bytes: int = 0
     """Bytes received from above for this request."""
-    reuse_s: float = 0.0
+    reuse_s: NotNegative = 0.0
     """Part of the dwell: inspecting the input for cache and filter."""
     batch: int = 0
     """Size of the batch that this request was computed in; 0 if nothing was computed."""
-
-    def __post_init__(self) -> None:
-        if not (
-            0.0 <= self.queue_s < INF
-            and 0.0 <= self.reuse_s < INF
-            and 0.0 <= self.compute_s < INF
-            and 0.0 <= self.codec_s < INF
-            and 0.0 <= self.dwell_s < INF
-            and 0.0 <= self.upstream_s < INF
-        ):
-            check_not_negative(self, "queue_s", "compute_s", "codec_s", "dwell_s", "upstream_s", "reuse_s")
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -311,9 +288,9 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Reason for a status other than `ok`."""
     decision: Decision | None = None
     decided_by: DecidedBy = "nobody"
-    latency_s: float = 0.0
+    latency_s: NotNegative = 0.0
     """From the intended arrival until the answer or the failure. The way between client and device counts only as in `client_s`."""
-    deadline_s: float = 0.0
+    deadline_s: NotNegative = 0.0
     breakdown: Breakdown = Breakdown()
     exit: int | None = None
     """Exit that answered; lower than the decision's after an early exit."""
@@ -322,7 +299,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Softmax probability of the prediction."""
     correct: bool | None = None
     """Whether the prediction is right; None without a label."""
-    energy_joules: float = 0.0
+    energy_joules: NotNegative = 0.0
     """Modelled energy of the device: compute above idle, and radio (runtime/energy/model.py)."""
     link_bytes: tuple[int, int] = (0, 0)
     """Bytes sent up over the uplink and over the wan, headers included."""
@@ -350,7 +327,3 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The site's deadline for the client's next requests that name none; 0 if there is no site."""
     next_timeout_s: NotNegative = 0.0
     """The site's timeout for those requests."""
-
-    def __post_init__(self) -> None:
-        if not (0.0 <= self.latency_s < INF and 0.0 <= self.deadline_s < INF and 0.0 <= self.energy_joules < INF):
-            check_not_negative(self, "latency_s", "deadline_s", "energy_joules")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
 from typing import Literal
 
 import msgspec
@@ -39,8 +38,7 @@ class Failed(msgspec.Struct, frozen=True):
     """Outputs that are well-formed, but not finite."""
 
 
-@dataclass(slots=True, eq=False, kw_only=True)
-class Request:
+class Request(msgspec.Struct, eq=False, kw_only=True):
     """An unfinished request."""
 
     request_id: int
@@ -77,7 +75,9 @@ class Request:
 
     inspected: Inspected | None = None
     """The fingerprint and thumbnail of its input, if a hook has asked for them."""
-    attempts: list[Attempt] = field(default_factory=list)
+    reuse_s: float = 0.0
+    """Time from its arrival until that inspection had ended."""
+    attempts: list[Attempt] = msgspec.field(default_factory=list)
     """The attempts that have started. A server makes only one."""
 
     def overtakes(self, other: Request) -> bool:
@@ -90,16 +90,8 @@ class Request:
         """Whether the input is an image file or has the model's usual shapes, for which sketches and thumbnails are calibrated."""
         return self.is_file or (self.stage == 0 and self.payload.specs == self.hosted.manifest.inputs)
 
-    @property
-    def reuse_s(self) -> float:
-        """Time from its arrival until its input was inspected; 0 without an inspection."""
-        if self.inspected is None:
-            return 0.0
-        return self.inspected.at_s - self.arrived_at_s
 
-
-@dataclass(slots=True, eq=False)
-class Attempt:
+class Attempt(msgspec.Struct, eq=False):
     """One way to compute a request: a decision and a route."""
 
     request: Request
@@ -109,7 +101,7 @@ class Attempt:
     state: Literal["new", "queued", "computing", "upstream", "ended"] = "new"
     end: Response | Failed | None = None
     """None until it has ended, and if it was cancelled."""
-    estimate: Estimate = field(default_factory=Estimate)
+    estimate: Estimate = msgspec.field(default_factory=Estimate)
 
     queued_at_s: float = 0.0
     started_at_s: float = 0.0

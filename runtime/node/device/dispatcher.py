@@ -82,7 +82,7 @@ class Dispatcher:
             self._pipeline.end(attempt, UNREACHABLE, at_s)
         elif estimate.least_s > left_s and self._node.identity.tenancy.admission:
             self._pipeline.refuse(attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s)
-        elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, {}, at_s)):
+        elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, peer, {}, at_s)):
             self._start(request, attempt, peer, at_s)
         else:
             self._pipeline.estimator.update(attempt, peer, at_s, self.sum_waiting(request, peer))
@@ -95,9 +95,10 @@ class Dispatcher:
         for option in options:
             self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
         for option in sorted(options, key=lambda each: each.estimate.expected_at_s):
+            peer = self._node.peers.find(option.route)
             is_on_time = option.estimate.expected_at_s <= request.due_at_s
-            if is_on_time and (option.plan.top == DEVICE or self._may_start(request, option, {}, at_s)):
-                self._start(request, option, self._node.peers.find(option.route), at_s)
+            if is_on_time and (option.plan.top == DEVICE or self._may_start(request, option, peer, {}, at_s)):
+                self._start(request, option, peer, at_s)
                 return
         waiting = [each for each in options if each.plan.top > DEVICE and may_return(self._node.peers.find(each.route), at_s)]
         self._await_credit(request, [*request.options, *waiting], at_s)
@@ -183,10 +184,11 @@ class Dispatcher:
             if request.first is None and self._may_decide(request, known, at_s):
                 return request, None
             for option in request.options:
-                if option is request.first and ((peer := self._node.peers.find(option.route)) is None or not peer.connection.takes_work):
+                peer = self._node.peers.find(option.route)
+                if option is request.first and (peer is None or not peer.connection.takes_work):
                     return request, option  # it fails at once, so that the request can go elsewhere
-                if self._may_start(request, option, known, at_s):
-                    estimate = self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
+                if self._may_start(request, option, peer, known, at_s):
+                    estimate = self._pipeline.estimator.update(option, peer, at_s)
                     if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
                         return request, option
                     risky = request, option
@@ -231,8 +233,7 @@ class Dispatcher:
         has_server = any(peer.connection.takes_work for peer in routes)
         return is_device_fast_enough(backup_s, request.due_at_s - at_s, request.deadline_s, has_server)
 
-    def _may_start(self, request: DeviceRequest, attempt: Attempt, known: dict[object, bool], at_s: float) -> bool:
-        peer = self._node.peers.find(attempt.route)
+    def _may_start(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, known: dict[object, bool], at_s: float) -> bool:
         if peer is None:
             return False
         is_in_the_way = request.is_late and attempt.estimate.uplink_bytes > LEAD_S * peer.connection.estimate.rate_bytes_per_s
@@ -241,6 +242,8 @@ class Dispatcher:
         return self._has_credit(request, peer, attempt.plan.top, known, at_s)
 
     def _has_credit(self, request: DeviceRequest, peer: Peer | None, tier: int, known: dict[object, bool], at_s: float) -> bool:
+        if peer is not None and not peer.attempts:
+            return peer.connection.takes_work
         key = peer, tier, request.is_late, request.deadline_s
         if key not in known:
             known[key] = self._has_idle_worker(request, at_s) if peer is None else self._has_open_window(request, peer, tier, at_s)
@@ -254,7 +257,7 @@ class Dispatcher:
     def _has_open_window(self, request: DeviceRequest, peer: Peer, tier: int, at_s: float) -> bool:
         if not peer.connection.takes_work:
             return False
-        if not peer.attempts or not (ahead := _select_ahead(peer.attempts.values(), request, at_s)):
+        if not (ahead := _select_ahead(peer.attempts.values(), request, at_s)):
             return True
         if sum([each.estimate.window_share for each in ahead if each.plan.top == tier]) >= 1:
             return False

@@ -68,7 +68,8 @@ class Intake:
         payload = event.payload
         variant = next(iter(manifest.variants))
         is_file = manifest.is_file(payload.specs)
-        manifest.check_tensors(variant, 0, payload.specs)
+        if not is_file:
+            manifest.check_tensors(variant, 0, payload.specs)
         if submit.wants_objects and not (manifest.is_detector and (is_file or payload.specs == manifest.inputs)):
             raise InvalidInput("wants_objects needs a detector, and one picture as a file or as pixels; ask for the tensors instead")
         if submit.tenant and self._node.identity.tenancy.choose_lane(submit.tenant) not in self._shares:
@@ -120,7 +121,7 @@ class Intake:
         pipeline = self._node.pipeline
         if len(pipeline.requests) >= self._max_in_flight:
             return "refused_queue_full", f"{self._max_in_flight} requests are in flight"
-        if (no_room := pipeline.explain_no_room(request.tenant, request.input_bytes)) is not None:
+        if pipeline.requests and (no_room := pipeline.explain_no_room(request.tenant, request.input_bytes)) is not None:
             return "refused_memory", no_room
         if len(self._shares) > 1:
             share = self._shares[self._node.identity.tenancy.choose_lane(request.tenant)]

@@ -114,7 +114,7 @@ class Outcomes:
         is_ping = isinstance(send.message, Ping)
         if self._ledger.has_prices:
             self._ledger.charge_traffic(accounts.estimate_traffic(send.num_bytes) if send.num_bytes else is_ping * accounts.HEARTBEAT_BYTES)
-        if is_ping and self._radio.power.radio_states.has_memory:
+        if is_ping and self._radio.has_memory:
             joules = self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
             self.heartbeat_joules += joules
             accounts.spend(self._ledger.balance.energy, joules)
@@ -128,7 +128,7 @@ class Outcomes:
             joules += attempt.sending_joules + self._computing_watts * (attempt.computed_at_s - attempt.started_at_s) / max(
                 1, attempt.batch
             )
-            if attempt.returned_bytes:
+            if attempt.returned_bytes and self._radio.power.states:  # without states, receiving is free
                 joules += self._radio.transmit(Transmission(at_s=attempt.answered_at_s, num_bytes=attempt.returned_bytes, direction="down"))
         return joules
 
@@ -171,9 +171,9 @@ class Outcomes:
             request.reason = _explain_failover(first)
             node.counters["overdue" if request.reason == "overdue" else "decided_again"] += 1
         joules = self.measure_joules(request)
-        accounts.charge_energy(self._ledger.balance, joules, answer is not None and response.reused == "no")
         node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         if self._ledger.has_prices:
+            accounts.charge_energy(self._ledger.balance, joules, answer is not None and response.reused == "no")
             self._count_for_slo(request.caller, status)
         self.totals.add(last.plan if last is not None else None, request.decided_by, status, latency_s)
         edge, cloud = (*(last.upstream_spans if last is not None else ()), NO_SPAN, NO_SPAN)[:2]
