@@ -110,6 +110,8 @@ class Attempt(msgspec.Struct, eq=False):
     """Part of the computation that was spent on decoding and encoding."""
     batch: int = 0
     """Size of the batch that it was computed in here; 0 if nothing was computed."""
+    num_preempted: int = 0
+    """How often urgent requests have preempted it."""
     unsure: Payload | None = None
     """The logits of a cascade's first model, which are the response if the next model gives none in time."""
 

@@ -183,8 +183,9 @@ def _pick(world: World, node: int) -> tuple[int, int]:
                 estimator.update(world, option, NOTHING_AHEAD)
                 if is_safe(option.estimate.expected_at_s - now_s, request.due_at_s - now_s, world.env.constants.deadline_s):
                     return request.place, place
-                risky_request = request.place
-                risky_option = place
+                if option.estimate.expected_at_s <= request.due_at_s or world.hops[option.hop].first_attempt == NONE:
+                    risky_request = request.place
+                    risky_option = place
             place = attempts.find(world, option.sibling, WAITING)
     return risky_request, risky_option
 

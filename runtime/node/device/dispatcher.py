@@ -175,7 +175,7 @@ class Dispatcher:
         """The request that gets the next credit, with the option that starts; with None if it is undecided."""
         known: dict[object, bool] = {}
         risky = None
-        end = bisect_left(queue, (True, -math.inf), key=_PRIORITY)  # the late requests begin here
+        end = bisect_left(queue, (True, -math.inf, 0), key=_PRIORITY)  # the late requests begin here
         for request in queue[: min(NUM_SCANNED, end)] + queue[max(min(NUM_SCANNED, end), end - NUM_SCANNED) : end + NUM_SCANNED]:
             if request.is_late and risky is not None:
                 break
@@ -191,7 +191,9 @@ class Dispatcher:
                     estimate = self._pipeline.estimator.update(option, peer, at_s)
                     if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
                         return request, option
-                    risky = request, option
+                    # A server that has nothing else of the tenant may try what seems too late, because the estimate may be wrong.
+                    if estimate.expected_at_s <= request.due_at_s or not (peer and _select_ahead(peer.attempts.values(), request, at_s)):
+                        risky = request, option
         return risky
 
     def sum_waiting(self, request: DeviceRequest, peer: Peer) -> WorkAhead:

@@ -29,6 +29,8 @@ from drlctl.runtime.protocol.identity import DEVICE, Identity, Plan
 from drlctl.runtime.protocol.queue.tenant_queue import LateJob, TenantQueue
 from drlctl.runtime.protocol.request import Attempt, Request
 
+MAX_PREEMPTED = 3
+"""A patient job that was preempted this often runs to its end, so that it does not starve."""
 PREEMPTED_FACTOR = 2.0
 """A job that overruns and is preempted counts as this many times as long.
 
@@ -115,7 +117,9 @@ class Scheduler:
             return set(), []
         overtaken = {request_id for request_id, each in self.queued.items() if request.overtakes(each.request)}
         for worker, job in reversed(self.running.items()):
-            if not job.is_stopping and all(request.overtakes(each.request) for each in job.attempts.values()):
+            if not job.is_stopping and all(
+                request.overtakes(each.request) and each.num_preempted < MAX_PREEMPTED for each in job.attempts.values()
+            ):
                 wait_s = self.queue.estimate_wait_s(request.tenant, at_s, request.due_at_s, overtaken)
                 left_s = request.due_at_s - at_s
                 if wait_s > max(SAFETY_SHARE * (left_s - needed_s), left_s / 2 - needed_s):
@@ -217,6 +221,7 @@ class Scheduler:
                 attempt.started_at_s = 0.0
                 tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
                 if at_s < job.late_at_s:
+                    attempt.num_preempted += 1
                     self.queue.refund_request(tenant, at_s)
                     if self.offer(attempt, at_s) is not None:
                         self._dropped.append(attempt)

@@ -15,6 +15,7 @@ from drlctl.runtime.messages import Decision, NodeTelemetry, Observation, Pong, 
 from drlctl.runtime.node.device.dispatcher import LONG_OUTAGE_S
 from drlctl.runtime.protocol.events import ConnectionChanged
 from drlctl.runtime.protocol.policy import RequestLimits
+from drlctl.runtime.protocol.queue.scheduler import MAX_PREEMPTED
 from tests.runtime.exact_site import DELAY_S, JOB_S, ON_DEVICE, ON_EDGE, PLACES, ExactSite
 from tests.runtime.faults.network import DEVICE, EDGE
 from tests.runtime.protocol_helpers import decision, tiny_manifest
@@ -148,6 +149,24 @@ def test_a_very_urgent_request_preempts_a_patient_one_which_starts_again(place: 
     assert {each.status for each in site.finish()} == {"ok"}
     assert site.started[place][:2] == [0, 2]
     assert sorted(site.started[place][2:]) == [0, 1]
+
+
+def test_urgent_requests_do_not_starve_a_patient_one() -> None:
+    site = ExactSite(ON_DEVICE)
+    site.request(10 * JOB_S)
+    site.wait(0.2 * JOB_S)
+    for _ in range(10):
+        site.request(1.6 * JOB_S)
+        site.wait(1.2 * JOB_S)
+    assert site.finish()[0].status == "ok"
+    assert site.started[DEVICE].count(0) == 1 + MAX_PREEMPTED
+
+
+def test_what_is_shed_from_a_burst_is_not_sent() -> None:
+    site = ExactSite(ON_EDGE, device=SLOW)
+    site.request(4.5 * JOB_S, number=10)
+    num_answered = sum(each.status == "ok" for each in site.finish())
+    assert len(site.list_messages(Work)) == num_answered == 4
 
 
 def test_requests_that_wait_for_a_lost_server_go_elsewhere_at_once() -> None:
