@@ -61,7 +61,8 @@ def test_the_bound_needs_the_compiled_simulator() -> None:
 def test_the_clairvoyant_does_not_know_which_answers_are_wrong() -> None:
     """Its choices stay the same if as many answers are wrong, but for other examples."""
     scenario, profile = _short(1)
-    few = build_catalogue_costs(scenario, profile).decisions[::3]
+    # A lossy codec has answers of its own, whose overlap with the mirrored ones would differ.
+    few = [decision for decision in build_catalogue_costs(scenario, profile).decisions if decision.codec == "identity"]
     mirrored = {
         name: msgspec.structs.replace(one, correct={split: tuple(bits[::-1] for bits in lines) for split, lines in one.correct.items()})
         for name, one in profile.variants.items()
