@@ -8,18 +8,16 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from drlctl.runtime.protocol.task import Task
 from prometheus_client.parser import text_string_to_metric_families
 
 from drlctl.monitoring.node_metrics import EVENTS, LIVE_S, NODE_METRICS, RESULTS, NodeHealth
-from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusReport, Submit
+from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusReport
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.outcomes import MAX_KINDS, EndedRequests
-from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.identity import CLOUD, Plan
 from tests.drlctl.processes import ANSWER_LIMIT_S, DaemonProcess, page, run_joined, until
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit, tiny_manifest
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit
 
 RUNTIME = Path(__file__).parents[3] / "runtime"
 
@@ -68,15 +66,7 @@ def test_clients_cannot_make_labels_without_limit() -> None:
     """However many kinds of decisions they choose, every request counts."""
     ended = EndedRequests()
     for exit in range(2 * MAX_KINDS):
-        task = Task(
-            request_id=1,
-            hosted=HostedModels([tiny_manifest()]).find("tiny"),
-            sender=b"",
-            arrived_at_s=0.0,
-            expires_at_s=1.0,
-            decision=decision((0, 0), exit),
-        )
-        ended.add(DeviceRequest(task, Submit(request_id=1, model="tiny", deadline_s=1.0)), "ok", 0.1)
+        ended.add(Plan(decision((0, 0), exit), CLOUD, (False, False, True), (0.0, 0.0, 0.1), False), "client", "ok", 0.1)
     counted = ended.decisions()
     assert len(counted) == MAX_KINDS + 1
     assert sum(one.num_requests for one in counted) == 2 * MAX_KINDS
