@@ -26,7 +26,7 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.runtime import accounts
-from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.node.device.dispatcher import ANSWERING_S, LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
 
 # ---------------------------------------------------------------- one request
@@ -191,7 +191,7 @@ def _pick(world: World, node: int) -> tuple[int, int]:
 
 
 def sum_waiting(world: World, request: SimulatedRequest, hop: int) -> Ahead:
-    """The attempts that wait for a route and will be sent before a request. Those that will probably be shed do not count."""
+    """The attempts that wait for a route and will be sent before a request. Those that are expected to be late do not count."""
     uplink_bytes, edge_s, cloud_s = NOTHING_AHEAD
     place = world.devices[request.node].first_open
     while place != NONE and world.requests[place].due_at_s <= request.due_at_s:
@@ -201,7 +201,7 @@ def sum_waiting(world: World, request: SimulatedRequest, hop: int) -> Ahead:
         if option == NONE:
             continue
         estimate = world.attempts[option].estimate
-        if estimate.expected_at_s + SAFETY_SHARE * world.env.constants.deadline_s <= other.due_at_s:
+        if estimate.expected_at_s <= other.due_at_s:
             uplink_bytes += estimate.uplink_bytes
             edge_s += estimate.edge_load_s
             cloud_s += estimate.cloud_load_s

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from drlctl.runtime.accounts import is_used_up
-from drlctl.runtime.latency import LEAD_S, SAFETY_SHARE, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.ledger import Ledger
@@ -197,14 +197,14 @@ class Dispatcher:
         return risky
 
     def sum_waiting(self, request: DeviceRequest, peer: Peer) -> WorkAhead:
-        """The attempts that wait for a route and will be sent before a request. Those that will probably be shed do not count."""
+        """The attempts that wait for a route and will be sent before a request. Those that are expected to be late do not count."""
         ahead = WorkAhead()
         for other in self.queues.get(request.tenant, ()):
             if _PRIORITY(other) > _PRIORITY(request):
                 break
             for option in other.options[:1]:
                 estimate = option.estimate
-                is_kept = estimate.expected_at_s + SAFETY_SHARE * other.deadline_s <= other.due_at_s
+                is_kept = estimate.expected_at_s <= other.due_at_s
                 if is_kept and not request.overtakes(other) and option.route in (None, peer.connection.name):
                     ahead.uplink_bytes += estimate.uplink_bytes
                     ahead.edge_s += estimate.edge_load_s
