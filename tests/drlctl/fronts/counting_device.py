@@ -19,7 +19,8 @@ from typing import Any
 from drlctl.__main__ import main
 from drlctl.runtime.inference.engine import Engine
 
-MODEL_S = 0.2
+MODEL_S = 0.05 if "edge" in sys.argv else 0.3
+"""The edge is slowed too, because the time of a tiny model scatters, and each new speed makes the device refit its policy."""
 calls: defaultdict[str, int] = defaultdict(int)
 run_quickly = Engine.run
 

@@ -67,7 +67,7 @@ def test_an_offloaded_request_stays_within_the_call_budget(
     publish(tmp_path / "site", [versions[0].folder])
     with (
         daemon(tmp_path / "site") as controller,
-        run_joined(controller, "edge"),
+        run_joined(controller, "edge", program=(counting_device.__file__,)),
         run_joined(controller, "device", "--http", "127.0.0.1:0", program=(counting_device.__file__,)) as device,
         socket.create_connection(("127.0.0.1", urlsplit(device.ready["http"]).port), LIMIT_S) as connection,
     ):
