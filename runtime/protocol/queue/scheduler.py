@@ -29,6 +29,8 @@ from drlctl.runtime.protocol.identity import DEVICE, Identity, Plan
 from drlctl.runtime.protocol.queue.tenant_queue import LateJob, TenantQueue
 from drlctl.runtime.protocol.request import Attempt, Request
 
+MAX_PREEMPTED = 3
+"""A patient job that was preempted this often runs to its end, so that it does not starve."""
 PREEMPTED_FACTOR = 2.0
 """A job that overruns and is preempted counts as this many times as long.
 
@@ -115,7 +117,9 @@ class Scheduler:
             return set(), []
         overtaken = {request_id for request_id, each in self.queued.items() if request.overtakes(each.request)}
         for worker, job in reversed(self.running.items()):
-            if not job.is_stopping and all(request.overtakes(each.request) for each in job.attempts.values()):
+            if not job.is_stopping and all(
+                request.overtakes(each.request) and each.num_preempted < MAX_PREEMPTED for each in job.attempts.values()
+            ):
                 wait_s = self.queue.estimate_wait_s(request.tenant, at_s, request.due_at_s, overtaken)
                 left_s = request.due_at_s - at_s
                 if wait_s > max(SAFETY_SHARE * (left_s - needed_s), left_s / 2 - needed_s):
@@ -155,6 +159,7 @@ class Scheduler:
         dropped = [attempt for attempt in self._dropped if attempt.state == "queued"]
         self._dropped.clear()
         self.next_start_at_s = math.inf
+        num_started = 0
         while self.queued and len(self.running) < queue.num_workers:
             worker = queue.idle_worker
             rows, too_late = queue.start_next(at_s)
@@ -162,7 +167,8 @@ class Scheduler:
             if not rows:
                 self.next_start_at_s = queue.next_start_at_s
                 break
-            self._start(worker, rows, at_s)
+            self._out.insert(num_started, self._start(worker, rows, at_s))
+            num_started += 1
             if len(rows) > 1:
                 counters.update(batches=1, batched_requests=len(rows))
         num_needed = queue.num_waiting - (queue.num_workers - len(self.running))
@@ -176,7 +182,7 @@ class Scheduler:
             num_needed -= 1
         return dropped
 
-    def _start(self, worker: int, rows: list[Run], at_s: float) -> None:
+    def _start(self, worker: int, rows: list[Run], at_s: float) -> Run | RunBatch:
         # A job that only encodes has no expected duration, so it does not update the pace.
         expected_s = self.queue.running[worker][1] if rows[0].start < rows[0].stop else 0.0
         job = self.running[worker] = _RunningJob({}, at_s, expected_s, late_at_s=at_s)
@@ -191,9 +197,8 @@ class Scheduler:
         if self.queue.num_workers > 1 and (len(self.running) > 1 or self.queued):
             rows = [replace(row, worker=worker, is_alone=False) for row in rows]
         if len(rows) == 1:
-            self._out.insert(0, rows[0])
-        else:
-            self._out.insert(0, RunBatch(rows=tuple(rows), fixed_fraction=self._identity.fixed_fractions[rows[0].model][rows[0].variant]))
+            return rows[0]
+        return RunBatch(rows=tuple(rows), fixed_fraction=self._identity.fixed_fractions[rows[0].model][rows[0].variant])
 
     def finish(self, rows: Sequence[Computed], at_s: float) -> dict[int, Attempt]:
         """Free the worker that has computed these rows. Returns the attempts that get their results; preempted ones are queued again."""
@@ -214,7 +219,10 @@ class Scheduler:
             if job.is_stopping and row.error and (attempt := job.attempts.pop(row.request_id, None)) is not None:
                 attempt.state = "queued"
                 attempt.started_at_s = 0.0
+                tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
                 if at_s < job.late_at_s:
+                    attempt.num_preempted += 1
+                    self.queue.refund_request(tenant, at_s)
                     if self.offer(attempt, at_s) is not None:
                         self._dropped.append(attempt)
                         self.next_start_at_s = at_s
@@ -222,7 +230,6 @@ class Scheduler:
                 attempt.request.is_late = True
                 attempt.request.due_at_s = attempt.request.expires_at_s
                 self.queued[row.request_id] = attempt
-                tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
                 expected_s = self.estimate_s(attempt.request, attempt.plan)
                 self.queue.late.appendleft(LateJob(self._make_run(attempt), expected_s, tenant, attempt.request.due_at_s))
         return job.attempts
