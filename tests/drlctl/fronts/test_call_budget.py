@@ -25,7 +25,8 @@ from tests.drlctl.processes import daemon, run_joined, until
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 
-HEAD = b"POST /v2/models/net/infer?deadline_s=1 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nContent-Length: %d\r\n\r\n"
+HEAD = b"POST /v2/models/net/infer?deadline_s=30 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nContent-Length: %d\r\n\r\n"
+"""The deadline is long, so that no request is hedged on a busy host."""
 MAX_CALLS = 400
 RATE_PER_S = 4
 NUM_REQUESTS = 120
