@@ -62,9 +62,13 @@ class DelayPrice:
         self._load_factor = cost_model.cores("device").load_factor
         """Seconds by which the device's backlog grows with each second of a request's work."""
         on_edge = np.array([decision.cuts == (0, cost_model.exit_ends[decision.exit]) for decision in cost_model.decisions])
-        self._device_limit = _compute_limit(cost_model, "device_s", is_local).astype(dtype)
-        self._edge_limit = _compute_limit(cost_model, "edge_s", on_edge).astype(dtype)
-        self._price_of_miss = price_miss(objective, cost_model.deadline_s)
+        saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean("expected_error")
+        self._limits = []
+        """For device and edge: the queue's index and all decisions' times there. Then, for the decisions that compute only there,
+        their times and what they save against a miss."""
+        for queue, times_s, is_whole in ((0, self._device_s, is_local), (2, cost_model.mean("edge_s").astype(dtype)[:, None], on_edge)):
+            if is_whole.any():
+                self._limits.append((queue, times_s, np.maximum(times_s[is_whole], SHORTEST_S**2), saved[is_whole].astype(dtype)[:, None]))
 
     def price_imposed(self, state: Inputs, imposed_s: FloatArray, factors: FloatArray, goal_price: float | FloatArray) -> FloatArray:
         """[D, N] the price of the delays `imposed_s` [3, D, N] on device, uplink and edge.
@@ -79,17 +83,8 @@ class DelayPrice:
         # [D, N] the device's backlog with this request's work, as a share of the deadline.  "device_time" is the device's time factor.
         fullness = np.minimum((backlogs_s[0] + self._device_s * (self._load_factor * state.device_time)) / deadline_s, 1.0)
         of_device = imposed_s[0] * (per_s[0] + fullness**2 * (OF_FULL_DEVICE * per_miss * factors[0] / deadline_s))
-        growth = 1 + goal_price / self._price_of_miss
-        np.minimum(of_device, self._device_limit * growth, out=of_device)
-        prices: FloatArray = of_device + imposed_s[1] * per_s[1] + np.minimum(imposed_s[2] * per_s[2], self._edge_limit * growth)
-        return prices
-
-
-def _compute_limit(cost_model: CostModel, times: str, is_whole: npt.NDArray[np.bool_]) -> FloatArray:
-    """[D, 1] the highest price of each decision's time on a machine.  `is_whole` [D]: whether it computes only there."""
-    times_s = cost_model.mean(times)
-    if not is_whole.any():
-        return np.full((len(times_s), 1), np.inf)
-    objective = cost_model.objective
-    saved = price_miss(objective, cost_model.deadline_s) - objective.error * cost_model.mean("expected_error")
-    return OF_SAVING * times_s[:, None] * (saved / np.maximum(times_s, SHORTEST_S**2))[is_whole].max()
+        prices: list[FloatArray] = [of_device, imposed_s[1] * per_s[1], imposed_s[2] * per_s[2]]
+        for queue, times_s, whole_s, saved in self._limits:
+            saved_per_s = np.maximum.reduce((saved + goal_price) / whole_s)
+            np.minimum(prices[queue], times_s * (OF_SAVING * saved_per_s), out=prices[queue])
+        return prices[0] + prices[1] + prices[2]

@@ -37,6 +37,7 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.node.provision import Provision
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
@@ -246,7 +247,7 @@ def test_a_device_decides_and_reports_with_the_power_that_it_has_measured(site: 
     ):
         outcome = client.infer(red_picture(), deadline_s=30.0).outcome
         assert outcome.energy_joules >= 0.99e9 * outcome.breakdown.compute_s[0] > 0
-        assert device.machine.node.releases.present.policies["net"].fallback.cost_model.compute_power == hungry
+        assert device.machine.node.get_feature(Releases).present.policies["net"].fallback.cost_model.compute_power == hungry
 
 
 def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site: Path, versions: tuple[Built, Built]) -> None:
