@@ -191,8 +191,7 @@ class Dispatcher:
                     estimate = self._pipeline.estimator.update(option, peer, at_s)
                     if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
                         return request, option
-                    # A server that has nothing else of the tenant may try what seems too late, because the estimate may be wrong.
-                    if estimate.expected_at_s <= request.due_at_s or not (peer and _select_ahead(peer.attempts.values(), request, at_s)):
+                    if estimate.expected_at_s <= request.due_at_s or peer is None or _may_try_anyway(request, peer, at_s):
                         risky = request, option
         return risky
 
@@ -275,6 +274,14 @@ def may_return(peer: Peer | None, at_s: float) -> bool:
     if peer is None or not peer.connection.servers:
         return False
     return peer.connection.takes_work or at_s - peer.connection.heartbeat.heard_at_s < LONG_OUTAGE_S
+
+
+def _may_try_anyway(request: DeviceRequest, peer: Peer, at_s: float) -> bool:
+    """Whether a server gets an attempt that seems too late, because the estimate may be wrong.
+
+    It does if it has nothing else of the tenant, or if its backlog includes other tenants, for which the attempt need not wait.
+    """
+    return any(node.tenants for node in peer.connection.last_telemetry) or not _select_ahead(peer.attempts.values(), request, at_s)
 
 
 def _select_ahead(attempts: Iterable[Attempt], request: DeviceRequest, at_s: float) -> list[Attempt]:
