@@ -5,6 +5,7 @@ Command modules import at first only what parsing needs.  Each command imports t
 
 from __future__ import annotations
 
+import copy
 import os
 import sys
 from typing import Annotated, Any
@@ -146,7 +147,8 @@ def options(
 
 def run() -> None:
     """Run this process's command line.  A command that it names is the only one whose parser is built, so that nodes start sooner."""
+    needed = copy.copy(app)
     if named := [command for command in app.registered_commands if command.name in sys.argv[1:2]]:
-        app.registered_commands = named
-        app.registered_groups = []
-    app(prog_name="drlctl")
+        needed.registered_commands = named
+        needed.registered_groups = []
+    needed(prog_name="drlctl")

@@ -51,13 +51,16 @@ def test_a_policy_sees_prices_as_it_sees_weights_in_any_unit() -> None:
         np.testing.assert_allclose(found, wanted, atol=1e-3)
 
 
-@pytest.mark.parametrize("budget", ["traffic_bytes=1.3e11", pytest.param("energy_joules=3e6", marks=pytest.mark.long)])
-def test_both_simulators_use_a_budget_and_keep_it(budget: str) -> None:
-    scenario, profile = resolve(load_scenario("congested", settings=[f"goals.{budget}", "workload.num_requests=600"]), None)
+@pytest.mark.parametrize(
+    ("budget", "num_requests"), [("traffic_bytes=1.3e11", 600), pytest.param("energy_joules=3e6", 2400, marks=pytest.mark.long)]
+)
+def test_both_simulators_use_a_budget_and_keep_it(budget: str, num_requests: int) -> None:
+    """An episode is one period.  It must be so long that the reserve of 2 % covers the requests in flight, of up to 0.3 J each."""
+    scenario, profile = resolve(load_scenario("congested", settings=[f"goals.{budget}", f"workload.num_requests={num_requests}"]), None)
     used = []
     for sim in (VectorSim(scenario, profile, 1, pool_size=1), EventSim(scenario, profile, 1)):
         rule, raw = QueuePrice(sim.cost_model), sim.reset([1])
-        for _ in range(599):
+        for _ in range(num_requests - 1):
             raw = sim.step(rule.choose(raw)).raw
         (view,) = view_goals(*sim.list_accounts())
         assert view.price > 0

@@ -252,17 +252,18 @@ def _has_open_window(world: World, index: int, tier: int) -> bool:
     hop = world.hops[index]
     if not hop.heartbeat.is_reachable or hop.first_attempt == NONE:
         return hop.heartbeat.is_reachable
-    share = 0.0
+    share = local_s = 0.0
     place = hop.first_attempt
     while place != NONE:
         attempt = world.attempts[place]
         place = attempt.following
+        local_s = max(local_s, attempt.estimate.least_s - attempt.estimate.remainder_s)
         if attempts.get_top(world, attempt) == tier:
             share += attempt.estimate.window_share
     if share >= 1:
         return False
     outstanding_bytes, overdue_s = hops.expect_queue(world, index)
-    wait_s = outstanding_bytes / hop.estimate.rate_bytes_per_s
+    wait_s = outstanding_bytes / hop.estimate.rate_bytes_per_s - local_s
     if wait_s > LEAD_S:
         device = world.devices[hop.lower]
         device.link_free_at_s = min(device.link_free_at_s, world.env.now_s + wait_s - LEAD_S / 2)

@@ -263,7 +263,9 @@ class Dispatcher:
         if sum([each.estimate.window_share for each in ahead if each.plan.top == tier]) >= 1:
             return False
         link = peer.connection.view_link(at_s)
-        wait_s = link.outstanding_bytes / link.rate_bytes_per_s
+        # With a partitioned model, the device computes its part of the next attempt while the link is still busy.
+        local_s = max([each.estimate.least_s - each.estimate.remainder_s for each in ahead])
+        wait_s = link.outstanding_bytes / link.rate_bytes_per_s - local_s
         if wait_s > LEAD_S:
             self.link_free_at_s = min(self.link_free_at_s, at_s + wait_s - LEAD_S / 2)
         return wait_s <= LEAD_S and link.overdue_s < STALL_S

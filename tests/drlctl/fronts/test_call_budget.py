@@ -25,8 +25,11 @@ from tests.drlctl.processes import daemon, run_joined, until
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 
-HEAD = b"POST /v2/models/net/infer?deadline_s=30 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nContent-Length: %d\r\n\r\n"
-"""The deadline is long, so that no request is hedged on a busy host."""
+HEAD = b"POST /v2/models/net/infer?deadline_s=3000 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nContent-Length: %d\r\n\r\n"
+"""The deadline is long, so that no request is hedged.
+
+The device seems thousands of times slower than this host, and expects the same of decoding an image, so a backup may seem to take 30 s.
+"""
 MAX_CALLS = 400
 RATE_PER_S = 4
 NUM_REQUESTS = 120
@@ -79,4 +82,4 @@ def test_an_offloaded_request_stays_within_the_call_budget(
     assert any(name.endswith("http_connection.py") for name in calls), "the event loop's calls are counted"
     by_file = "\n".join(f"{number / NUM_REQUESTS:6.1f} {name}" for name, number in calls.most_common(40))
     calls_per_request = calls.total() / NUM_REQUESTS
-    assert calls_per_request <= MAX_CALLS, by_file
+    assert calls_per_request <= MAX_CALLS, f"{calls_per_request:.0f} calls\n{by_file}"

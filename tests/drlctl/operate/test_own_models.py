@@ -101,7 +101,7 @@ def test_no_answer_is_made_of_two_versions(behind: str) -> None:
         assert client.infer(INPUTS[:1], deadline_s=30.0).answer == "red"
         report = session.status()
         models = client._submitter._models
-        stale = models[""]._replace(manifest=before)  # as if the client had not noticed a restart of the device
+        stale = replace(models[""], manifest=before)  # as if the client had not noticed a restart of the device
         models[""] = stale
         repeated = client.infer(INPUTS[:1], deadline_s=30.0)
         assert (repeated.answer, repeated.version) == ("red", after.version)

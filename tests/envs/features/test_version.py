@@ -14,8 +14,8 @@ from tests.envs.features.test_job import TRAITS, VIEW
 from tests.envs.profiles import make_fixed_scenario, make_profile
 
 RECORDED = {
-    "4": [54.198845, 16922.787, 200.03209],
-    "4+job": [109.45977, 16922.787, 200.03209, 88.512511, 27.974076],
+    "5": [54.198845, 16898.946, 203.65723],
+    "5+job": [109.45977, 16898.946, 203.65723, 88.512511, 27.974076],
 }
 """Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py, and measure the generalist again."""
 NUM_STATES = 16

@@ -13,7 +13,7 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.inference.cache import CacheConfig, Sketcher
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.messages import Ack, Decision, EpisodeStarted, Failure, Message, Outcome, Result, StartEpisode, Work
+from drlctl.runtime.messages import Decision, EpisodeStarted, Failure, Message, Outcome, Result, StartEpisode, Work
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.topology import TierConfig, Topology
@@ -93,11 +93,9 @@ def answer_of(session: Session, image: np.ndarray, given: Decision | None, *, te
 
 def work(edge: Session, request_id: int, given: Decision, stage: int, *tensors: np.ndarray, tenant: str = "") -> Message:
     edge.send(Work(request_id=request_id, decision=given, stage=stage, budget_s=5.0, tenant=tenant), *tensors)
-    received = [edge.receive(5.0), edge.receive(5.0)]
-    assert received[0] is not None
-    assert isinstance(received[0][0], Ack)
-    assert received[1] is not None
-    return received[1][0]
+    received = edge.receive(5.0)
+    assert received is not None
+    return received[0]
 
 
 @pytest.mark.parametrize("cuts", [(7, 7), (0, 7), (2, 5), (0, 0)])
@@ -123,9 +121,9 @@ def test_the_same_picture_from_another_device_is_a_hit_at_the_edge(
     tensors = Engine(digits_model).run("fp32", 0, cuts[0], None, [image]) if cuts[0] else [image]
     frames = seal(Work(request_id=7, decision=given, stage=cuts[0], budget_s=5.0), pack(tensors, codec))
     assert edge.dealer.send(frames)
-    answers = [edge.receive(5.0), edge.receive(5.0)]
-    assert answers[1] is not None
-    result, (logits,) = answers[1]
+    answer = edge.receive(5.0)
+    assert answer is not None
+    result, (logits,) = answer
     assert isinstance(result, Result)
     assert (result.reused, result.reused_at, result.spans[0].sent_bytes) == ("cache-exact", "edge", 0)
     assert (int(logits.argmax()), result.exit) == (first.prediction, first.exit)
