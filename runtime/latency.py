@@ -31,8 +31,9 @@ class Estimate:
     """When its response will be here."""
     least_s: float = 0.0
     """Its latency with empty queues. Stale measurements count as 0, so that a machine or link that has recovered is tried again."""
+    local_s: float = 0.0
     remainder_s: float = 0.0
-    """The part of `least_s` that follows this node's own stages."""
+    """The parts of `least_s` for this node's own stages, and for all that follows."""
     upstream_s: float = 0.0
     """The part of `least_s` that it spends on the next server and beyond."""
     arrives_at_s: float = 0.0

@@ -74,7 +74,7 @@ def _list_tier_features(scenario: Scenario, tier: Tier) -> Iterator[str]:
         yield f"{tier}.cache (reused answers)"
     if config.filter is not None and scenario.workload.inputs.stream:
         yield f"{tier}.filter (frames without a change)"
-    if _differs_from_fifo(config.tenancy):
+    if _differs_from_edf(config.tenancy):
         yield f"{tier}.tenancy (shares and quotas, or no admission control)"
     if config.batching.max_batch > 1:
         yield f"{tier}.batching (requests that run together)"
@@ -82,7 +82,7 @@ def _list_tier_features(scenario: Scenario, tier: Tier) -> Iterator[str]:
         yield f"{tier}.max_waiting (requests refused because {config.max_waiting} are waiting)"
 
 
-def _differs_from_fifo(tenancy: TenancyConfig) -> bool:
+def _differs_from_edf(tenancy: TenancyConfig) -> bool:
     """Whether requests may be served in another order than that of their deadlines, or refused."""
     return len(tenancy.tenants) > 1 or not tenancy.admission or _strip_weight(tenancy.tenants[0]) != TenantConfig(name="any")
 

@@ -48,9 +48,10 @@ class Estimator:
         request = attempt.request
         plan = attempt.plan
         estimate = attempt.estimate
-        ready_s = estimate.least_s = 0.0
+        ready_s = estimate.local_s = 0.0
         if plan.has_stages[self._tier]:
-            ready_s, estimate.least_s = self._scheduler.estimate_job(attempt, at_s)
+            ready_s, estimate.local_s = self._scheduler.estimate_job(attempt, at_s)
+        estimate.least_s = estimate.local_s
         estimate.expected_at_s = at_s + ready_s
         if peer is None or plan.top == self._tier:
             return estimate

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 
-from drlctl.envs.simulation.compiled import attempts, estimator, failover, hops, pipeline
+from drlctl.envs.simulation.compiled import attempts, estimator, failover, hops, pipeline, workers
 from drlctl.envs.simulation.compiled.estimator import NOTHING_AHEAD, Ahead
 from drlctl.envs.simulation.compiled.state import (
     CLOUD,
@@ -208,6 +208,19 @@ def sum_waiting(world: World, request: SimulatedRequest, hop: int) -> Ahead:
     return uplink_bytes, edge_s, cloud_s
 
 
+def estimate_device_wait_s(world: World, request: SimulatedRequest) -> float:
+    """The device's backlog before a request, including its own stages of the attempts that wait for a credit."""
+    waiting_s = 0.0
+    place = world.devices[request.node].first_open
+    while place != NONE and world.requests[place].due_at_s <= request.due_at_s:
+        other = world.requests[place]
+        place = other.following
+        option = attempts.find(world, other.first_attempt, WAITING) if other.is_queued else NONE
+        if option != NONE and world.attempts[option].estimate.expected_at_s <= other.due_at_s:
+            waiting_s += world.attempts[option].estimate.local_s
+    return workers.estimate_wait_s(world, request.node, request.due_at_s) + waiting_s / world.nodes[request.node].cores
+
+
 def count_waiting(world: World, hop: int) -> int:
     """The number of requests that wait for a route."""
     number = 0
@@ -257,7 +270,7 @@ def _has_open_window(world: World, index: int, tier: int) -> bool:
     while place != NONE:
         attempt = world.attempts[place]
         place = attempt.following
-        local_s = max(local_s, attempt.estimate.least_s - attempt.estimate.remainder_s)
+        local_s = max(local_s, attempt.estimate.local_s)
         if attempts.get_top(world, attempt) == tier:
             share += attempt.estimate.window_share
     if share >= 1:

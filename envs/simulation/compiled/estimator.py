@@ -33,12 +33,13 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     now_s = world.env.now_s
     demand = world.demands[attempt.path]
     estimate = attempt.estimate
-    ready_s = estimate.least_s = estimate.remainder_s = 0.0
+    ready_s = estimate.local_s = estimate.remainder_s = 0.0
     if demand.has_stages[attempt.tier]:
         node = world.nodes[attempt.node]
         job_s = attempts.expect_work_s(world, attempt)
         ready_s = workers.estimate_wait_s(world, attempt.node, attempt.due_at_s) + workers.estimate_pace(node, now_s) * job_s
-        estimate.least_s = workers.estimate_least_pace(node, now_s) * job_s
+        estimate.local_s = workers.estimate_least_pace(node, now_s) * job_s
+    estimate.least_s = estimate.local_s
     estimate.expected_at_s = now_s + ready_s
     if demand.top == attempt.tier:
         return

@@ -10,7 +10,7 @@ import math
 from collections.abc import MutableSequence
 
 from drlctl.envs.observation_batch import RAW_FIELDS
-from drlctl.envs.simulation.compiled import hops, routing, workers
+from drlctl.envs.simulation.compiled import dispatcher, hops, routing, workers
 from drlctl.envs.simulation.compiled.estimator import HopLoad
 from drlctl.envs.simulation.compiled.state import (
     NONE,
@@ -54,7 +54,7 @@ def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]
     hop = world.hops[request.hop]
     raw[DEADLINE] = request.due_at_s - env.now_s
     raw[ARRIVAL_RATE] = state.arrivals_per_s
-    raw[DEVICE_BACKLOG] = workers.estimate_wait_s(world, node, request.due_at_s)
+    raw[DEVICE_BACKLOG] = dispatcher.estimate_device_wait_s(world, request)
     raw[DEVICE_OWN] = world.nodes[node].num_wanted
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open  # without this request
     if env.constants.radio_has_memory:

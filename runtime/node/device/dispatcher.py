@@ -195,20 +195,31 @@ class Dispatcher:
                         risky = request, option
         return risky
 
-    def sum_waiting(self, request: DeviceRequest, peer: Peer) -> WorkAhead:
-        """The attempts that wait for a route and will be sent before a request. Those that are expected to be late do not count."""
-        ahead = WorkAhead()
+    def _list_waiting(self, request: DeviceRequest) -> list[Attempt]:
+        """The attempts that wait for a credit and will start before a request. Those that are expected to be late do not count."""
+        waiting = []
         for other in self.queues.get(request.tenant, ()):
             if _PRIORITY(other) > _PRIORITY(request):
                 break
-            for option in other.options[:1]:
-                estimate = option.estimate
-                is_kept = estimate.expected_at_s <= other.due_at_s
-                if is_kept and not request.overtakes(other) and option.route in (None, peer.connection.name):
-                    ahead.uplink_bytes += estimate.uplink_bytes
-                    ahead.edge_s += estimate.edge_load_s
-                    ahead.cloud_s += estimate.cloud_load_s
+            if other.options and other.options[0].estimate.expected_at_s <= other.due_at_s and not request.overtakes(other):
+                waiting.append(other.options[0])
+        return waiting
+
+    def sum_waiting(self, request: DeviceRequest, peer: Peer) -> WorkAhead:
+        """The work for a route that waits here, and will be sent before a request."""
+        ahead = WorkAhead()
+        for option in self._list_waiting(request):
+            if option.route in (None, peer.connection.name):
+                ahead.uplink_bytes += option.estimate.uplink_bytes
+                ahead.edge_s += option.estimate.edge_load_s
+                ahead.cloud_s += option.estimate.cloud_load_s
         return ahead
+
+    def estimate_device_wait_s(self, request: DeviceRequest, at_s: float) -> float:
+        """The device's backlog before a request, including its own stages of the attempts that wait for a credit."""
+        scheduler = self._node.scheduler
+        waiting_s = sum([each.estimate.local_s for each in self._list_waiting(request)]) if self.queues else 0.0
+        return scheduler.estimate_wait_s(request, at_s) + waiting_s / scheduler.queue.num_workers
 
     def count_waiting(self, peer: Peer) -> int:
         """The number of requests that wait for a route."""
@@ -264,7 +275,7 @@ class Dispatcher:
             return False
         link = peer.connection.view_link(at_s)
         # With a partitioned model, the device computes its part of the next attempt while the link is still busy.
-        local_s = max([each.estimate.least_s - each.estimate.remainder_s for each in ahead])
+        local_s = max([each.estimate.local_s for each in ahead])
         wait_s = link.outstanding_bytes / link.rate_bytes_per_s - local_s
         if wait_s > LEAD_S:
             self.link_free_at_s = min(self.link_free_at_s, at_s + wait_s - LEAD_S / 2)

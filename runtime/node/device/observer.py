@@ -11,6 +11,7 @@ from drlctl.runtime.accounts import compute_prices
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.messages import JobView, NodeView, Observation, Trends
 from drlctl.runtime.messages.telemetry import NO_PRICES
+from drlctl.runtime.node.device.dispatcher import Dispatcher
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.device.routes import Routes
@@ -33,9 +34,10 @@ class ObservedJob(Protocol):
 class Observer:
     """Describes a device's queue, its routes and its arrivals."""
 
-    def __init__(self, node: NodeMachine, topology: Topology, routes: Routes, radio: Radio, ledger: Ledger) -> None:
+    def __init__(self, node: NodeMachine, topology: Topology, dispatcher: Dispatcher, routes: Routes, radio: Radio, ledger: Ledger) -> None:
         self.job: ObservedJob | None = None
         self.routes = routes
+        self._dispatcher = dispatcher
         self._ledger = ledger
         self._node = node
         self._radio = radio
@@ -71,7 +73,7 @@ class Observer:
             num_own += len(running.attempts)
         device = NodeView(
             # The queue judges by the latest computations, and a policy by the reported speed. So the excess is shown as backlog.
-            backlog_s=scheduler.estimate_wait_s(request, at_s) + scheduler.expect_excess_s(at_s),
+            backlog_s=self._dispatcher.estimate_device_wait_s(request, at_s) + scheduler.expect_excess_s(at_s),
             num_waiting=len(scheduler.queued),
             num_own=num_own,
             age_s=0.0,

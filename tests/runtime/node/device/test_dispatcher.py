@@ -69,6 +69,14 @@ def test_the_policy_may_wait_for_a_busy_machine_and_sees_who_else_waits() -> Non
     assert site.started == {EDGE: [0, 1, 2, 3, 4]}
 
 
+def test_the_devices_backlog_has_its_stages_of_attempts_that_wait_for_a_credit() -> None:
+    """The cloud's credit lets the policy decide all requests at once."""
+    site = ExactSite(decision((1, 3)))
+    site.request(number=10)
+    backlogs_s = [each.nodes[0].backlog_s for each in site.seen]
+    assert backlogs_s == pytest.approx(JOB_S * 10 / 31 * np.arange(10))
+
+
 @pytest.mark.parametrize("place", PLACES)
 def test_an_urgent_request_overtakes_patient_ones(place: str) -> None:
     site = ExactSite(PLACES[place])
