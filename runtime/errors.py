@@ -26,6 +26,7 @@
     |-- NoDecision (agents/policy.py)    a policy has no decision for an observation; the fallback decides
     |-- RequestFailed (drlctl/client/answers.py)    a client's request ended without an answer
     `-- SystemFailure               70   drlctl itself failed: a node did not start, an event loop ended
+        |-- OutOfMemory                  this host has too little memory for an input (also a MemoryError)
         `-- NotStored                    a file does not fit on this host's disk, or into the space allowed for such files
 
 Within the runtime, a failed request is no exception. It ends in an `Outcome` with a status (runtime/messages).
@@ -168,6 +169,10 @@ class SystemFailure(DrlctlError, RuntimeError):
     exit_code = 70
 
 
+class OutOfMemory(SystemFailure, MemoryError):
+    """This host has too little memory for an input, which a larger one may take."""
+
+
 class NotStored(SystemFailure):
     """A file does not fit on this host's disk, or into the space allowed for such files."""
 
@@ -187,3 +192,8 @@ def find_similar_name(name: str, known: Iterable[str], at_least: float = 0.6) ->
     from difflib import get_close_matches  # errors are rare
 
     return next(iter(get_close_matches(name, list(known), n=1, cutoff=at_least)), "")
+
+
+def describe_error(error: Exception) -> str:
+    """The message of an error, with its type unless it is one of drlctl's."""
+    return str(error) if isinstance(error, DrlctlError) else f"{type(error).__name__}: {error}"

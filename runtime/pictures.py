@@ -23,8 +23,9 @@ import msgspec
 import numpy as np
 from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
-from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture, OutOfMemory
 from drlctl.runtime.files import get_cache_dir, list_visible
+from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.plain_jpeg import decode_plain, read_plain_size
 
 Mode = Literal["L", "RGB"]
@@ -37,6 +38,12 @@ MAX_PIXELS = 64_000_000
 """Larger pictures are refused before they are decoded.  It is about the resolution of the largest phone cameras."""
 MAX_SIDE = 65_535
 """Largest side in pixels, which is the limit of the JPEG format.  Pillow needs memory for each row, however short it is."""
+PIXEL_BYTES, COPIED_PIXEL_BYTES = 8, 16
+"""Peak memory for decoding a pixel and converting its colours, and the same for WebP and AVIF, whose decoders keep further copies."""
+BOMB_BYTES, BOMB_RATIO = 256 << 20, 1000
+"""A file is a decompression bomb if decoding it needs more than this memory, and also more than this multiple of its size."""
+SMALL_BYTES = 32 << 20
+"""Pictures that need less memory are decoded without a look at how much is free."""
 Buffer = bytes | memoryview
 """The content of a file."""
 
@@ -307,7 +314,7 @@ def are_grey(files: Sequence[Path]) -> bool:
 def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, max_pixels: int = MAX_PIXELS) -> Image.Image:
     """Read a picture from a file or its content, and fit it into the frame, if there is one.
 
-    Raises InvalidPicture if it is no picture, is damaged, or has more than `max_pixels`.
+    Raises InvalidPicture if it is no picture, is damaged, or has more than `max_pixels`; OutOfMemory if this host cannot decode it.
     """
     # A plain JPEG file takes a shortcut (plain_jpeg.py), unless half of its resolution is enough, which `Frame.reduce` can exploit.
     size = _find_plain_size(source, max_pixels)
@@ -318,6 +325,7 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
         and frame is not None
         and frame.compute_needed_share(*size) > 0.5
     ):
+        _check_memory(source, size, "JPEG")
         with suppress(ValueError):  # Pillow's own way tells what is wrong
             return frame.fit(decode_plain(source, size))
     with _open_picture(source, max_pixels) as image:
@@ -325,6 +333,7 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
         if frame is not None:
             frame.reduce(image)
         decoded_size = image.size
+        _check_memory(source, decoded_size, image.format)
         _turn_upright(image)
         if image.size != decoded_size:  # it was turned by a quarter
             full_size = full_size[::-1]
@@ -488,6 +497,11 @@ def _open_picture(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterat
     name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", io.BytesIO(source))
     with _convert_errors(name), Image.open(file, formats=FORMATS) as image:
         _check_pixels(image, max_pixels)
+        if image.format == "PNG":
+            # Pillow would decode all pixels to find EXIF data behind them, where the standard allows none and browsers ignore them.
+            header = Image.Image()
+            header.info = image.info.copy()
+            image.getexif = header.getexif  # type: ignore[method-assign]
         yield image
 
 
@@ -495,6 +509,8 @@ def _open_picture(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterat
 def _convert_errors(name: str) -> Iterator[None]:
     try:
         yield
+    except MemoryError:
+        raise
     except Exception as exc:
         if isinstance(exc, UnidentifiedImageError):
             reason = f"expected one of the formats {', '.join(FORMATS)}"
@@ -506,3 +522,15 @@ def _convert_errors(name: str) -> Iterator[None]:
 def _check_pixels(image: Image.Image, max_pixels: int) -> None:
     if not 0 < image.width * image.height <= max_pixels or max(image.size) > MAX_SIDE:
         raise ValueError(f"it has {image.width}x{image.height} pixels, at most {max_pixels} are allowed, and {MAX_SIDE} on a side")
+
+
+def _check_memory(source: Path | Buffer, size: tuple[int, int], kind: str | None) -> None:
+    """Refuse a request's picture before its pixels are allocated.  `kind`: Pillow's name of the file format."""
+    needed_bytes = math.prod(size) * (COPIED_PIXEL_BYTES if kind in ("AVIF", "WEBP") else PIXEL_BYTES)
+    if needed_bytes < SMALL_BYTES or isinstance(source, Path):
+        return
+    need = f"decoding {size[0]}x{size[1]} pixels needs {needed_bytes / 1e6:.0f} MB"
+    if needed_bytes > max(BOMB_BYTES, BOMB_RATIO * len(source)):
+        raise InvalidPicture(f"{need}, so it counts as a decompression bomb; send a smaller image")
+    if needed_bytes > (free_bytes := read_free_memory_bytes()) / 2:
+        raise OutOfMemory(f"{need}, over half of the {free_bytes / 1e6:.0f} MB that this machine has free; send a smaller image")

@@ -33,6 +33,7 @@ from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.topology import TierConfig, Topology
@@ -235,7 +236,9 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> in
     configurator = SiteConfigurator(member)
     if machine.options.code_dir:
         sys.path.append(machine.options.code_dir)
+    FORK_SERVER.start()  # before any thread
     with (
+        contextlib.closing(FORK_SERVER),
         occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"),
         contextlib.closing(Follower(member, configurator.follow_membership)),
     ):

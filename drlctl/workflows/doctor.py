@@ -18,7 +18,7 @@ from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.extras import format_install_command, list_requirements
 from drlctl.runtime.files import get_cache_dir, get_models_dir
-from drlctl.runtime.host.limits import count_usable_processors, read_memory_limit_bytes
+from drlctl.runtime.host.limits import count_usable_processors, read_free_memory_bytes
 from drlctl.runtime.host.software import find_version
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import Ping
@@ -116,7 +116,7 @@ def _check_threads() -> Check:
 
 
 def _check_memory() -> Check:
-    free = min(psutil.virtual_memory().available, read_memory_limit_bytes())
+    free = read_free_memory_bytes()
     low = free < MIN_FREE_BYTES
     return Check(
         name="memory",

@@ -255,7 +255,12 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def decode(self, file: np.ndarray) -> np.ndarray:
         """A picture file uint8 [number of bytes] -> the model's input. Raises InvalidPicture."""
-        return decode_picture(file.data, self.input.shape[1], self.frame)
+        return decode_picture(file.data, *self.framing)
+
+    @functools.cached_property
+    def framing(self) -> tuple[int, Frame]:
+        """The channels and the frame to which picture files are decoded."""
+        return self.input.shape[1], self.frame
 
     @functools.cached_property
     def frame(self) -> Frame:

@@ -125,7 +125,7 @@ class Process:
     @property
     def exit_reason(self) -> str:
         """Exit code or signal of the ended process."""
-        return _describe_exit(self._popen.returncode)
+        return describe_exit(self._popen.returncode)
 
     def check(self) -> None:
         """Raise SystemFailure if the process has ended, with its error output. A killed process cannot explain its end there."""
@@ -200,7 +200,7 @@ def _open_log(path: Path) -> IO[bytes]:
     return path.open("a+b")
 
 
-def _describe_exit(returncode: int) -> str:
+def describe_exit(returncode: int) -> str:
     """Exit code or signal of a process. Signals have negative return codes."""
     if returncode >= 0:
         return f"with exit code {returncode}"

@@ -1,32 +1,13 @@
-"""Durations of jobs: estimates for repeated jobs, and the time in which any thread is busy."""
+"""Durations of jobs: estimates for repeated jobs, and the time in which any job runs."""
 
 from __future__ import annotations
 
 import math
-import threading
 import time
 from collections.abc import Callable, Hashable
 
-SMOOTHING = 0.2
-"""Weight of the latest duration in a smoothed one."""
 WARM_TIMES, WARM_S = 20, 5e-3
 """Limits for the repetition of a new job: number of runs, and their total duration."""
-
-
-class SmoothedDurations:
-    """Exponentially smoothed durations by job."""
-
-    def __init__(self) -> None:
-        self._seconds: dict[Hashable, float] = {}
-
-    def add(self, key: Hashable, took_s: float) -> None:
-        """Add a duration."""
-        known_s = self._seconds.get(key, took_s)
-        self._seconds[key] = known_s + SMOOTHING * (took_s - known_s)
-
-    def estimate_s(self, key: Hashable, default_s: float) -> float:
-        """The smoothed duration; `default_s` for a new job."""
-        return self._seconds.get(key, default_s)
 
 
 class ShortestDurations:
@@ -61,27 +42,17 @@ def measure_least_s(again: Callable[[], float]) -> float:
 
 
 class BusyTime:
-    """The time in which at least one thread is inside a `with` block of this object."""
+    """A stopwatch that one thread starts and stops, and any thread reads."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._num_inside = 0
-        self._since_s = 0.0
-        self._earlier_s = 0.0
+        self._state = (0.0, math.inf)
+        """The earlier busy time, and the start of the present one."""
 
-    def __enter__(self) -> None:
-        with self._lock:
-            if not self._num_inside:
-                self._since_s = time.perf_counter()
-            self._num_inside += 1
-
-    def __exit__(self, *exc: object) -> None:
-        with self._lock:
-            self._num_inside -= 1
-            if not self._num_inside:
-                self._earlier_s += time.perf_counter() - self._since_s
+    def set(self, is_busy: bool) -> None:
+        """Start or stop."""
+        self._state = (self.measure_total_s(), time.perf_counter() if is_busy else math.inf)
 
     def measure_total_s(self) -> float:
-        """The busy time so far, including a block that is still running."""
-        with self._lock:
-            return self._earlier_s + (time.perf_counter() - self._since_s if self._num_inside else 0.0)
+        """The busy time so far."""
+        earlier_s, since_s = self._state
+        return earlier_s + max(0.0, time.perf_counter() - since_s)

@@ -18,25 +18,16 @@ Result = TypeVar("Result")
 class JobThread(Generic[Job, Result]):
     """Performs submitted jobs, puts the results into `done`, and calls `wake` after each. A result of None is not reported.
 
-    The first job starts the thread. `perform` must not raise, and should return soon after `stopping` is set. Threads may share `done`.
+    The first job starts the thread. `perform` must not raise, and should return soon after `stopping` is set.
     """
 
-    def __init__(
-        self,
-        name: str,
-        perform: Callable[[Job], Result | None],
-        wake: Callable[[], None],
-        done: deque[Result] | None = None,
-        niceness: int = 0,
-    ) -> None:
-        """`niceness`: added to the thread's niceness to lower its priority, on Linux only."""
-        self._niceness = niceness
+    def __init__(self, name: str, perform: Callable[[Job], Result | None], wake: Callable[[], None]) -> None:
         self._name = name
         self._perform = perform
         self._wake = wake
         self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
-        self.done: deque[Result] = done if done is not None else deque()
+        self.done: deque[Result] = deque()
         self.stopping = threading.Event()
 
     def submit(self, job: Job) -> None:
@@ -54,7 +45,6 @@ class JobThread(Generic[Job, Result]):
             self._thread.join()
 
     def _loop(self) -> None:
-        lower_priority(self._niceness)
         while (job := self._jobs.get()) is not None and not self.stopping.is_set():
             result = self._perform(job)
             if result is not None:

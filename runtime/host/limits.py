@@ -7,12 +7,16 @@ Source: cgroups(7).
 from __future__ import annotations
 
 import ctypes
+import io
 import math
 import os
 import platform
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 SYSTEM = Path("/")
 OPEN_FILES = 8192
@@ -53,10 +57,28 @@ def read_processor_limit(system: Path = SYSTEM) -> float:
     return min(shares)
 
 
-def read_memory_limit_bytes(system: Path = SYSTEM) -> float:
-    """Most memory that the group may use; infinite, or more than the machine has, without a limit."""
-    limits = [_read(group / name) for group in _list_groups("memory", system) for name in ("memory.max", "memory.limit_in_bytes")]
-    return min([math.inf, *(int(limit) for limit in limits if limit.isdecimal())])
+def read_free_memory_bytes(system: Path = SYSTEM) -> int:
+    """Memory that this process can still get from the machine and its control groups. Cached files count as free."""
+    free = [int(psutil.virtual_memory().available)]
+    for group in _list_groups("memory", system):
+        limit = _read(group / "memory.max") or _read(group / "memory.limit_in_bytes")
+        if limit.isdecimal():
+            used = re.findall(r"^(?:anon|total_rss) (\d+)", _read(group / "memory.stat"), re.MULTILINE)
+            free.append(int(limit) - sum(map(int, used)))
+    return min(free)
+
+
+def read_peak_memory_bytes() -> int:
+    """Peak resident set size of this process; 0 if it cannot be read, for example because too many files are open.
+
+    It is read from /proc if possible, because getrusage also counts the process before exec, which is the launcher.
+    """
+    with suppress(OSError), io.FileIO("/proc/self/status") as file:
+        if peak := file.readall().partition(b"VmHWM:")[2]:
+            return int(peak.split(maxsplit=1)[0]) * 1024
+    with suppress(OSError, psutil.Error):
+        return int(psutil.Process().memory_info().rss)
+    return 0
 
 
 def allow_open_files() -> None:

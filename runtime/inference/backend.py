@@ -8,8 +8,8 @@ The node keeps its own session of the model. That gives the reference answers, a
 A check sends the probe, which is an input with known outputs, and the input of the latest request.
 Each new connection also begins with the probe, because it may lead to a server that has started with other weights.
 
-An `Engine` (engine.py) wraps its session of the whole model in a `BackendSession`. The node's workers then call `run`, and the thread of
-runtime/node/workers/provider_checker.py calls `check`.
+An `Engine` (engine.py) wraps its session of the whole model in a `BackendSession`. The node's workers then call `run`, and a thread of
+runtime/node/workers/worker_process.py calls `check`.
 """
 
 from __future__ import annotations

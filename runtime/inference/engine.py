@@ -16,6 +16,7 @@ the time for one request, and achieve 0.75 of the throughput.
 from __future__ import annotations
 
 import math
+import re
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -33,7 +34,7 @@ from safetensors.numpy import load as load_tensors
 from drlctl.runtime.artifacts.examples import draw_tensor
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo, load_manifest, name_segment, read_stored
 from drlctl.runtime.artifacts.tensor_types import to_message
-from drlctl.runtime.errors import InvalidTensor, MissingFile, UnknownModel, describe_unknown_name
+from drlctl.runtime.errors import InvalidTensor, MissingFile, OutOfMemory, UnknownModel, describe_unknown_name
 from drlctl.runtime.host.limits import return_free_memory
 from drlctl.runtime.inference.backend import BackendSession, Concurrency
 from drlctl.runtime.inference.batching import stack, unstack
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
 
 LARGE_FACTOR = 4
 """After a request with this many times the typical number of values, a session returns its spare memory."""
+NO_MEMORY = re.compile("Available memory of|Failed to allocate|bad_alloc|out of memory")
+"""ONNX Runtime reports a failed allocation only in the text of an error."""
 THREADED_FROM_S = 3e-3
 """Variants with a shorter reference time always have one thread, because waking others would take much of the gain."""
 
@@ -327,6 +330,8 @@ class _Runner:
             outputs = self.session.run(dict(zip(self._inputs, given, strict=True)), frees_memory=is_large)
         except Exception as exc:  # the errors of ONNX Runtime have no common base
             raise_if_cancelled()
+            if isinstance(exc, MemoryError) or NO_MEMORY.search(str(exc)):
+                raise OutOfMemory(f"{self._format_name()}: this machine has too little memory for these tensors: {exc}") from exc
             # The model is known to work on typical shapes. So with other shapes, any error counts as the request's fault.
             if isinstance(exc, InvalidArgument) or not is_typical:
                 raise InvalidTensor(f"{self._format_name()}: the model does not take these tensors: {exc}") from exc

@@ -9,8 +9,8 @@ Source: Charikar, "Similarity estimation techniques from rounding algorithms", S
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Sequence
+from functools import lru_cache
 
 import msgspec
 import numpy as np
@@ -38,36 +38,31 @@ class Fingerprint(msgspec.Struct, frozen=True, kw_only=True):
         return len(self.digest) + len(self.sketch or b"")
 
 
-class Sketcher:
+class Sketcher(msgspec.Struct, frozen=True):
     """Computes sketches for the tensors of one cut. All nodes compute the same ones."""
 
+    specs: Sequence[TensorSpec]
     num_bytes = SKETCH_BITS // 8
-
-    def __init__(self, specs: Sequence[TensorSpec]) -> None:
-        self._shapes = [spec.shape for spec in specs]
-        num_values = sum(math.prod(_pool_shape(shape)) for shape in self._shapes)
-        self._directions = np.random.default_rng(0).standard_normal((num_values, SKETCH_BITS), dtype=np.float32)
 
     def sketch(self, tensors: Sequence[np.ndarray]) -> bytes | None:
         """Packed sign bits; None for an input that is constant, empty or not finite.
 
         Raises InvalidTensor if the shapes differ from the specifications.
         """
-        if [tensor.shape for tensor in tensors] != self._shapes:
-            raise InvalidTensor(f"expected tensors of shapes {self._shapes}, got {[tensor.shape for tensor in tensors]}")
+        if [tensor.shape for tensor in tensors] != (shapes := [spec.shape for spec in self.specs]):
+            raise InvalidTensor(f"expected tensors of shapes {shapes}, got {[tensor.shape for tensor in tensors]}")
         if not tensors:
             return None
         with np.errstate(over="ignore", invalid="ignore"):  # inputs that overflow are not finite, and have no sketch
             values = np.concatenate([_pool_and_centre(tensor) for tensor in tensors])
         if not values.any() or not np.isfinite(values).all():
             return None
-        return np.packbits(values @ self._directions > 0).tobytes()
+        return np.packbits(values @ _draw_directions(len(values)) > 0).tobytes()
 
 
-def _pool_shape(shape: tuple[int, ...]) -> tuple[int, ...]:
-    if len(shape) < 2:
-        return shape
-    return (*shape[:-2], *(min(extent, MAX_SIDE) for extent in shape[-2:]))
+@lru_cache(maxsize=16)
+def _draw_directions(num_values: int) -> np.ndarray:
+    return np.random.default_rng(0).standard_normal((num_values, SKETCH_BITS), dtype=np.float32)
 
 
 def _pool_and_centre(tensor: np.ndarray) -> np.ndarray:

@@ -22,10 +22,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import onnxruntime as ort
-import psutil
 
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.host.limits import read_memory_limit_bytes
+from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
 from drlctl.runtime.inference.providers import CPU, PROVIDERS, split_name
 from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable, count_value_bytes, optimise
@@ -372,7 +371,7 @@ def _is_close(outputs: Sequence[np.ndarray], expected: Sequence[np.ndarray], *, 
 @cache
 def _limit_shared_memory() -> None:
     """Create the allocator that sessions share."""
-    most_bytes = int(MEMORY_SHARE * min(psutil.virtual_memory().available, read_memory_limit_bytes()))
+    most_bytes = int(MEMORY_SHARE * read_free_memory_bytes())
     memory = ort.OrtMemoryInfo("Cpu", ort.OrtAllocatorType.ORT_ARENA_ALLOCATOR, 0, ort.OrtMemType.DEFAULT)
     ort.create_and_register_allocator(memory, ort.OrtArenaCfg({"max_mem": most_bytes, "arena_extend_strategy": 1}))  # 1: as requested
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import platform
 import secrets
@@ -37,6 +38,8 @@ from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 Machine = DeviceMachine | ServerMachine
+INPUT_SHARE = 0.25
+"""Largest share of the free memory for the inputs of unfinished requests."""
 
 
 class Equipment(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +57,8 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     processor: str = ""
     host_cores: int = 1
     """Cores that the node may use."""
+    free_bytes: float = math.inf
+    """Memory that is left with the models loaded."""
     is_profiled: bool = False
     """Whether the manifests have the times of the node's own tier, so that no slowdown applies, as in the simulator.
     A device then also uses its edges without asking for their offers."""
@@ -74,7 +79,7 @@ def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
 def assemble(node: NodeMachine, config: NodeConfig, equipment: Equipment) -> Machine:
     """Make a device or a server of a node, and plug in the features that its configuration switches on."""
     topology = config.topology
-    tier = topology.get_machine(config.tier, config.name)
+    tier = config.machine
     power = (topology.compute_power, topology.radio_power) if config.tier == "device" else None
     participant = Participant(Ports(node.identity, node.peers, node.down, power), node.identity.slowdown, equipment.read_invitation)
     releases = Releases(node, equipment.release or HeldRelease(None, node.models.in_use, limits=config.limits))
@@ -122,9 +127,9 @@ def _build_identity(config: NodeConfig, equipment: Equipment) -> Identity:
         time_factor=slowdown / slowdowns[0],
         has_emulated_link=bool(config.above or config.finds_edges) and is_emulated,
         has_fixed_times=tier.emulated or slowdown > 1 or equipment.is_profiled,
-        cores=config.topology.get_machine(config.tier, config.name).choose_cores(equipment.host_cores),
+        cores=config.machine.choose_cores(equipment.host_cores),
         max_waiting=tier.max_waiting,
-        max_input_bytes=tier.max_input_bytes,
+        max_input_bytes=min(tier.max_input_bytes, INPUT_SHARE * equipment.free_bytes),
         tenancy=tier.tenancy,
         batching=tier.batching,
         fixed_fractions=equipment.fixed_fractions,

@@ -7,14 +7,16 @@ from pathlib import Path
 
 import msgspec
 
+from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.config import FilePath, locate_files
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.files import get_cache_dir
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import get_keys_dir
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, RequestLimits
-from drlctl.runtime.topology import Topology, make_node_name
+from drlctl.runtime.topology import TierConfig, Topology, make_node_name
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.sockets import check_listen, is_local
 
@@ -88,6 +90,15 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             raise InvalidConfig(f"a device's backend must be on its own host, got {url}; join an edge or a cloud near that server")
         if parts[1] == "http" and (self.backend.token_file or self.backend.ca_file):
             raise InvalidConfig(f"a backend with a token or a certificate needs https://, got {url}")
+
+    @property
+    def machine(self) -> TierConfig:
+        """The topology's settings for this node."""
+        return self.topology.get_machine(self.tier, self.name)
+
+    def open_store(self) -> ArtifactStore:
+        """The store for the files of releases."""
+        return ArtifactStore(Path(self.store_dir or get_cache_dir() / "fetched"), self.store_bytes)
 
     @property
     def above(self) -> tuple[str, ...]:

@@ -9,14 +9,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from drlctl.runtime.host.limits import count_usable_cores, describe_processor
-from drlctl.runtime.inference.batch_cost import find_fixed_fractions
+from drlctl.runtime.host.limits import count_usable_cores, describe_processor, read_free_memory_bytes
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.node.build import Equipment
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease
-from drlctl.runtime.node.provision import Provision
+from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.identity import HostedModel, HostedModels
 from drlctl.runtime.protocol.permissions import trusts_edge
@@ -44,22 +43,21 @@ def build_equipment(config: NodeConfig, provision: Provision, fallback: Fallback
     `first`: the release with which the node starts, if it has a controller. `provision`: the models in the node's memory.
     They count only if no release brings any.
     """
-    batching = config.topology.tier(config.tier).batching
     released = first.models if first is not None else ()
-    models = HostedModels([HostedModel(one.key, one.manifest, one.manifest.version) for one in released] or provision.models)
-    # A fixed fraction is the share of a run's time that a batch takes only once.
-    fractions = {one.key: one.fixed_fractions for one in released}
+    models = HostedModels(
+        [HostedModel(one.key, one.manifest, one.manifest.version) for one in released] or [one.manifest for one in provision.models]
+    )
     release = None
     if first is not None:
         release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to, first.limits)
     return Equipment(
         models=models,
-        fixed_fractions=fractions
-        or {name: find_fixed_fractions(engine, batching, config.tier) for name, engine in provision.engines.items()},
+        fixed_fractions={one.key: one.fixed_fractions for one in released or provision.models},
         release=release,
         fallback=fallback,
         trusts=make_edge_trust(config),
         read_invitation=partial(read_invitation, _open_keyring(config)),
         processor=describe_processor(),
         host_cores=count_usable_cores(),
+        free_bytes=read_free_memory_bytes(),
     )

@@ -90,7 +90,7 @@ class Pipeline:
         inspection = nothing = Inspect(
             request_id=request.request_id,
             payload=request.payload,
-            file_for=request.hosted.manifest if request.is_file else None,
+            framing=request.hosted.manifest.framing if request.is_file else None,
             slowdown=self._identity.slowdown,
         )
         for hook in self.hooks.preparing:
@@ -190,7 +190,7 @@ class Pipeline:
             attempt.batch = row.batch
             attempt.unsure = row.unsure
             if row.error:
-                self.end(attempt, Failed("bad_input" if row.bad_input else "internal", row.error), at_s)
+                self.end(attempt, Failed(row.status, row.error), at_s)
             elif row.exit is not None:
                 self.end(attempt, Response(row.payload, row.exit), at_s)
             else:

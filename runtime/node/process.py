@@ -5,10 +5,10 @@
 Prints one JSON line when it is ready. Serves until SIGTERM or SIGINT, with `exit_with_parent` also until its parent ends.
 
 `run_node` builds a NodeLoop and runs it. One event loop serves ZeroMQ, HTTP and the state machine. It calls `_step` when a socket is
-readable, a thread has a result, an HTTP request is submitted, or a Tick is due. A step
+readable, a job has a result, an HTTP request is submitted, or a Tick is due. A step
 
     1. passes each of these to the state machine as an event (`_handle`)
-    2. performs the returned instructions: it sends messages, and gives slow work to the threads in workers/
+    2. performs the returned instructions: it sends messages, and gives slow work to the worker process and the threads in workers/
     3. sets the timer for the next Tick
 
 Every second or two, the Tick also carries what only the process knows, such as its memory and its traffic (`_tick`).
@@ -19,32 +19,28 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
-import io
 import itertools
 import math
 import os
 import secrets
 import sys
 import time
-from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
-import psutil
 
 from drlctl.runtime.errors import DrlctlError, PeerLost
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.host.limits import read_peak_memory_bytes
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.host.signals import Terminated, stop_on_signals
-from drlctl.runtime.inference.backend import MAX_WORKERS, Concurrency
-from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.messages import Cancel, Outcome, StatusReport, Submit
 from drlctl.runtime.messages.health import Condition
@@ -54,13 +50,13 @@ from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.equipment import build_equipment, make_edge_trust
-from drlctl.runtime.node.provision import Provision
 from drlctl.runtime.node.sockets import NodeSockets
-from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
-from drlctl.runtime.node.workers.input_inspector import Inspector
-from drlctl.runtime.node.workers.provider_checker import check_providers
+from drlctl.runtime.node.workers.channel import EngineStatus, Poll, StartSlots
+from drlctl.runtime.node.workers.compute_worker import DelayLine
+from drlctl.runtime.node.workers.fork_server import FORK_SERVER
+from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoader
-from drlctl.runtime.node.workers.speed_meter import SpeedMeter
+from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
 from drlctl.runtime.protocol.peers.cloud_choice import CloudChoice
@@ -71,8 +67,6 @@ from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.discovery import Announcer, Browser
 from drlctl.runtime.transport.sockets import Context, Descriptor, Endpoint, Waker
-
-ThreadEvent = TypeVar("ThreadEvent", bound=Event)
 
 MAX_ROUNDS = 16
 """Most messages that one step reads from each socket before HTTP gets its turn."""
@@ -86,14 +80,10 @@ UNUSED_SPEEDS_PERIOD_S = 4.0
 """The same for a device that has neither computed, measured nor loaded anything since the last reading."""
 SAVE_PERIOD_S, SAVES_PER_PERIOD = 60.0, 200
 """Longest time between two saves of a device's ledger, and least number of saves per period of its goals. A crash loses later changes."""
-SETTLING_S = 5.0
-"""Time after which a restarted server measures its speed. It serves at once, because devices wait for it."""
 GRACE_S = 4.0
 """Longest time from SIGTERM to the exit. Accepted requests are finished in it."""
 STOPPING_WAIT_S = 0.01
 """Longest wait for events while the node stops."""
-DEVICE_NICENESS = 5
-"""A device computes with a lower priority than its event loop. Else it reads acknowledgements late, and takes a fast link for slow."""
 SWITCH_INTERVAL_S = 5e-4
 """Longest time for which a Python thread keeps the interpreter while others wait. It is shorter than a stage takes."""
 
@@ -102,7 +92,7 @@ class HealthObserver(Protocol):
     """Follows a node for its probes and status pages. Both methods must be quick."""
 
     def beat(self) -> None:
-        """Called every second or two while the event loop runs."""
+        """Called every second or two while the event loop runs, unless no worker process starts."""
 
     def update(self, status: StatusReport) -> None:
         """Called when the node starts, when it begins to stop, and by `NodeLoop.publish_status`."""
@@ -141,8 +131,6 @@ class NodeLoop:
         self._clouds = CloudChoice()
         self._health = health
         self._on_outcome = on_outcome
-        self._quick: deque[events.Run | events.RunBatch] = deque()
-        """Jobs that the event loop computes itself."""
         self._announced: tuple[str, ...] = ()
         """Addresses of the edges that `_browser` has discovered on the local network."""
         self._in_keyring: tuple[str, ...] = ()
@@ -157,13 +145,13 @@ class NodeLoop:
         self._speeds_at_s = -math.inf
         self._has_worked = False
         """Whether a job has begun or ended since the speeds were read at `_speeds_at_s`."""
-        self._engines_at_s = -math.inf
         self._timer: asyncio.Handle | None = None
         self._front_peer = secrets.token_bytes(16)
         """The frontend's id among the peers. Peers on a socket may choose their own ids, but cannot guess this one."""
         self._request_ids = itertools.count()
         self._replies: dict[int, asyncio.Future[tuple[Outcome, Payload]]] = {}
         """The frontend's requests in progress, by id."""
+        self._engines_at_s = -math.inf
         self._links = EmulatedLinks(config)
         self._open(config, fallback, policies)
 
@@ -175,11 +163,12 @@ class NodeLoop:
             wake = self._waker.wake
             self._browser = stack.enter_context(closing(Browser(make_edge_trust(config), wake))) if config.discover else None
             self._keyring = Keyring(Path(config.keys or get_keys_dir())) if config.edges_in_keyring else None
-            provision = Provision(config)  # loads the models into engines, and has the store for the files of releases
-            self._engines = provision.engines
+            self._workers = stack.enter_context(closing(WorkerSupervisor(config)))
+            provision = Provision(config, self._workers)
             self._releases = ReleaseLoader(config, context, provision, policies, wake, self._configurator)
             stack.push(self._record_stop)
             stack.callback(self._releases.close)
+            stack.callback(self._workers.close)  # first, because the loader may wait for it
             equipment = build_equipment(config, provision, fallback, self._releases.first())
             if self._releases.power is not None:  # a measured power replaces the configured one
                 config = msgspec.structs.replace(
@@ -191,9 +180,8 @@ class NodeLoop:
             self._start_saver(stack)
             self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
-            self._start_computing(stack)
-            self._inspector = stack.enter_context(closing(Inspector(wake)))
-            self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._worker.get_busy_s, config.training)))
+            self._start_computing()
+            self._trainer = stack.enter_context(closing(TrainingWorker(wake, self._workers.busy.measure_total_s, config.training)))
             self._delays = stack.enter_context(closing(DelayLine(wake)))
             self._parent = Descriptor(sys.stdin.fileno()) if config.exit_with_parent else None
             self._connect()
@@ -201,24 +189,13 @@ class NodeLoop:
                 stack.callback(Announcer(self.address, context.keyring.own).close)
             self._stack = stack.pop_all()
 
-    def _start_computing(self, stack: ExitStack) -> None:
-        config = self._config
-        wake = self._waker.wake
+    def _start_computing(self) -> None:
         identity = self.machine.node.identity
         if identity.slowdown > 1 or identity.time_factor != 1:
             emulated = identity.slowdown / identity.time_factor  # the slowdown of the tier's usual machine
         else:
             emulated = None
-        niceness = DEVICE_NICENESS if config.tier == "device" and emulated is None else 0
-        meter = SpeedMeter(self._engines, wake, config.tier, emulated=emulated, may_measure=config.preload, niceness=niceness)
-        self._meter = stack.enter_context(closing(meter))
-        if config.tier != "device" and self._releases.has_resumed:
-            self._meter.begin_at_s = time.perf_counter() + SETTLING_S
-        else:
-            self._meter.measure_all()
-        stack.enter_context(check_providers(self._engines))
-        max_workers = max(identity.cores, MAX_WORKERS if config.backend.urls else 1)
-        self._worker = stack.enter_context(closing(ComputeWorker(self._engines, wake, max_workers, self._meter, niceness)))
+        self._workers.call(StartSlots(emulated, is_hurried=identity.tier != "device" and self._releases.has_resumed))
 
     def _start_saver(self, stack: ExitStack) -> None:
         save = partial(save_ledger, Path(self._config.ledger))
@@ -252,11 +229,12 @@ class NodeLoop:
 
     def list_providers(self) -> dict[str, tuple[str, ...]]:
         """`model/variant` -> the execution providers that compute its loaded segments."""
-        return {f"{name}/{variant}": used for name, engine in self._in_use.items() for variant, used in engine.list_providers().items()}
+        return {f"{name}/{variant}": used for name, engine in self._in_use.items() for variant, used in engine.providers.items()}
 
     @property
-    def _in_use(self) -> dict[str, Engine]:
-        return {name: self._engines[hosted.key] for name, hosted in self.machine.node.models.in_use.items()}
+    def _in_use(self) -> dict[str, EngineStatus]:
+        engines = self._workers.status.engines
+        return {name: engines.get(hosted.key, EngineStatus()) for name, hosted in self.machine.node.models.in_use.items()}
 
     def _read_condition(self) -> Condition:
         """The node's faults, and the number of the membership that it has applied, for its reports."""
@@ -264,6 +242,8 @@ class NodeLoop:
             condition = Condition()
         else:
             condition = self._configurator.condition
+        if self._workers.fault:
+            condition.faults["restarts"] = self._workers.fault
         if self._fallbacks:
             condition.faults["provider"] = f"has fallen back: {'; '.join(self._fallbacks)}; see its log"
         return condition
@@ -293,8 +273,8 @@ class NodeLoop:
     def _count_workers(self) -> int:
         """The number of workers: as set by the site, else the most that any model can use on its backend or on this host's cores."""
         cores = self.machine.node.identity.cores
-        useful = [(engine.concurrency or Concurrency(cores)).num_workers for engine in self._in_use.values()]
-        return self._config.topology.get_machine(self._config.tier, self._config.name).cores or max(useful, default=cores)
+        useful = [engine.num_workers or cores for engine in self._in_use.values()]
+        return self._config.machine.cores or max(useful, default=cores)
 
     def stop(self) -> None:
         """End `run` when the accepted requests are answered; the second call ends it at once. Signal handlers and threads may call it."""
@@ -314,7 +294,8 @@ class NodeLoop:
                     return
             self._loop = loop
             self._ended: asyncio.Future[None] = loop.create_future()
-            loop.call_soon(self._step)
+            self._workers.attach(loop, self._take_from_worker)
+            loop.call_soon(self._step, events.Tick(at_s=time.perf_counter(), speeds=self._workers.status.speeds))
             loop.call_soon(self.publish_status)
             try:
                 with self._sockets.poller.watch(loop, self._step):
@@ -335,24 +316,31 @@ class NodeLoop:
         request_id = next(self._request_ids)
         reply = self._replies[request_id] = self._loop.create_future()
         try:
-            self._step(msgspec.structs.replace(submit, request_id=request_id, waited_s=time.perf_counter() - began_at_s), payload)
+            self._take_from_front(
+                msgspec.structs.replace(submit, request_id=request_id, waited_s=time.perf_counter() - began_at_s), payload
+            )
             return await reply
         finally:
             del self._replies[request_id]
             if reply.cancelled():
-                self._step(Cancel(request_id=request_id))
+                self._take_from_front(Cancel(request_id=request_id), NO_PAYLOAD)
 
-    def _step(self, message: Submit | Cancel | None = None, payload: Payload = NO_PAYLOAD) -> None:
-        """Handle the frontend's message, if any, and all else that is ready. Then set the timer for the next step."""
+    def _take_from_front(self, message: Submit | Cancel, payload: Payload) -> None:
+        at_s = time.perf_counter()
+        self._step(events.Received(source="down", peer=self._front_peer, message=message, payload=payload, num_bytes=0, at_s=at_s))
+
+    def _take_from_worker(self, event: Event) -> None:
+        self._has_worked = True
+        self._step(event)
+
+    def _step(self, event: Event | None = None) -> None:
+        """Handle the event, if any, and all else that is ready. Then set the timer for the next step."""
         if self._ended.done():
             return
         try:
-            if message is not None:
-                at_s = time.perf_counter()
-                self._handle(
-                    events.Received(source="down", peer=self._front_peer, message=message, payload=payload, num_bytes=0, at_s=at_s)
-                )
-            due_s = self._drain(self._sockets.poller.wait(0.0) if message is None else [])
+            if event is not None:
+                self._handle(event)
+            due_s = self._drain(self._sockets.poller.wait(0.0) if event is None else [])
         except Exception as exc:  # noqa: BLE001  # `run` raises it; the event loop would only log it
             self._ended.set_exception(exc)
             return
@@ -372,8 +360,6 @@ class NodeLoop:
                 else:
                     for event in self._sockets.read(endpoint):
                         self._handle(event)
-            if self._quick:
-                self._handle(self._worker.perform(self._quick.popleft()))
             at_s = time.perf_counter()
             due_s = min(self.machine.next_tick_at_s, self._next_chores_s + CHORES_SLACK_S)
             if at_s >= due_s or (self._config.tier != "device" and at_s >= self._speeds_at_s + SPEEDS_PERIOD_S):
@@ -385,7 +371,7 @@ class NodeLoop:
                     self._ended.set_result(None)
                     break
             readable = self._sockets.poller.wait(0.0)  # last, as `Poller.watch` requires
-            if not readable and not self._quick:
+            if not readable:
                 return due_s
         return -math.inf
 
@@ -408,9 +394,8 @@ class NodeLoop:
     def _read_threads(self) -> None:
         self._waker.clear()
         self._has_worked = True
-        self._take(self._worker.done)
-        self._take(self._inspector.done)
-        self._take(self._releases.done)
+        while self._releases.done:
+            self._handle(msgspec.structs.replace(self._releases.done.popleft(), at_s=time.perf_counter()))
         while self._trainer.done:
             self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
         if self._browser is not None and self._browser.addresses is not self._announced:
@@ -418,11 +403,6 @@ class NodeLoop:
             self._tell_edges()
         while self._delays.released:
             self._send(self._delays.released.popleft())
-
-    def _take(self, done: deque[ThreadEvent]) -> None:
-        """Handle the results of a thread."""
-        while done:
-            self._handle(msgspec.structs.replace(done.popleft(), at_s=time.perf_counter()))
 
     def _tell_edges(self) -> None:
         self._handle(events.Announced(addresses=(*self._in_keyring, *self._announced), at_s=time.perf_counter()))
@@ -434,7 +414,7 @@ class NodeLoop:
             moving += self._links.report_moving(self.machine.node.peers.active, at_s)
         for event in moving:
             self._handle(event)
-        speeds = None
+        self._workers.watch(at_s)
         is_unused = self._config.tier == "device" and not self._has_worked
         if at_s >= self._speeds_at_s + (UNUSED_SPEEDS_PERIOD_S if is_unused else SPEEDS_PERIOD_S):
             self._speeds_at_s = at_s
@@ -442,9 +422,9 @@ class NodeLoop:
             node = self.machine.node
             is_resting = isinstance(self.machine, DeviceMachine) and self.machine.is_idle
             is_needed = node.down.is_needed(at_s) or (self._config.tier == "device" and node.counters["requests"] > 0)
-            speeds = self._meter.report_speeds(at_s, may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=is_needed)
+            self._workers.poll(Poll(may_repeat=not (is_resting or node.scheduler.is_busy), is_needed=is_needed))
         if at_s < self._next_chores_s:
-            self._handle(events.Tick(at_s=at_s, speeds=speeds))
+            self._handle(events.Tick(at_s=at_s))
             return
         num_requests = self.machine.node.counters["requests"]
         is_busy = self._config.tier == "device" and num_requests > self._num_requests
@@ -460,15 +440,14 @@ class NodeLoop:
         self._handle(
             events.Tick(
                 at_s=at_s,
-                memory_bytes=read_peak_memory_bytes(),
+                memory_bytes=read_peak_memory_bytes() + self._workers.status.memory_bytes,
                 providers=self._providers,
-                speeds=speeds,
                 traffic_bytes=self._sockets.count_traffic(),
                 condition=condition,
                 num_workers=self._num_workers,
             )
         )
-        if self._health is not None:
+        if self._health is not None and not self._workers.fault:
             self._health.beat()
         if at_s >= self._next_save_s or self._ledger.has_news:
             self._next_save_s = at_s + min(SAVE_PERIOD_S, self.machine.node.limits.goals.period_s / SAVES_PER_PERIOD)
@@ -504,22 +483,14 @@ class NodeLoop:
             case events.RestartLinks(client=client):
                 self._links.restart(instruction)
                 self._delays.drop(client)
-            case events.Run() | events.RunBatch() if self._worker.is_quick(instruction):
-                self._quick.append(instruction)
-            case events.Run() | events.RunBatch():
-                self._worker.submit(instruction)
+            case events.Run() | events.RunBatch() | events.Inspect():
+                self._workers.submit(instruction)
             case events.CancelRun(worker=worker):
-                self._worker.cancel(worker)
-            case events.Inspect() if self._inspector.is_quick(instruction):
-                self._handle(self._inspector.inspect(instruction))
-            case events.Inspect():
-                self._inspector.submit(instruction)
-            case events.LoadRelease() | events.KeepRelease():
+                self._workers.cancel(worker)
+            case events.LoadRelease() | events.KeepRelease() | events.DropModel():
                 self._releases.submit(instruction)
             case events.CancelLoad():
                 self._releases.cancel()
-            case events.DropModel(key=key):
-                del self._engines[key]
             case events.Connect():
                 self._sockets.connect(instruction)
             case events.CutOff(peer=peer):
@@ -543,19 +514,6 @@ class NodeLoop:
             self._handle(events.Undelivered(target=send.target, request_id=send.request_id, at_s=time.perf_counter()))
 
 
-def read_peak_memory_bytes() -> int:
-    """Peak resident set size of this process; 0 if it cannot be read, for example because too many files are open.
-
-    It is read from /proc if possible, because getrusage also counts the process before exec, which is the launcher.
-    """
-    with suppress(OSError), io.FileIO("/proc/self/status") as file:
-        if peak := file.readall().partition(b"VmHWM:")[2]:
-            return int(peak.split(maxsplit=1)[0]) * 1024
-    with suppress(OSError, psutil.Error):
-        return int(psutil.Process().memory_info().rss)
-    return 0
-
-
 def run_node(
     config: NodeConfig,
     fallback: Fallback | None = None,
@@ -567,6 +525,7 @@ def run_node(
 ) -> int:
     """Run one node until it is stopped. Returns the exit code of the process. The arguments are those of NodeLoop and its `run`."""
     require_posix()
+    FORK_SERVER.start()
     if config.training.networks:
         import_from_here(last=True)
     with NodeLoop(config, fallback, health, on_outcome, policies, configurator) as node, stop_on_signals(node.stop):

@@ -10,15 +10,16 @@ instructions. A slow instruction ends with an event: Run with Computed, Inspect 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 import numpy as np
 
+from drlctl.runtime import pictures
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
-from drlctl.runtime.messages import Message, ReleaseRef, Speed
+from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
@@ -59,7 +60,7 @@ class NotUnderstood(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
 
 
-class Computed(msgspec.Struct, frozen=True, kw_only=True):
+class Computed(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The worker has finished a Run."""
 
     request_id: int
@@ -72,8 +73,8 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True):
     codec_s: float = 0.0
     """Part of that time for decoding the input and encoding the output."""
     error: str = ""
-    bad_input: bool = False
-    """Whether the input caused the error."""
+    status: Status = "internal"
+    """With an error: `bad_input` if the input has caused it, and `overload` if this machine has too little memory."""
     overran: bool = False
     """Whether the host took longer than the emulated tier would have. In a batch, it is set only on the first row."""
     batch: int = 1
@@ -83,14 +84,14 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True):
     """The logits of a cascade's model that was not confident, if the request goes on."""
 
 
-class ComputedBatch(msgspec.Struct, frozen=True, kw_only=True):
+class ComputedBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The worker has finished a RunBatch. All rows have the times of the whole batch."""
 
     rows: tuple[Computed, ...]
     at_s: float
 
 
-class Inspected(msgspec.Struct, frozen=True, kw_only=True):
+class Inspected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """An Inspect is done."""
 
     request_id: int
@@ -240,7 +241,7 @@ class Send(msgspec.Struct, frozen=True, kw_only=True):
         return seal(self.message, self.payload)
 
 
-class Run(msgspec.Struct, frozen=True, kw_only=True):
+class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Compute a segment: decode its input, run stages [start, stop), which may be empty, and encode the output."""
 
     request_id: int
@@ -269,6 +270,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     scale: float = 1.0
     """Size of the input relative to the typical one (`Manifest.measure_scale`). It multiplies the reference time."""
 
+    @property
+    def rows(self) -> tuple[Run]:
+        """The job as a batch of one."""
+        return (self,)
+
 
 class CancelRun(msgspec.Struct, frozen=True):
     """Stop a worker's Run early. It still ends with a Computed."""
@@ -276,15 +282,15 @@ class CancelRun(msgspec.Struct, frozen=True):
     worker: int
 
 
-class Inspect(msgspec.Struct, frozen=True, kw_only=True):
+class Inspect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Inspect an input: compute its fingerprint and its thumbnail, as requested."""
 
     request_id: int
     payload: Payload
     digest: bool = False
     """Whether to compute a fingerprint."""
-    file_for: Manifest | None = None
-    """The model for whose input the payload, a picture file, is decoded; None if the payload is no file."""
+    framing: tuple[int, pictures.Frame] | None = None
+    """`Manifest.framing` if the payload is a picture file."""
     sketcher: Sketcher | None = None
     """Computes the fingerprint's sketch; None for an exact fingerprint only."""
     thumbnail_side: int = 0
@@ -293,12 +299,24 @@ class Inspect(msgspec.Struct, frozen=True, kw_only=True):
     """Factor on the time of the inspection; more than 1 on emulated tiers."""
 
 
-class RunBatch(msgspec.Struct, frozen=True, kw_only=True):
+class RunBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Compute two or more runs of one segment as a batch. They have no early exits."""
 
     rows: tuple[Run, ...]
     fixed_fraction: float
     """Emulated tiers only: share of one run's time that a batch takes only once (`estimate_batch_s`)."""
+
+
+def fail_job(job: Run | RunBatch | Inspect, status: Status, error: str, at_s: float) -> Computed | ComputedBatch | Inspected:
+    """The result of a job that has failed. A request goes on without its inspection, unless its input is to blame."""
+    times: dict[str, Any] = dict.fromkeys(("started_at_s", "finished_at_s", "at_s"), at_s)
+    if isinstance(job, Inspect):
+        return Inspected(request_id=job.request_id, payload=job.payload, error=error if status == "bad_input" else "", **times)
+    rows = tuple(
+        Computed(request_id=row.request_id, payload=NO_PAYLOAD, exit=None, error=error, status=status, worker=row.worker, **times)
+        for row in job.rows
+    )
+    return rows[0] if isinstance(job, Run) else ComputedBatch(rows=rows, at_s=at_s)
 
 
 class LoadRelease(msgspec.Struct, frozen=True, kw_only=True):
@@ -319,7 +337,7 @@ class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the node then starts again, to get the configuration of this release."""
 
 
-class DropModel(msgspec.Struct, frozen=True, kw_only=True):
+class DropModel(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Free the memory of the model version with this `HostedModel.key`."""
 
     key: str

@@ -112,6 +112,8 @@ class Attempt(msgspec.Struct, eq=False):
     """Size of the batch that it was computed in here; 0 if nothing was computed."""
     num_preempted: int = 0
     """How often urgent requests have preempted it."""
+    is_suspect: bool = False
+    """Whether its job was stuck, or its batch has failed. It then joins no batch, and goes behind other late work."""
     unsure: Payload | None = None
     """The logits of a cascade's first model, which are the response if the next model gives none in time."""
 

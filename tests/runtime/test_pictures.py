@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import ExifTags, Image, ImageDraw
 
-from drlctl.runtime.errors import InvalidPicture
+from drlctl.runtime.errors import InvalidPicture, OutOfMemory
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.pictures import MAX_PIXELS, Frame, PictureFiles, PictureSpec, are_grey, read_header, read_picture
 
@@ -212,3 +212,25 @@ def test_a_large_photograph_is_decoded_at_a_lower_resolution() -> None:
     reduced = read_picture(content, "L", Frame(64, 64))
     whole = Frame(64, 64).fit(read_picture(content, "L"))
     assert np.abs(np.asarray(reduced).astype(int) - np.asarray(whole)).max() <= 3
+
+
+def encode(image: Image.Image, kind: str, **options: object) -> bytes:
+    image.save(file := io.BytesIO(), kind, **options)
+    return file.getvalue()
+
+
+def test_a_tiny_file_cannot_take_a_gigabyte() -> None:
+    content = bytearray(encode(Image.new("RGBA", (8, 8), (255, 0, 0, 200)), "WEBP", lossless=True, method=0, quality=0))
+    content[21:25] = (7999 | 7999 << 14 | 1 << 28).to_bytes(4, "little")  # one colour takes no bits, so only the size changes
+    with pytest.raises(InvalidPicture, match="decompression bomb"):
+        read_picture(bytes(content), "RGB", Frame(32, 32))
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "PNG"])
+def test_a_small_machine_reads_only_the_header_of_a_large_picture(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    content = encode(Image.new("RGB", (2500, 2000)), kind)
+    monkeypatch.setattr("drlctl.runtime.pictures.read_free_memory_bytes", lambda: 50e6)
+    monkeypatch.setattr(Image.core, "new", lambda *_: pytest.fail("pixels were allocated"))
+    assert read_header(content)[:2] == (2500, 2000)
+    with pytest.raises(OutOfMemory, match="needs 40 MB"):
+        read_picture(content, "RGB", Frame(32, 32))

@@ -72,9 +72,8 @@ class Failover:
         """The attempts that a request may add to its waiting ones. `tried`: its attempts so far, first the one that was decided."""
         first = tried[0]
         failures = [each.end for each in tried if isinstance(each.end, Failed)]
-        has_bad_input = any(each.status == "bad_input" and not each.outputs.frames for each in failures)
         is_broken = any(each.status not in REFUSALS for each in failures)
-        if request.submit.decision is not None or first.plan.top == DEVICE or has_bad_input or not (self._hedges or is_broken):
+        if request.submit.decision is not None or first.plan.top == DEVICE or not (self._hedges or is_broken):
             return []
         if any(each.plan.top == DEVICE and isinstance(each.end, Failed) and each.end.status not in REFUSALS for each in tried):
             return []  # the input is probably to blame, and must not open the circuit breaker of yet another server

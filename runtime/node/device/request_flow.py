@@ -112,7 +112,8 @@ class RequestFlow:
             is_at_risk = self.now_s >= request.hedge_at_s
             if isinstance(signal, Attempt):
                 end = self._judge(request, signal)
-                if isinstance(end, Response):
+                # A bad input may have crashed a worker, so it ends its hedges too. Invalid outputs may be their machine's fault.
+                if isinstance(end, Response) or (end.status == "bad_input" and not end.outputs.frames):
                     return end
                 failure = end
             elif is_at_risk:

@@ -10,7 +10,6 @@ results of equal tensors, because that distance is calibrated on pictures.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from weakref import WeakKeyDictionary
 
 import numpy as np
 from msgspec.structs import replace
@@ -25,7 +24,6 @@ from drlctl.runtime.messages import Decision, StatusReport, extract_client
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Notice, RequestHook
 from drlctl.runtime.protocol.events import Inspect, Instruction
-from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.protocol.request import Attempt, Request, Response
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 
@@ -39,22 +37,15 @@ class RequestCache(Extension, RequestHook[Request]):
         self._cache = ResultCache(config)
         self._tier = node.identity.tier
         self._by_similarity = config.max_distance is not None
-        self._sketchers = WeakKeyDictionary[HostedModel, Sketcher]()
-        for hosted in node.models.held.values():  # so that the first request does not wait for it
-            self._get_sketcher(hosted)
-
-    def _get_sketcher(self, hosted: HostedModel) -> Sketcher | None:
-        manifest = hosted.manifest
-        # Sketches ignore scale and offset, so a user's own network gets them only for pictures.
-        if hosted not in self._sketchers and self._by_similarity and (manifest.pictures is not None or not manifest.own_inputs):
-            self._sketchers[hosted] = Sketcher(manifest.inputs)
-        return self._sketchers.get(hosted)
 
     def prepare(self, request: Request, inspection: Inspect) -> Inspect:
         """Ask for the fingerprint of the input, unless the request is `fresh`."""
         if request.fresh:
             return inspection
-        return replace(inspection, digest=True, sketcher=self._get_sketcher(request.hosted) if request.has_typical_input else None)
+        manifest = request.hosted.manifest
+        # Sketches ignore scale and offset, so a user's own network gets them only for pictures.
+        has_sketch = self._by_similarity and request.has_typical_input and (manifest.pictures is not None or not manifest.own_inputs)
+        return replace(inspection, digest=True, sketcher=Sketcher(manifest.inputs) if has_sketch else None)
 
     def answer(self, request: Request, decision: Decision | None, at_s: float) -> Response | None:
         """The cached response. The decision is part of the key."""

@@ -1,1 +1,1 @@
-"""The threads of a node's process, which perform the instructions that take time."""
+"""What performs a node's slow instructions: its worker process (start with supervisor.py), and the thread that loads releases."""

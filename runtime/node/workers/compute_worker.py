@@ -1,8 +1,4 @@
-"""The compute threads of a node, and the thread that delays messages on emulated links.
-
-They put their results into a deque and wake the poll loop. None uses a socket. The poll loop itself computes jobs that take less
-time than passing them to a thread would be worth (`ComputeWorker.is_quick`).
-Apart from that shortcut, the loop exchanges only plain data with its workers, through `submit`, `cancel` and `done`.
+"""The computation of jobs in a worker process, and the thread of a node that delays messages on emulated links.
 
 A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the same segment.
 It has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
@@ -24,38 +20,26 @@ from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.runtime.errors import DrlctlError, InvalidInput, InvalidTensor, MalformedMessage, SystemFailure
-from drlctl.runtime.host.durations import BusyTime, ShortestDurations, SmoothedDurations
-from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage, MissingFile, SystemFailure, describe_error
+from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.sessions import Cancellation, raise_if_cancelled, wait_unless_cancelled
+from drlctl.runtime.inference.sessions import raise_if_cancelled, wait_unless_cancelled
 from drlctl.runtime.inference.speed import Timing
-from drlctl.runtime.messages import extract_client
+from drlctl.runtime.messages import Status, extract_client
+from drlctl.runtime.node.workers.channel import Done
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.node.workers.thread_choice import ThreadChoice
-from drlctl.runtime.pictures import load_formats
-from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send
+from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send, fail_job
 from drlctl.runtime.transport.codecs import is_for_pictures
-from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload, Unpacked, pack, unpack
+from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, Unpacked, pack, unpack
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
-
-QUICK_S = 2e-3
-"""Jobs below this duration run on the poll loop. Passing a job to the thread and back takes 0.1 to 0.5 ms. A loop that is busy for
-2 ms delays a heartbeat by less than a link's jitter."""
-QUICK_BESIDE_OTHERS_S = 5e-4
-"""The limit that replaces QUICK_S while other jobs run or wait. Longer jobs go to the threads, so that they use several cores."""
-
 
 HANDOVER_S = 5e-3
 """On an emulated tier, a waiting job begins when the one before it ends. The host may start it this much later, and catch up."""
-Job = Run | RunBatch
-Done = Computed | ComputedBatch
-
-
 NOT_DECODED = Timing(0.0, 0.0)
 
 
@@ -70,113 +54,27 @@ class _Ran(NamedTuple):
 
 
 class ComputeWorker:
-    """Computes segments in `num_workers` threads, which share the engines. On emulated tiers they wait until the tier would be done."""
+    """Computes segments on its callers' threads, which share the engines. On emulated tiers they wait until the tier would be done."""
 
-    def __init__(
-        self,
-        engines: Mapping[str, Engine],
-        wake: Callable[[], None],
-        num_workers: int = 1,
-        meter: SpeedMeter | None = None,
-        niceness: int = 0,
-    ) -> None:
-        """`meter` gets the durations of requests that run without a batch. `niceness`: the nice value of the threads."""
+    def __init__(self, engines: Mapping[str, Engine], meter: SpeedMeter) -> None:
+        """`meter` gets the durations of requests that run without a batch."""
         self._engines = engines
         self._meter = meter
-        if any(engine.manifest.pictures for engine in engines.values()):
-            load_formats()
-        self.done: deque[Done] = deque()
-        self._threads = [
-            JobThread(f"compute-{worker}", self._perform_submitted, wake, self.done, niceness) for worker in range(num_workers)
-        ]
-        self._cancellations = [Cancellation() for _ in range(num_workers)]
-        """The cancellation of each worker's latest job."""
-        self._runs = SmoothedDurations()
-        """The durations of whole jobs, by which `is_quick` decides. Like those below, they are for inputs of the typical size."""
         self._codecs = ShortestDurations()
         """The shortest codec time of each kind of job, which emulated tiers multiply."""
         self._choices: defaultdict[Hashable, ThreadChoice] = defaultdict(ThreadChoice)
         """For each segment, the choice between one thread and several, by their measured durations."""
-        self._busy = BusyTime()
-        self._free_at_s = [0.0] * num_workers
+        self._free_at_s = defaultdict[int, float](float)
         """When the emulated tier has finished the last job of each worker."""
 
-    def submit(self, job: Job) -> None:
-        """Pass a job to the thread of its worker. The result appears in `done`."""
-        worker = _get_first_row(job).worker
-        self._cancellations[worker] = Cancellation()
-        self._threads[worker].submit((job, self._cancellations[worker]))
-
-    def cancel(self, worker: int) -> None:
-        """Stop a worker's latest job, unless it has ended. Its result still appears in `done`, with an error in each row."""
-        self._cancellations[worker].cancel()
-
-    def _perform_submitted(self, submitted: tuple[Job, Cancellation]) -> Done:
-        job, cancellation = submitted
-        with cancellation:
-            return self.perform(job)
-
-    def close(self) -> None:
-        """Cancel the running jobs, and stop. Safe to call twice."""
-        for worker, thread in enumerate(self._threads):
-            self.cancel(worker)
-            thread.close()
-
-    def is_quick(self, job: Job) -> bool:
-        """Whether the job should run on the caller's thread: by the duration of earlier runs.
-
-        It never does on emulated tiers, with a backend, or with tensors of an unusual size, which may take any time.
-        """
-        rows = job.rows if isinstance(job, RunBatch) else (job,)
-        first = rows[0]
-        if first.slowdown > 1:
-            return False
-        if self._runs.estimate_s(_make_segment_key(first, len(rows)), QUICK_S) >= (QUICK_S if first.is_alone else QUICK_BESIDE_OTHERS_S):
-            return False
-        engine = self._engines[first.model]
-        if engine.backend is not None:
-            return False
-        info = engine.manifest.variants[first.variant]
-        # `varying`: the sizes of the tensors may differ between requests. `cuts` has the usual ones.
-        return not info.varying or all(row.payload.specs == info.cuts[first.start] for row in rows)
-
-    def perform(self, job: Job) -> Done:
-        """Perform a job on the caller's thread."""
-        with self._busy:
-            if isinstance(job, RunBatch):
-                return self.compute_batch(job)
-            return self.compute(job)
-
-    def get_busy_s(self) -> float:
-        """Time so far in which at least one job ran. Safe to call from any thread."""
-        return self._busy.measure_total_s()
-
-    def compute(self, job: Run) -> Computed:
-        """Decode, compute and encode on the caller's thread. On emulated tiers this takes the tier's time."""
-        started_at_s = time.perf_counter()
+    def perform(self, job: Run | RunBatch) -> Done:
+        """Decode, compute and encode. If a batch fails, no row is blamed, and the scheduler runs each alone."""
         try:
-            return self._compute((job,), 0.0)[0]
-        except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this request only, not the node
-            at_s = time.perf_counter()
-            return Computed(
-                request_id=job.request_id,
-                payload=NO_PAYLOAD,
-                exit=None,
-                started_at_s=started_at_s,
-                finished_at_s=at_s,
-                at_s=at_s,
-                error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}",
-                bad_input=isinstance(exc, InvalidInput | MalformedMessage),
-                worker=job.worker,
-            )
-
-    def compute_batch(self, job: RunBatch) -> ComputedBatch:
-        """`compute` for all rows as a batch. If that fails, rows are computed one by one, so that only invalid ones fail."""
-        try:
-            rows = self._compute(job.rows, job.fixed_fraction)
-        except Exception:  # noqa: BLE001  # computing the rows one by one shows which of them fail
-            rows = [self.compute(row) for row in job.rows]
-        return ComputedBatch(rows=tuple(rows), at_s=rows[-1].at_s)
+            if isinstance(job, Run):
+                return self._compute((job,), 0.0)[0]
+            return ComputedBatch(rows=tuple(self._compute(job.rows, job.fixed_fraction)), at_s=time.perf_counter())
+        except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this job only
+            return fail_job(job, classify_error(exc) if isinstance(job, Run) else "internal", describe_error(exc), time.perf_counter())
 
     def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
         """Decode, compute and encode the rows as one batch. Each row waits for the decoding and encoding of all rows.
@@ -186,7 +84,7 @@ class ComputeWorker:
         raise_if_cancelled()
         first = rows[0]
         scale = sum(row.scale for row in rows) / len(rows)
-        if self._meter is not None and first.start < first.stop:
+        if first.start < first.stop:
             self._meter.make_way()  # a speed measurement in the background would slow these stages down
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
@@ -196,7 +94,7 @@ class ComputeWorker:
         outputs, exit, typical_s, unsure = self._run(first, inputs, fixed_fraction, scale)
         raise_if_cancelled()
         reference_s = scale * typical_s
-        if self._meter is not None and len(rows) == 1:
+        if len(rows) == 1:
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
             engine = self._engines[first.model]
             is_whole = first.stop - first.start == engine.manifest.num_stages and not first.early
@@ -207,7 +105,6 @@ class ComputeWorker:
         ]
         codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
         codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
-        self._runs.add(_make_segment_key(first, len(rows)), (time.perf_counter() - started_at_s) / scale)
         overran = False
         # an emulated tier multiplies reference times and shortest codec times, so that it does not multiply the noise of the host
         if first.slowdown > 1:
@@ -262,7 +159,7 @@ class ComputeWorker:
         threaded = engine.get_threaded(job.variant) if job.is_alone else None
         if threaded is None:
             return _run_on(engine, job, inputs, fixed_fraction)
-        choice = self._choices[_make_segment_key(job, len(inputs))]
+        choice = self._choices[job.model, job.variant, job.start, job.stop, job.exit, len(inputs)]
         is_threaded = choice.is_threaded()
         started_at_s = time.perf_counter()
         result = _run_on(threaded if is_threaded else engine, job, inputs, fixed_fraction)
@@ -348,10 +245,13 @@ class DelayLine:
             self._wake()
 
 
-def _get_first_row(job: Job) -> Run:
-    if isinstance(job, RunBatch):
-        return job.rows[0]
-    return job
+def classify_error(error: Exception) -> Status:
+    """The status of a request whose job has raised this error. What this machine lacks is not the input's fault."""
+    if isinstance(error, MemoryError):
+        return "overload"
+    if isinstance(error, InvalidInput | MalformedMessage) and not isinstance(error, MissingFile):
+        return "bad_input"
+    return "internal"
 
 
 def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
@@ -365,10 +265,6 @@ def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fi
     else:
         unsure = None
     return _Ran([answer.tensors], answer.exit, answer.reference_s, unsure)
-
-
-def _make_segment_key(job: Run, num_rows: int) -> tuple[object, ...]:
-    return job.model, job.variant, job.start, job.stop, job.exit, job.codec, num_rows
 
 
 def _sum_codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:

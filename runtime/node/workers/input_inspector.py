@@ -1,40 +1,28 @@
-"""Inspection of inputs for a node's result cache and frame filter.
-
-Small inputs are inspected on the poll loop, others in a thread. That is not the compute thread, because a cache hit saves the wait for it.
-"""
+"""Inspection of inputs for a node's result cache and frame filter."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage
+from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.host.durations import ShortestDurations
-from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.inference.cache import Fingerprint
 from drlctl.runtime.inference.fingerprint import hash_payload
 from drlctl.runtime.inference.thumbnails import make_thumbnail
+from drlctl.runtime.node.workers.compute_worker import classify_error
+from drlctl.runtime.pictures import decode_picture
 from drlctl.runtime.protocol.events import Inspect, Inspected
 from drlctl.runtime.transport.codecs.payload import unpack
 
-LOOP_BYTES = 256 << 10
-"""Inputs up to this size are inspected on the poll loop. Digest and sketch of a 3 x 224 x 224 picture (150 kB) took 0.8 ms on two
-shared x86 cores, less than `compute_worker.QUICK_S`; those of 3 x 512 x 512 (786 kB) took 8 ms."""
 
+class Inspector:
+    """Performs Inspect instructions in a worker process."""
 
-class Inspector(JobThread[Inspect, Inspected]):
-    """Performs Inspect instructions. The first large input starts its thread; `close` stops it."""
-
-    def __init__(self, wake: Callable[[], None]) -> None:
-        super().__init__("inspector", self.inspect, wake)
+    def __init__(self) -> None:
         self._durations = ShortestDurations()
-
-    def is_quick(self, job: Inspect) -> bool:
-        """Whether the poll loop may call `inspect`: the input is small, no picture file, and the tier is not emulated."""
-        return job.slowdown <= 1 and job.file_for is None and sum(len(frame) for frame in job.payload.frames) <= LOOP_BYTES
 
     def inspect(self, job: Inspect) -> Inspected:
         """Inspect on the caller's thread. On emulated tiers this takes the tier's time."""
@@ -45,8 +33,8 @@ class Inspector(JobThread[Inspect, Inspected]):
             inspection = inspect_input(job)
             if job.slowdown > 1:
                 self._pace(job, started_at_s)
-        except (InvalidInput, MalformedMessage) as exc:
-            error = str(exc)
+        except Exception as exc:  # noqa: BLE001  # the request goes on without an inspection, unless its input is to blame
+            error = str(exc) if classify_error(exc) == "bad_input" else ""
         finished_at_s = time.perf_counter()
         return Inspected(
             request_id=job.request_id,
@@ -64,7 +52,7 @@ class Inspector(JobThread[Inspect, Inspected]):
         what = (job.digest, job.sketcher is not None, job.thumbnail_side)
         key = (job.payload.specs, job.payload.codec, *what)
         least_s = self._durations.add(key, time.perf_counter() - started_at_s, lambda: _time_inspection_s(job))
-        self.stopping.wait(max(0.0, started_at_s + job.slowdown * least_s - time.perf_counter()))
+        time.sleep(max(0.0, started_at_s + job.slowdown * least_s - time.perf_counter()))
 
 
 class Inspection(NamedTuple):
@@ -78,8 +66,8 @@ def inspect_input(job: Inspect) -> Inspection:
     """Inspect an input as requested. Raises InvalidInput if it should be a picture and is none; MalformedMessage."""
     needs_tensors = job.thumbnail_side or (job.digest and job.sketcher is not None)
     tensors = unpack(job.payload).tensors if needs_tensors else []
-    if tensors and job.file_for is not None:
-        tensors = [job.file_for.decode(tensors[0])]
+    if tensors and job.framing is not None:
+        tensors = [decode_picture(tensors[0].data, *job.framing)]
     fingerprint = None
     if job.digest:
         sketch = job.sketcher.sketch(tensors) if job.sketcher is not None else None

@@ -17,12 +17,10 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from functools import partial
 from hashlib import sha256
 from typing import Protocol
 
 import msgspec
-import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_file, fetch_parts, fetch_small
 from drlctl.runtime.artifacts.losses import Allowance
@@ -30,20 +28,19 @@ from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manife
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, is_signed_by, read_release
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.artifacts.store import list_stored_files
-from drlctl.runtime.energy.meter import measure_power
 from drlctl.runtime.energy.model import ComputePower
-from drlctl.runtime.errors import DrlctlError, InvalidRelease, NotAllowed, NotStored, PeerLost
+from drlctl.runtime.errors import DrlctlError, InvalidRelease, NotAllowed, NotStored, PeerLost, describe_error
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import NodeReport, Refused, ReleaseRef, ReleaseView, Rollout
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS, Condition
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.provision import Provision, StoppableSession
 from drlctl.runtime.node.release_record import ReleaseRecord
-from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded, Tick
+from drlctl.runtime.node.workers.channel import MeasurePower
+from drlctl.runtime.node.workers.provision import Provision, StoppableSession
+from drlctl.runtime.protocol.events import DropModel, KeepRelease, LoadRelease, ReleaseLoaded, Tick
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import HANDSHAKE_MS, Context
@@ -55,7 +52,7 @@ START_PAUSE_S = 2.0
 NUM_CHILD_ATTEMPTS = 4
 """Number of attempts after which a node gives up if its parent process waits for it, so that the parent can report the reason."""
 
-Job = LoadRelease | KeepRelease | Tick
+Job = LoadRelease | KeepRelease | DropModel | Tick
 
 
 class Configurator(Protocol):
@@ -97,7 +94,7 @@ class OtherConfiguration(Exception):
 class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     """Performs instructions about releases.
 
-    `provision` has the node's file store and its engines, which are the models in memory. The loader adds the engines of new versions.
+    `provision` has the node's file store and its worker process, into which the loader loads new versions.
     `policies`: None in a process that runs no policies. The returned events have `at_s=0.0`, because the node sets their time.
     """
 
@@ -115,6 +112,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._context = context
         self._provision = provision
         self._store = provision.store
+        self._workers = provision.workers
         self._policies = policies
         self._configurator = configurator
         self.power: ComputePower | None = None
@@ -210,6 +208,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         raise PeerLost(f"{session.address} does not answer")
 
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
+        if isinstance(job, DropModel):
+            self._workers.call(job)
+            return None
         if isinstance(job, Tick):
             if self._unkept is not None:
                 self._keep(self._unkept)
@@ -238,6 +239,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def _attempt(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
         """Load a release; without a session, only from the disk. On a full disk, the files of earlier releases make room."""
+        known = set(self._workers.models)
         try:
             try:
                 return self._load(ref, session)
@@ -248,7 +250,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         except OtherConfiguration:
             raise
         except Exception as exc:  # noqa: BLE001  # whatever the files contain, the node goes on with the release that it has
-            return ReleaseLoaded(ref=ref, error=str(exc) if isinstance(exc, DrlctlError) else f"{type(exc).__name__}: {exc}", at_s=0.0)
+            for key in self._workers.models.keys() - known:
+                self._workers.call(DropModel(key=key))
+            return ReleaseLoaded(ref=ref, error=describe_error(exc), at_s=0.0)
         finally:
             self.record.end_loading(time.perf_counter())
 
@@ -271,19 +275,18 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if session is not None:  # before the probation, so that a power cut during a long download does not count against the release
             for file in (file for manifest in manifests for file in list_files(manifest, self._config.tier)):
                 fetch_parts(session, file, self._store)
-        has_new_model = any(f"{model.model}@{model.version}" not in self._provision.engines for model in models)
+        has_new_model = any(f"{model.model}@{model.version}" not in self._workers.models for model in models)
         if has_new_model or any(policy.chooser for policy in release.policies.values()):
             self._risky.add(ref)
             self.record.begin_probation(ref)
         prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
         if self._config.measures_power and not self._hashes:  # only with the first release
-            self._measure_power(prepared[0][1])
+            self._measure_power(prepared[0].key)
         if self._configurator is None:
             limits = DEFAULT_LIMITS
         else:
             limits = self._configurator.read_limits(release.description)
         policies = self._load_policies(release, manifests, ref.max_drift, limits.allowance, session)
-        self._provision.engines.update((model.key, engine) for model, engine in prepared)
         self._hashes[ref] = hashes
         ring = self._context.keyring
         if ring is None:
@@ -292,7 +295,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             moved_to = release.find_move_address(self._config.name, ring.own.public)
         return ReleaseLoaded(
             ref=ref,
-            models=tuple(model for model, _ in prepared),
+            models=tuple(prepared),
             policies=policies,
             moved_to=moved_to,
             limits=limits,
@@ -300,11 +303,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             at_s=0.0,
         )
 
-    def _measure_power(self, engine: Engine) -> None:
-        manifest = engine.manifest
-        variant = manifest.full_variant
-        inputs = make_random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
-        self.power = measure_power(partial(engine.run, variant, *manifest.find_largest_segment("device"), inputs))
+    def _measure_power(self, key: str) -> None:
+        self.power = self._workers.call(MeasurePower(key)).power
         if self.power is not None:
             log_state("the device has measured its power", msgspec.structs.asdict(self.power))
 

@@ -4,8 +4,8 @@ A version is measured when it appears, and when a backend or accelerator fails o
 From then on, the durations of requests update the speed (`add`).  A node that has computed nothing for a while measures
 again, or else a node that was slow once would never get work again.  An emulated tier has the speed that it emulates.
 
-The node's poll loop calls `report_speeds`, which also starts the due measurements in a thread.  A full measurement runs all variants and
-stages.  A check is a single run.
+On each Poll, the worker process calls `report_speeds`, which also starts the due measurements in a thread.
+A full measurement runs all variants and stages.  A check is a single run.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -69,34 +69,21 @@ class SpeedMeter:
     """
 
     def __init__(
-        self,
-        engines: Mapping[str, Engine],
-        wake: Callable[[], None],
-        tier: Tier = "edge",
-        *,
-        emulated: float | None = None,
-        may_measure: bool = True,
-        niceness: int = 0,
+        self, engines: Mapping[str, Engine], tier: Tier = "edge", *, emulated: float | None = None, may_measure: bool = True
     ) -> None:
         self._engines = engines
         self._tier = tier
         self._emulated = emulated and min(emulated, MAX_SLOWDOWN)
         self._may_measure = may_measure and emulated is None
         self._versions: dict[str, _Version] = {}
-        self._thread = JobThread[_Version, _Measurement]("speed", self._measure, wake, niceness=niceness)
+        self._thread = JobThread[_Version, _Measurement]("speed", self._measure, lambda: None)
         self._check_s = DEVICE_CHECK_S if tier == "device" else CHECK_S
         self.begin_at_s = -math.inf
         """The time before which no measurement starts."""
-        self._first, self._repeated = Cancellation(), Cancellation()
-        """Cancellations: one for the first measurements of all versions, and one for the latest repeated measurement."""
+        self._repeated = Cancellation()
+        """The cancellation of the latest repeated measurement."""
         self._is_measuring = False
         self._computed_at_s = -math.inf
-
-    def close(self) -> None:
-        """Stop measuring."""
-        self._first.cancel()
-        self._repeated.cancel()
-        self._thread.close()
 
     def make_way(self) -> None:
         """Cancel a repeated measurement because a request begins.  Each would slow the other down."""
@@ -162,7 +149,7 @@ class SpeedMeter:
         began_at_s = time.perf_counter()
         speed = None
         try:
-            with self._repeated if version.pause_s else self._first:
+            with self._repeated if version.pause_s else Cancellation():
                 if version.is_check and version.fastest is not None:
                     speed = check_speed(version.engine, version.fastest, self._tier)
                 else:

@@ -5,6 +5,7 @@ with one Computed or ComputedBatch. These are plain data, so a worker may be a t
 
 Late work runs only on a worker that nothing else needs. It is preempted as soon as other work waits, and then starts again.
 A patient job is preempted if an urgent request of its tenant would otherwise need over half of its time.
+A job that takes far longer than expected becomes late work. If a batch does, or fails, each of its requests is retried alone.
 """
 
 from __future__ import annotations
@@ -31,6 +32,8 @@ from drlctl.runtime.protocol.request import Attempt, Request
 
 MAX_PREEMPTED = 3
 """A patient job that was preempted this often runs to its end, so that it does not starve."""
+STUCK_S, STUCK_FACTOR = 1.0, 10.0
+"""A job counts as stuck after this time plus this multiple of its expected duration."""
 PREEMPTED_FACTOR = 2.0
 """A job that overruns and is preempted counts as this many times as long.
 
@@ -45,7 +48,8 @@ class _RunningJob:
     started_at_s: float
     expected_s: float
     late_at_s: float
-    """When all its requests have missed their SLO; infinite if one has a hard deadline."""
+    """When all its requests have missed their SLO; never if one has a hard deadline. At the latest when it is stuck."""
+    stuck_at_s: float = math.inf
     is_stopping: bool = False
 
 
@@ -98,7 +102,7 @@ class Scheduler:
             at_s=at_s,
             tenant=self._identity.tenancy.choose_lane(request.tenant),
             remainder_s=remainder_s,
-            key=self._make_batch_key(request.hosted.manifest, run),
+            key=None if attempt.is_suspect else self._make_batch_key(request.hosted.manifest, run),
             is_late=request.is_late,
             keeps_place=request.keeps_place or bool(overtaken or preempted),
             overtaken=overtaken,
@@ -177,7 +181,7 @@ class Scheduler:
                 self.next_start_at_s = min(self.next_start_at_s, job.late_at_s)
                 continue
             queue.running[worker] = (at_s, 0.0)  # nothing has to wait for it
-            if num_needed > 0:
+            if num_needed > 0 or (at_s >= job.stuck_at_s and len(job.attempts) > 1):
                 self._stop(worker, job, at_s)
             num_needed -= 1
         return dropped
@@ -193,6 +197,9 @@ class Scheduler:
             attempt.batch = len(rows)
             if not (request := attempt.request).is_late:
                 job.late_at_s = max(job.late_at_s, request.due_at_s if request.due_at_s < request.expires_at_s else math.inf)
+        if not self._identity.has_fixed_times:
+            job.stuck_at_s = at_s + STUCK_S + STUCK_FACTOR * self.pace.last * expected_s
+            job.late_at_s = min(job.late_at_s, job.stuck_at_s)
         # Other jobs run or wait, so this one must leave the other cores to them. A lone job has worker 0, the default of a Run.
         if self.queue.num_workers > 1 and (len(self.running) > 1 or self.queued):
             rows = [replace(row, worker=worker, is_alone=False) for row in rows]
@@ -215,12 +222,15 @@ class Scheduler:
         if job.expected_s and (not job.is_stopping or took_s > pace * job.expected_s):
             self._last_expected_s = job.expected_s
             self.pace.add(took_s * (PREEMPTED_FACTOR if is_preempted else 1.0), job.expected_s, at_s)
+        is_batch = len(rows) > 1
         for row in rows:
-            if job.is_stopping and row.error and (attempt := job.attempts.pop(row.request_id, None)) is not None:
+            is_retried = row.error and row.status == "internal" and (job.is_stopping or is_batch)
+            if is_retried and (attempt := job.attempts.pop(row.request_id, None)) is not None:
                 attempt.state = "queued"
                 attempt.started_at_s = 0.0
                 tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
-                if at_s < job.late_at_s:
+                attempt.is_suspect |= at_s >= job.stuck_at_s or not job.is_stopping
+                if at_s < job.late_at_s or (is_batch and at_s < attempt.request.due_at_s and attempt.is_suspect):
                     attempt.num_preempted += 1
                     self.queue.refund_request(tenant, at_s)
                     if self.offer(attempt, at_s) is not None:
@@ -231,7 +241,8 @@ class Scheduler:
                 attempt.request.due_at_s = attempt.request.expires_at_s
                 self.queued[row.request_id] = attempt
                 expected_s = self.estimate_s(attempt.request, attempt.plan)
-                self.queue.late.appendleft(LateJob(self._make_run(attempt), expected_s, tenant, attempt.request.due_at_s))
+                place = len(self.queue.late) if attempt.is_suspect else 0
+                self.queue.late.insert(place, LateJob(self._make_run(attempt), expected_s, tenant, attempt.request.due_at_s))
         return job.attempts
 
     def cancel(self, attempt: Attempt, at_s: float) -> None:

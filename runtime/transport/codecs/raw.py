@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
 import msgspec
 import numpy as np
@@ -11,7 +11,10 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import DType, TensorSpec
 
-Frame = bytes | memoryview
+if TYPE_CHECKING:
+    Frame = bytes | memoryview
+else:
+    Frame = bytes  # msgspec encodes both, but decodes no such union
 
 _DTYPE_NAMES: dict[np.dtype[Any], DType] = {np.dtype(name): name for name in get_args(DType)}
 _DTYPES: dict[str, np.dtype[Any]] = {name: dtype for dtype, name in _DTYPE_NAMES.items()}

@@ -39,8 +39,9 @@ from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.process import NodeLoop
-from drlctl.runtime.node.provision import Provision
+from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
+from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 from drlctl.runtime.protocol.events import LoadRelease
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -193,7 +194,10 @@ def test_a_node_takes_models_only_from_its_site_and_fetches_a_damaged_file_again
 
         def error() -> str:
             config = NodeConfig(name="edge", tier="edge", keys=str(keys), controller=controller.address, store_dir=str(store))
-            with contextlib.closing(ReleaseLoader(config, context, Provision(config), None, lambda: None)) as loader:
+            with (
+                contextlib.closing(WorkerSupervisor(config)) as workers,
+                contextlib.closing(ReleaseLoader(config, context, Provision(config, workers), None, lambda: None)) as loader,
+            ):
                 loader.submit(job)
                 until(lambda: bool(loader.done), 30.0)
                 return loader.done[0].error

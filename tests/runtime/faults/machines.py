@@ -114,7 +114,7 @@ class Worker:
 
     def __init__(self, tier: Tier, rng: random.Random) -> None:
         self._tier, self._rng, self._manifest = tier, rng, tiny_manifest()
-        self._inspector = Inspector(lambda: None)
+        self._inspector = Inspector()
 
     def perform(self, instruction: Instruction, at_s: float) -> Event | None:
         """The event with the result, if there is one. Raises SystemFailure for a note about an error."""

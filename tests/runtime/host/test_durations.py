@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from drlctl.runtime.host.durations import WARM_S, WARM_TIMES, ShortestDurations, SmoothedDurations
+from drlctl.runtime.host.durations import WARM_S, WARM_TIMES, ShortestDurations
 
 
 def test_the_least_is_kept_for_each_key() -> None:
@@ -26,12 +26,3 @@ def test_first_measurements_are_repeated() -> None:
     assert least.add("slow", 1.0, lambda: again(WARM_S)) == WARM_S
     assert least.add("slow", 2.0, lambda: again(0.0)) == WARM_S
     assert len(calls) == WARM_TIMES + 1
-
-
-def test_a_smoothed_time_moves_a_fifth_of_the_way() -> None:
-    """A smoothed duration moves by a fifth of the difference to each new one."""
-    smoothed = SmoothedDurations()
-    assert smoothed.estimate_s("a", 7.0) == 7.0
-    smoothed.add("a", 1.0)
-    smoothed.add("a", 2.0)
-    assert abs(smoothed.estimate_s("a", 7.0) - 1.2) < 1e-12

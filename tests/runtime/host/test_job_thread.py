@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections import deque
 
 from drlctl.runtime.host.job_thread import JobThread
 
@@ -29,18 +28,18 @@ def test_results_come_in_the_order_of_the_jobs() -> None:
 
 def test_closing_waits_for_the_running_job_and_drops_the_others() -> None:
     """Closing waits for the running job, drops the others, and can be repeated."""
-    started, done = threading.Event(), deque[str]()
+    started = threading.Event()
 
     def wait(name: str) -> str:
         started.set()
         assert thread.stopping.wait(10.0)
         return name
 
-    thread: JobThread[str, str] = JobThread("wait", wait, lambda: None, done)
+    thread: JobThread[str, str] = JobThread("wait", wait, lambda: None)
     thread.submit("first")
     thread.submit("second")
     assert started.wait(10.0)
     for _ in range(2):
         thread.close()
-    assert list(done) == ["first"]
+    assert list(thread.done) == ["first"]
     JobThread("idle", wait, lambda: None).close()

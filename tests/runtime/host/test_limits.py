@@ -7,10 +7,11 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
-from drlctl.runtime.host.limits import read_memory_limit_bytes, read_processor_limit
+from drlctl.runtime.host.limits import read_free_memory_bytes, read_processor_limit
 
 SERVICE = "system.slice/drlctl.service"
 
@@ -48,12 +49,14 @@ def test_the_lowest_quota_above_this_process_holds(tmp_path: Path, membership: s
     [
         (f"0::/{SERVICE}", {f"{SERVICE}/memory.max": "max", "system.slice/memory.max": "1000"}, 1000),
         ("4:memory:/job", {"memory/job/memory.limit_in_bytes": "2000", "memory/memory.limit_in_bytes": str(2**63 - 4096)}, 2000),
-        ("0::/", {}, math.inf),
+        ("0::/", {"memory.max": "1000", "memory.stat": "anon 300\nfile 600\ninactive_anon 200"}, 700),
+        ("0::/", {}, 5000),
     ],
 )
 def test_the_lowest_memory_limit_holds(tmp_path: Path, membership: str, files: dict[str, str], num_bytes: float) -> None:
     """The memory limit is the lowest one of the group and its parents."""
-    assert read_memory_limit_bytes(make_system(tmp_path, membership, files)) == num_bytes
+    with patch("psutil.virtual_memory", return_value=Mock(available=5000)):
+        assert read_free_memory_bytes(make_system(tmp_path, membership, files)) == num_bytes
 
 
 @pytest.mark.slow

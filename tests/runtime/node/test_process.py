@@ -14,12 +14,14 @@ from unittest.mock import Mock
 
 import msgspec
 import numpy as np
+import psutil
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.process import DEVICE_NICENESS, Frontend, NodeLoop
+from drlctl.runtime.node.process import Frontend, NodeLoop
+from drlctl.runtime.node.workers.worker_process import DEVICE_NICENESS
 from drlctl.runtime.protocol.policy import PolicyStore
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess
@@ -150,12 +152,10 @@ def test_an_invalid_controller_address_is_refused_at_the_start(digits_model: Pat
 @pytest.mark.timed
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority for each thread")
 def test_a_device_computes_with_a_lower_priority_than_its_loop(digits_model: Path, images: np.ndarray, context: Context) -> None:
-    before = set(threading.enumerate())
     with serving(config(digits_model)) as device, Session(context, device.address) as session:
         session.infer("digits-cnn", images[0], 30.0)
-        threads = {thread.name: thread.native_id or 0 for thread in set(threading.enumerate()) - before}
-        loop, worker = (os.getpriority(os.PRIO_PROCESS, threads[name]) for name in ("node", "compute-0"))
-    assert (loop, worker) == (os.nice(0), min(loop + DEVICE_NICENESS, 19))
+        worker = psutil.Process(device._workers._child.pid)
+        assert os.getpriority(os.PRIO_PROCESS, worker.threads()[-1].id) == min(os.nice(0) + DEVICE_NICENESS, 19)
 
 
 def test_an_error_in_the_event_loop_ends_the_node(digits_model: Path) -> None:

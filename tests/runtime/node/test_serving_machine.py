@@ -13,7 +13,7 @@ from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig, TenantCo
 from drlctl.runtime.messages import Decision, Failure, LinkView, NodeTelemetry, Outcome, Pong, Result, Submit, TenantBacklog, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received, Run, RunBatch
+from drlctl.runtime.protocol.events import ComputedBatch, Instruction, Received, Run, RunBatch, fail_job
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
@@ -90,17 +90,15 @@ def test_what_waits_for_the_same_segment_runs_together() -> None:
     assert (edge.node.counters["batches"], edge.node.counters["batched_requests"]) == (1, 3)
 
 
-def test_one_bad_row_of_a_batch_is_one_failure() -> None:
-    """Each row of a batch succeeds or fails on its own."""
+def test_the_rows_of_a_failed_batch_are_retried_alone() -> None:
     edge = make_edge()
     for request_id in (1, 2, 3):
         edge.handle(work(request_id))
-    edge.handle(computed(1, 1.0, 1.1, [LOGITS]))
-    ended = together([2, 3], 1.1, 1.2)
-    bad = msgspec.structs.replace(ended.rows[0], error="NaN", bad_input=True)
-    out = edge.handle(msgspec.structs.replace(ended, rows=(bad, ended.rows[1])))
+    batch, *_ = edge.handle(computed(1, 1.0, 1.1, [LOGITS]))
+    (second,) = runs(edge.handle(fail_job(batch, "internal", "NaN", 1.15)))
+    out = edge.handle(fail_job(second, "bad_input", "NaN", 1.2))
     assert [(failure.request_id, failure.status) for failure in failures(out)] == [(2, "bad_input")]
-    assert [message.request_id for message in sent(out, "down") if isinstance(message, Result)] == [3]
+    assert [run.request_id for run in runs(out)] == [3]
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,13 @@ def result(device: DeviceMachine, at_s: float, attempt: int = 0) -> list[Instruc
     )
 
 
+def test_an_input_that_has_crashed_a_worker_ends_its_hedge() -> None:
+    device, _ = overdue()
+    out = device.handle(received(Failure(request_id=1, status="bad_input", message="crashed"), at_s=1.38, source="up"))
+    assert outcome_in(out).status == "bad_input"
+    assert CancelRun(0) in out
+
+
 def test_the_devices_answer_counts_if_it_is_first() -> None:
     device, run = overdue()
     out = device.handle(computed(run.request_id, HEDGE_AT_S, 1.4, [LOGITS]))

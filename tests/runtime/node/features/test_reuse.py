@@ -269,7 +269,7 @@ def test_the_tensors_of_a_cut_are_served_by_equal_ones_only() -> None:
     "ending",
     [
         lambda run: msgspec.structs.replace(worked(run, 1.0), error="x"),
-        lambda run: msgspec.structs.replace(worked(run, 1.0), error="x", bad_input=True),
+        lambda run: msgspec.structs.replace(worked(run, 1.0), error="x", status="bad_input"),
         lambda run: worked(run, 1.0, np.array([[np.nan, 0, 1]], dtype=np.float32)),
         lambda run: worked(run, 1.0, np.zeros((1, 2), dtype=np.float32)),
         lambda run: worked(run, 1.0, exit=0),

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,6 +11,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.node.workers.speed_meter import LONGEST_PAUSE_S, SpeedMeter
+from tests.runtime.live_helpers import wait_until
 
 STALLED = Timing(100.0, 0.01)
 
@@ -22,63 +21,60 @@ def test_a_version_is_measured_when_it_appears_and_again_after_a_pause(digits_mo
     engine = Engine(digits_model)
     version = engine.manifest.version
     engines: dict[str, Engine] = {}
-    done = threading.Semaphore(0)
-    with closing(SpeedMeter(engines, done.release)) as meter:
-        assert meter.report_speeds(time.perf_counter(), may_repeat=False) == {}
-        engines["digits"] = engine
-        meter.report_speeds(time.perf_counter(), may_repeat=False)
-        assert done.acquire(timeout=60)
-        assert [variant for variant, _ in meter.report_speeds(time.perf_counter(), may_repeat=True)[version].slowdowns] == ["fp32", "int8"]
+    meter = SpeedMeter(engines)
+    assert meter.report_speeds(time.perf_counter(), may_repeat=False) == {}
+    engines["digits"] = engine
+    meter.report_speeds(time.perf_counter(), may_repeat=False)
+    wait_until(lambda: bool(meter._thread.done), "the measurement")
+    assert [variant for variant, _ in meter.report_speeds(time.perf_counter(), may_repeat=True)[version].slowdowns] == ["fp32", "int8"]
 
-        for _ in range(5):
-            meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
-        later_s = time.perf_counter() + LONGEST_PAUSE_S
-        assert round(meter.report_speeds(later_s, may_repeat=True)[version].slowdown) == 10_000
-        assert done.acquire(timeout=60)
-        assert meter.report_speeds(later_s, may_repeat=False)[version].slowdown < 5_000
+    for _ in range(5):
+        meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
+    later_s = time.perf_counter() + LONGEST_PAUSE_S
+    assert round(meter.report_speeds(later_s, may_repeat=True)[version].slowdown) == 10_000
+    wait_until(lambda: bool(meter._thread.done), "the measurement")
+    assert meter.report_speeds(later_s, may_repeat=False)[version].slowdown < 5_000
 
-        engines.clear()
-        assert meter.report_speeds(later_s, may_repeat=True) == {}
+    engines.clear()
+    assert meter.report_speeds(later_s, may_repeat=True) == {}
 
 
 @pytest.mark.slow
 def test_a_slow_server_that_devices_need_measures_again_within_a_second(digits_model: Path) -> None:
     engine = Engine(digits_model)
-    done = threading.Semaphore(0)
-    with closing(SpeedMeter({"digits": engine}, done.release)) as meter:
-        meter.measure_all()
-        for _ in range(2):
-            meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
-        later_s = time.perf_counter() + 1
-        assert round(meter.report_speeds(later_s, may_repeat=True, is_needed=True)[engine.manifest.version].slowdown) == 10_000
-        assert done.acquire(timeout=60)
-        assert meter.report_speeds(later_s, may_repeat=False)[engine.manifest.version].slowdown < 5_000
+    meter = SpeedMeter({"digits": engine})
+    meter.measure_all()
+    for _ in range(2):
+        meter.add(engine, "fp32", STALLED, Timing(0.0, 0.0), is_alone=True)
+    later_s = time.perf_counter() + 1
+    assert round(meter.report_speeds(later_s, may_repeat=True, is_needed=True)[engine.manifest.version].slowdown) == 10_000
+    wait_until(lambda: bool(meter._thread.done), "the measurement")
+    assert meter.report_speeds(later_s, may_repeat=False)[engine.manifest.version].slowdown < 5_000
 
 
 def test_a_request_ends_a_repeated_measurement(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = Engine(digits_model)
-    done = threading.Semaphore(0)
     runs: list[object] = []
-    with closing(SpeedMeter({"digits": engine}, done.release)) as meter:
-        meter.measure_all()
-        first = meter.report_speeds(time.perf_counter(), may_repeat=False)
+    meter = SpeedMeter({"digits": engine})
+    meter.measure_all()
+    first = meter.report_speeds(time.perf_counter(), may_repeat=False)
 
-        def run_beside_a_request(*arguments: object) -> None:
-            runs.append(arguments)
-            meter.make_way()
-            run(*arguments)
+    def run_beside_a_request(*arguments: object) -> None:
+        runs.append(arguments)
+        meter.make_way()
+        run(*arguments)
 
-        run = Engine.run
-        monkeypatch.setattr(Engine, "run", run_beside_a_request)
-        meter.report_speeds(time.perf_counter() + LONGEST_PAUSE_S, may_repeat=True)
-        assert done.acquire(timeout=60)
-        assert len(runs) == 1
-        assert meter.report_speeds(time.perf_counter(), may_repeat=False) == first
+    run = Engine.run
+    monkeypatch.setattr(Engine, "run", run_beside_a_request)
+    meter.report_speeds(time.perf_counter() + LONGEST_PAUSE_S, may_repeat=True)
+    wait_until(lambda: bool(meter._thread.done), "the measurement")
+    assert len(runs) == 1
+    assert meter.report_speeds(time.perf_counter(), may_repeat=False) == first
 
 
 def test_an_emulated_tier_reports_the_speed_that_it_emulates(digits_model: Path) -> None:
     engine = Engine(digits_model)
-    with closing(SpeedMeter({"digits": engine}, lambda: None, emulated=25.0)) as meter:
-        meter.measure_all()
-        assert meter.report_speeds(0.0, may_repeat=True) == {engine.manifest.version: Speed((("fp32", 25.0),), decoding=25.0)}
+    meter = SpeedMeter({"digits": engine}, emulated=25.0)
+    meter.measure_all()
+    assert meter.report_speeds(0.0, may_repeat=True) == {engine.manifest.version: Speed((("fp32", 25.0),), decoding=25.0)}
     assert not engine.list_providers(), "nothing was computed"

@@ -1,0 +1,43 @@
+"""Makes ONNX Runtime misbehave for marked inputs, in each process that has this folder in its PYTHONPATH.
+
+A run sleeps instead of computing, so that nodes on one host do not compete for its cores.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import time
+from typing import Any
+
+import numpy as np
+import onnxruntime
+
+MARKS = {"crash": -1001, "hang": -1002, "endless": -1003, "allocation": -1004, "kill": -1005, "deadlock": -1006}
+RUN_S = 0.1
+BROKEN = "POISON_BROKEN"
+"""While the file that this variable names exists, every run crashes."""
+run_plainly = onnxruntime.InferenceSession.run
+
+
+def run(session: Any, outputs: Any, feed: dict[str, np.ndarray], options: Any = None) -> Any:
+    found = {kind for kind, mark in MARKS.items() for tensor in feed.values() if (tensor == mark).any()}
+    time.sleep(RUN_S)
+    if "crash" in found or os.path.exists(os.environ.get(BROKEN, "")):
+        ctypes.string_at(0)
+    if "hang" in found:
+        time.sleep(1e6)
+    if "deadlock" in found:
+        ctypes.PyDLL(None).pause()  # it keeps the interpreter's lock
+    if "allocation" in found:
+        bytearray(1 << 60)
+    if "kill" in found:
+        signal.raise_signal(signal.SIGKILL)  # as the kernel does when memory runs out
+    while "endless" in found and not options.terminate:
+        time.sleep(0.01)
+    return run_plainly(session, outputs, feed, options)
+
+
+if __name__ == "sitecustomize":
+    onnxruntime.InferenceSession.run = run

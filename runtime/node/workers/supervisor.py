@@ -1,0 +1,297 @@
+"""Runs a node's jobs in its worker process, replaces that process when it dies or hangs, and finds the request that is to blame.
+
+    what happens to the process                     its jobs
+    it crashes with one job                         that job fails as `bad_input`, which no node retries
+    it crashes with several, or is killed           they are retried, each alone on the node
+    it is killed again with such a job alone        that job fails as `overload`: another machine may have more memory
+    a job ignores its cancellation                  the process is killed, and all are retried; a second hang is `bad_input`
+    its successor dies while it loads the models    the machine is at fault, so jobs fail as `internal` until one starts
+
+Batches and cancelled jobs are retried by the scheduler, and the others here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import signal
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import InvalidConfig, SystemFailure, UnknownModel
+from drlctl.runtime.host.child import describe_exit
+from drlctl.runtime.host.durations import BusyTime
+from drlctl.runtime.host.limits import count_usable_cores
+from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.inference.backend import MAX_WORKERS
+from drlctl.runtime.messages import Status
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.workers.channel import Call, CallReply, Channel, Done, Interrupt, Job, LoadModel, Poll, StartSlots, WorkerStatus
+from drlctl.runtime.node.workers.fork_server import FORK_SERVER
+from drlctl.runtime.protocol.events import DropModel, Event, Inspect, RunBatch, Tick, fail_job
+
+GRACE_S = 1.0
+"""Time that a cancelled job gets to stop, plus the time for loading the models, which a kill would cost."""
+INSPECTION_S = 5.0
+"""Time after which an inspection counts as cancelled."""
+CALL_S = 600.0
+"""Longest wait for a model to load."""
+PAUSE_S = 5.0
+"""Time between two attempts to start a process."""
+INSPECTOR = -1
+"""The slot for inspections. They have their own, because a cache hit saves the wait for the others."""
+
+
+class _Child:
+    """A worker process and its channels. Raises OSError."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.exit_code: int | None = None
+        ours, theirs = socket.socketpair()
+        ours.settimeout(CALL_S)
+        self._calls = Channel(ours, CallReply)
+        with theirs:
+            self.pid = FORK_SERVER.fork(theirs)
+        self.control = self._connect(WorkerStatus)
+        num_workers = max(config.machine.choose_cores(count_usable_cores()), MAX_WORKERS if config.backend.urls else 1)
+        self.slots = {slot: self._connect(Done) for slot in (*range(num_workers), INSPECTOR)}
+        ours.send(b".")
+        self._calls.send(config)
+
+    def _connect(self, kind: object) -> Channel:
+        ours, theirs = socket.socketpair()
+        ours.setblocking(False)
+        with theirs:
+            socket.send_fds(self._calls.socket, [b"+"], [theirs.fileno()])
+        return Channel(ours, kind)
+
+    def call(self, call: Call) -> CallReply:
+        try:
+            self._calls.send(call)
+            reply: CallReply = self._calls.receive()
+        except OSError as exc:
+            raise ChildProcessError(f"the worker process ended {describe_exit(self.end())} while it loaded a model") from exc
+        return reply
+
+    def end(self) -> int:
+        if self.exit_code is None:
+            self.exit_code = FORK_SERVER.end(self.pid)
+        return self.exit_code
+
+
+@dataclass(slots=True, eq=False)
+class _Task:
+    job: Job
+    slot: int
+    request_ids: list[int]
+    started_at_s: float = 0.0
+    kill_at_s: float = math.inf
+    """When it counts as hung."""
+    is_cancelled: bool = False
+
+
+class WorkerSupervisor:
+    """The node's side of its worker process. `call` blocks, and is for any thread. The other methods are for the event loop."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.models: dict[str, LoadModel] = {}
+        """The loaded models by key."""
+        self.status = WorkerStatus()
+        self.fault = ""
+        """Why no worker process starts; else empty."""
+        self.busy = BusyTime()
+        self._config = config
+        self._child = _Child(config)
+        self._serving: _Child | None = None
+        """The process that takes jobs; None while it is being replaced."""
+        self._start: StartSlots | None = None
+        self._calling = threading.Lock()
+        self._closed = threading.Event()
+        self._loading_s = 0.0
+        self._waiting: list[_Task] = []
+        self._running: dict[int, _Task] = {}
+        self._suspects: deque[int] = deque(maxlen=256)
+        """The ids of the latest requests that may have ended a process."""
+        self._isolated: deque[int] = deque(maxlen=256)
+        """Those of them that must run alone."""
+
+    def close(self) -> None:
+        """Kill the process, whatever it does. Safe to call twice."""
+        self._closed.set()
+        self._child.end()
+
+    # ------------------------------------------------------------ models
+
+    def call(self, call: Call) -> CallReply:
+        """Let the worker perform a call, and remember it for its successors. Raises UnknownModel, InvalidConfig and SystemFailure."""
+        with self._calling:
+            began_at_s = time.perf_counter()
+            if isinstance(call, DropModel):
+                del self.models[call.key]
+                with suppress(ChildProcessError):  # that has freed the memory too
+                    self._child.call(call)
+                return CallReply()
+            try:
+                try:
+                    reply = self._revive().call(call)
+                except OSError:  # a request may have been the cause, and the new process gets none during the call
+                    reply = self._revive().call(call)
+            except OSError as exc:
+                raise SystemFailure(str(exc)) from exc
+            if reply.error:
+                raise {kind.exit_code: kind for kind in (UnknownModel, InvalidConfig)}.get(reply.exit_code, SystemFailure)(reply.error)
+            if isinstance(call, LoadModel):
+                self.models[call.key] = replace(call, is_recovery=True)
+                self._loading_s = time.perf_counter() - began_at_s
+            elif isinstance(call, StartSlots):
+                self._start = replace(call, is_hurried=True)
+            self.status = reply.status or self.status
+            return reply
+
+    def _revive(self) -> _Child:
+        """The process, or a new one with the same models if it has ended. Raises OSError."""
+        if self._child.exit_code is not None and not self._closed.is_set():
+            began_at_s = time.perf_counter()
+            self._child = _Child(self._config)
+            for call in filter(None, (*self.models.values(), self._start)):
+                if error := self._child.call(call).error:
+                    log_state("a model has failed in the new worker process", {"reason": error}, "warning")
+            self._loading_s = time.perf_counter() - began_at_s
+        return self._child
+
+    def _recover(self) -> None:
+        """Start processes until one works. It runs in a thread."""
+        while not self._closed.is_set():
+            try:
+                with self._calling, suppress(RuntimeError):  # the event loop may have closed
+                    self._loop.call_soon_threadsafe(self._serve, self._revive())
+            except OSError as exc:
+                self.fault = f"cannot compute: {exc}; check its memory and drivers, or run `drlctl rollback`"
+                self._closed.wait(PAUSE_S)
+            else:
+                return
+
+    # ------------------------------------------------------------ jobs
+
+    def attach(self, loop: asyncio.AbstractEventLoop, deliver: Callable[[Event], None]) -> None:
+        """Begin to take jobs. The loop calls `deliver` with each result, and with a Tick if `status` has changed."""
+        self._loop = loop
+        self._deliver = deliver
+        self._serve(self._child)
+
+    def _serve(self, child: _Child) -> None:
+        self._serving = child
+        self.fault = ""
+        for slot, channel in (*child.slots.items(), (None, child.control)):
+            self._loop.add_reader(channel.socket, self._read, channel, slot)
+        self._dispatch()
+
+    def submit(self, job: Job) -> None:
+        """Run a job. It gets exactly one result."""
+        if isinstance(job, Inspect):
+            self._waiting.append(_Task(job, INSPECTOR, [job.request_id]))
+        else:
+            self._waiting.append(_Task(job, job.rows[0].worker, [row.request_id for row in job.rows]))
+        self._dispatch()
+
+    def _dispatch(self) -> None:
+        for task in self._waiting.copy():
+            if self.fault or task.is_cancelled:
+                self._waiting.remove(task)
+                self._fail(task, "internal", self.fault or "has cancelled the computation")
+        for task in self._waiting.copy():
+            if self._serving is None or (self._isolated and self._running and self._must_wait(task)):
+                break
+            if task.slot not in self._running:
+                self._waiting.remove(task)
+                self._running[task.slot] = task
+                task.started_at_s = time.perf_counter()
+                task.kill_at_s = task.started_at_s + INSPECTION_S + self._loading_s if task.slot == INSPECTOR else math.inf
+                self._serving.slots[task.slot].send(task.job)
+        self.busy.set(bool(self._running))
+
+    def _must_wait(self, task: _Task) -> bool:
+        return any(each.request_ids[0] in self._isolated for each in (task, *self._running.values()))
+
+    def cancel(self, slot: int) -> None:
+        """Stop a slot's job, unless it has ended. It still gets a result."""
+        for task in (*self._waiting, *self._running.values()):
+            task.is_cancelled |= task.slot == slot
+        if self._serving is not None and slot in self._running:
+            self._running[slot].kill_at_s = time.perf_counter() + GRACE_S + self._loading_s
+            self._serving.control.send(Interrupt(slot, self._serving.slots[slot].num_sent))
+        self._dispatch()
+
+    def poll(self, poll: Poll) -> None:
+        """Ask the worker for its status."""
+        if self._serving is not None:
+            self._serving.control.send(poll)
+
+    def watch(self, at_s: float) -> None:
+        """Kill the process if a job hangs. Call it about once a second. Loading a model may stall all jobs, so none hangs meanwhile."""
+        if self._running and not self._calling.locked() and any(at_s > task.kill_at_s for task in self._running.values()):
+            # Any job that has run for as long may be the cause, because one that holds the interpreter's lock stalls them all.
+            self._replace([task for task in self._running.values() if at_s > task.started_at_s + GRACE_S])
+        elif self.fault:
+            self._dispatch()
+
+    def _read(self, channel: Channel, slot: int | None) -> None:
+        try:
+            message = channel.receive()
+        except BlockingIOError:
+            return
+        except ConnectionError:
+            self._replace([])
+            return
+        if slot is None:
+            # A new process has not measured the speeds yet.
+            versions = {call.manifest.version for call in list(self.models.values())}
+            message.speeds = {version: speed for version, speed in (self.status.speeds | message.speeds).items() if version in versions}
+            self.status = message
+            self._deliver(Tick(at_s=time.perf_counter(), speeds=message.speeds))
+            return
+        job = self._running.pop(slot).job
+        self._dispatch()
+        self._report(replace(message, payload=job.payload) if isinstance(job, Inspect) else message)
+
+    def _report(self, done: Done) -> None:
+        self._deliver(replace(done, at_s=time.perf_counter()))
+
+    def _fail(self, task: _Task, status: Status, reason: str) -> None:
+        self._loop.call_soon(self._report, fail_job(task.job, status, f"the {self._config.tier} {reason}", time.perf_counter()))
+
+    def _replace(self, hung: list[_Task]) -> None:
+        """End the process, start another, and fail or retry its jobs."""
+        assert self._serving is not None
+        for channel in (self._serving.control, *self._serving.slots.values()):
+            self._loop.remove_reader(channel.socket)
+        exit_code = self._serving.end()
+        self._serving = None
+        reason = "hung" if hung else f"ended {describe_exit(exit_code)}"
+        log_state("the worker process starts again", {"reason": f"it {reason}", "jobs": len(self._running)}, "error")
+        causes = hung or list(self._running.values())
+        for task in reversed(self._running.values()):
+            is_cause = causes == [task] and not self._calling.locked()
+            is_repeated = is_cause and task.request_ids[0] in self._suspects
+            if isinstance(task.job, RunBatch):
+                self._fail(task, "internal", "has lost the batch")
+            elif (is_cause and exit_code != -signal.SIGKILL) or (is_repeated and hung):
+                self._fail(task, "bad_input", f"refuses this input: its worker process {reason} while computing it")
+            elif is_repeated:
+                self._fail(task, "overload", "probably has too little memory for this input: its worker process was killed twice")
+            else:
+                self._waiting.insert(0, task)
+        for task in causes:
+            self._suspects += task.request_ids
+            if len(hung) != 1:
+                self._isolated += task.request_ids
+        self._running.clear()
+        self._dispatch()
+        threading.Thread(target=self._recover, name="recovery", daemon=True).start()

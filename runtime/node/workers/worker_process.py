@@ -1,0 +1,201 @@
+"""The program of a worker process, which has a node's engines, and does all its decoding and inference.
+
+Its threads share the weights and any accelerator. Each reads its own channel (channel.py), so a job passes through no other thread.
+The process has no orderly exit: it is killed, or ends at once when a channel closes.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.runtime.artifacts.store import StoredModel
+from drlctl.runtime.energy.meter import measure_power
+from drlctl.runtime.errors import UnknownModel, describe_error
+from drlctl.runtime.host.job_thread import lower_priority
+from drlctl.runtime.host.limits import count_usable_cores, read_peak_memory_bytes
+from drlctl.runtime.inference.batch_cost import find_fixed_fractions
+from drlctl.runtime.inference.engine import Engine, make_random_inputs
+from drlctl.runtime.inference.sessions import Cancellation
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.workers.channel import (
+    Call,
+    CallReply,
+    Channel,
+    EngineStatus,
+    Interrupt,
+    Job,
+    LoadModel,
+    MeasurePower,
+    Poll,
+    StartSlots,
+    WorkerStatus,
+)
+from drlctl.runtime.node.workers.compute_worker import ComputeWorker
+from drlctl.runtime.node.workers.input_inspector import Inspector
+from drlctl.runtime.node.workers.speed_meter import SpeedMeter
+from drlctl.runtime.pictures import load_formats
+from drlctl.runtime.protocol.events import DropModel, Inspect
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
+
+log = logging.getLogger(__name__)
+
+SETTLING_S = 5.0
+"""Time after which a restarted worker measures its speed. It serves at once, because requests wait for it."""
+DEVICE_NICENESS = 5
+"""A device computes with a lower priority than its event loop. Else it reads acknowledgements late, and takes a fast link for slow."""
+CHECK_PERIOD_S, CHECK_PAUSE_FACTOR = 2.0, 20
+"""The shortest pause between two checks of backends and failed accelerators, in seconds and as a multiple of a check's CPU time."""
+
+
+def run_and_exit(function: Callable[..., object], *arguments: object) -> NoReturn:
+    """Call a function, and end the whole process with it, without the exit handlers of the process from which it was forked."""
+    try:
+        with suppress(ConnectionError):  # the node has ended
+            function(*arguments)
+    except Exception:
+        log.exception("the worker process has failed")
+    finally:
+        os._exit(1)
+
+
+def receive_socket(connection: socket.socket) -> socket.socket | None:
+    """The socket that comes with the next byte, if any."""
+    descriptors = socket.recv_fds(connection, 1, 1)[1]
+    return socket.socket(fileno=descriptors[0]) if descriptors else None
+
+
+def serve_node(connection: socket.socket) -> None:
+    """Be the worker of the node that sends its calls on this socket, after the sockets of the other channels."""
+    with suppress(OSError):  # when memory runs out, Linux then kills this process, and not the node
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    control, *slots = iter(partial(receive_socket, connection), None)
+    first = Channel(connection, NodeConfig)
+    worker = _Worker(first.receive(), control, slots)
+    calls = Channel(connection, Call)
+    while True:
+        call = calls.receive()
+        try:
+            reply = worker.answer(call)
+        except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
+            reply = CallReply(error=describe_error(exc), exit_code=getattr(exc, "exit_code", 1))
+        calls.send(reply)
+
+
+class _Worker:
+    def __init__(self, config: NodeConfig, control: socket.socket, slots: list[socket.socket]) -> None:
+        self._config = config
+        self._control = Channel(control, Poll | Interrupt)
+        self._slots = slots
+        self._engines: dict[str, Engine] = {}
+        self._cancellations: list[dict[int, Cancellation]] = [{} for _ in slots]
+        """By slot and number of the job. Whichever comes first, the job or its Interrupt, adds the entry."""
+        self._inherited_bytes = read_peak_memory_bytes()
+
+    def answer(self, call: Call) -> CallReply:
+        match call:
+            case LoadModel():
+                return CallReply(self._load(call))
+            case DropModel():
+                self._engines.pop(call.key, None)
+                return CallReply()
+            case MeasurePower():
+                return CallReply(power=measure_power(self._prepare_trial(self._engines[call.key])))
+            case StartSlots():
+                return CallReply(status=self._start(call))
+
+    def _load(self, call: LoadModel) -> dict[str, float]:
+        """Returns, for each variant, the share of its time that a batch pays only once."""
+        config = self._config
+        manifest = call.manifest
+        source = Path(call.folder) if call.folder else StoredModel(manifest, config.open_store())
+        engine = Engine(source, config.machine.provider_order, config.machine.choose_threads(count_usable_cores()), config.backend)
+        if engine.manifest.version != manifest.version:
+            raise UnknownModel(f"{call.folder} no longer has version {manifest.version}; restart the node")
+        if manifest.pictures is not None:
+            load_formats()
+        if call.is_recovery:
+            self._engines[call.key] = engine  # a model may refuse the trial's random input, and still serve
+            self._prepare_trial(engine)()
+            return {}
+        if call.is_hurried:
+            engine.load(manifest.full_variant, *manifest.find_largest_segment(config.tier))
+        elif config.preload:
+            engine.preload(config.tier)
+        fractions = find_fixed_fractions(engine, config.machine.batching, config.tier)
+        self._engines[call.key] = engine
+        return fractions
+
+    def _prepare_trial(self, engine: Engine) -> Callable[[], object]:
+        manifest = engine.manifest
+        inputs = make_random_inputs(manifest.variants[manifest.full_variant], 0, np.random.default_rng(0))
+        return partial(engine.run, manifest.full_variant, *manifest.find_largest_segment(self._config.tier), inputs)
+
+    def _start(self, call: StartSlots) -> WorkerStatus:
+        config = self._config
+        if config.tier == "device" and call.emulated is None:
+            lower_priority(DEVICE_NICENESS)  # new threads inherit it
+        self._meter = SpeedMeter(self._engines, config.tier, emulated=call.emulated, may_measure=config.preload)
+        if call.is_hurried:
+            self._meter.begin_at_s = time.perf_counter() + SETTLING_S
+        else:
+            self._meter.measure_all()
+        self._computer = ComputeWorker(self._engines, self._meter)
+        slots = [partial(self._serve_slot, *each) for each in zip(self._slots, self._cancellations, strict=True)]
+        for loop in (self._serve_control, self._check_providers, *slots):
+            threading.Thread(target=run_and_exit, args=[loop]).start()
+        return self._read_status(Poll())
+
+    def _serve_slot(self, connection: socket.socket, cancellations: dict[int, Cancellation]) -> None:
+        channel = Channel(connection, Job)
+        inspector = Inspector()
+        for number in itertools.count(1):
+            with cancellations.setdefault(number, Cancellation()):
+                job = channel.receive()
+                if isinstance(job, Inspect):
+                    channel.send(replace(inspector.inspect(job), payload=NO_PAYLOAD))  # the node has it
+                else:
+                    channel.send(self._computer.perform(job))
+            del job
+            for ended in [each for each in list(cancellations) if each <= number]:
+                del cancellations[ended]
+
+    def _serve_control(self) -> None:
+        reported = None
+        while True:
+            message = self._control.receive()
+            if isinstance(message, Interrupt):
+                self._cancellations[message.slot].setdefault(message.number, Cancellation()).cancel()
+            elif (status := self._read_status(message)) != reported:
+                self._control.send(status)
+                reported = status
+
+    def _read_status(self, poll: Poll) -> WorkerStatus:
+        engines = {
+            key: EngineStatus(engine.list_providers(), engine.fallback, useful.num_workers if (useful := engine.concurrency) else 0)
+            for key, engine in self._engines.copy().items()
+        }
+        speeds = self._meter.report_speeds(time.perf_counter(), may_repeat=poll.may_repeat, is_needed=poll.is_needed)
+        return WorkerStatus(engines, speeds, max(0, read_peak_memory_bytes() - self._inherited_bytes))
+
+    def _check_providers(self) -> None:
+        took_s = 0.0
+        while True:
+            time.sleep(max(CHECK_PERIOD_S, CHECK_PAUSE_FACTOR * took_s))
+            began_at_s = time.thread_time()
+            for engine in list(self._engines.values()):
+                engine.check()
+                del engine  # it may be dropped before the next check
+            took_s = time.thread_time() - began_at_s
