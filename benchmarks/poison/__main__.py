@@ -28,12 +28,16 @@ POISON_PERIOD_S = 10
 
 
 async def send(session: aiohttp.ClientSession, url: str, value: int, after_s: float) -> int:
-    """The HTTP status of a request."""
+    """The HTTP status of a request; 0 if the device has no connection left for it."""
     await asyncio.sleep(after_s)
-    async with session.post(url, json={"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [value, 1]}]}) as reply:
-        if reply.ok and (await reply.json())["outputs"][0]["data"] != [2 * value, 2]:
-            sys.exit(f"error: a wrong response to {value}")
-        return reply.status
+    body = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [value, 1]}]}
+    try:
+        async with session.post(url, json=body) as reply:
+            if reply.ok and (await reply.json())["outputs"][0]["data"] != [2 * value, 2]:
+                sys.exit(f"error: a wrong response to {value}")
+            return reply.status
+    except aiohttp.ClientError:
+        return 0
 
 
 async def play(url: str, load: float, duration_s: int, kinds: list[str]) -> float:
@@ -61,7 +65,7 @@ def main() -> None:
         subprocess.run([*drlctl, "models", "add", model, "--unlabelled", examples, "--variants", "fp32"], check=True, capture_output=True)
         address = f"127.0.0.1:{find_free_port()}"
         url = f"http://{address}/v2/models/double/infer?deadline_s={given.deadline_s}"
-        settings = [f"--set=topology.{tier}.cores=1" for tier in TIERS]
+        settings = [f"--logs={folder}"] + [f"--set=topology.{tier}.cores=1" for tier in TIERS]
         with subprocess.Popen([*drlctl, "up", "--model", "double", "--http", address, *settings], stdout=subprocess.PIPE) as site:
             try:
                 assert site.stdout is not None

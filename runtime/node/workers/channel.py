@@ -2,7 +2,7 @@
 
     channel        to the worker                     back
     calls          NodeConfig, then any Call         a CallReply to each Call
-    control        Poll, Interrupt                   WorkerStatus, if it has changed
+    control        Poll, Interrupt                   a WorkerStatus for each Poll
     each slot      one Job at a time                 its Done
 
 A slot is a thread of the worker process. There is one for each of the scheduler's workers, and a last one for inspections.
@@ -53,7 +53,7 @@ class StartSlots(Struct, tag=True):
 
 
 class Poll(Struct, tag=True):
-    """Start the speed measurements that are due (`SpeedMeter.report_speeds`), and report any change."""
+    """Start the speed measurements that are due (`SpeedMeter.report_speeds`), and report the status."""
 
     may_repeat: bool = False
     is_needed: bool = False

@@ -4,7 +4,7 @@
     it crashes with one job                         that job fails as `bad_input`, which no node retries
     it crashes with several, or is killed           they are retried, each alone on the node
     it is killed again with such a job alone        that job fails as `overload`: another machine may have more memory
-    a job ignores its cancellation                  the process is killed, and all are retried; a second hang is `bad_input`
+    it ignores a cancellation or a Poll             the process is killed, and all are retried; a second hang is `bad_input`
     its successor dies while it loads the models    the machine is at fault, so jobs fail as `internal` until one starts
 
 Batches and cancelled jobs are retried by the scheduler, and the others here.
@@ -38,9 +38,13 @@ from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.protocol.events import DropModel, Event, Inspect, RunBatch, Tick, fail_job
 
 GRACE_S = 1.0
-"""Time that a cancelled job gets to stop, plus the time for loading the models, which a kill would cost."""
-INSPECTION_S = 5.0
-"""Time after which an inspection counts as cancelled."""
+"""The grace period, in which a cancelled job must stop, is this time plus that for loading the models, which a kill would cost."""
+SILENT_PERIODS = 3
+"""Grace periods in which an inspection must end, and a Poll must be answered."""
+ISOLATED_PERIODS = 6
+"""Grace periods for which a suspect keeps the node to itself, for each process that it may have ended."""
+FROZEN_S = 3.0
+"""A longer time without a call of `watch` means that the whole machine was suspended."""
 CALL_S = 600.0
 """Longest wait for a model to load."""
 PAUSE_S = 5.0
@@ -114,7 +118,10 @@ class WorkerSupervisor:
         self._start: StartSlots | None = None
         self._calling = threading.Lock()
         self._closed = threading.Event()
-        self._loading_s = 0.0
+        self._grace_s = GRACE_S
+        self._watched_at_s = self._spared_until_s = 0.0
+        self._silent_at_s = math.inf
+        """When the oldest unanswered Poll is overdue."""
         self._waiting: list[_Task] = []
         self._running: dict[int, _Task] = {}
         self._suspects: deque[int] = deque(maxlen=256)
@@ -149,7 +156,7 @@ class WorkerSupervisor:
                 raise {kind.exit_code: kind for kind in (UnknownModel, InvalidConfig)}.get(reply.exit_code, SystemFailure)(reply.error)
             if isinstance(call, LoadModel):
                 self.models[call.key] = replace(call, is_recovery=True)
-                self._loading_s = time.perf_counter() - began_at_s
+                self._grace_s = max(self._grace_s, GRACE_S + time.perf_counter() - began_at_s)
             elif isinstance(call, StartSlots):
                 self._start = replace(call, is_hurried=True)
             self.status = reply.status or self.status
@@ -163,7 +170,7 @@ class WorkerSupervisor:
             for call in filter(None, (*self.models.values(), self._start)):
                 if error := self._child.call(call).error:
                     log_state("a model has failed in the new worker process", {"reason": error}, "warning")
-            self._loading_s = time.perf_counter() - began_at_s
+            self._grace_s = GRACE_S + time.perf_counter() - began_at_s
         return self._child
 
     def _recover(self) -> None:
@@ -189,6 +196,7 @@ class WorkerSupervisor:
     def _serve(self, child: _Child) -> None:
         self._serving = child
         self.fault = ""
+        self._silent_at_s = math.inf
         for slot, channel in (*child.slots.items(), (None, child.control)):
             self._loop.add_reader(channel.socket, self._read, channel, slot)
         self._dispatch()
@@ -207,25 +215,30 @@ class WorkerSupervisor:
                 self._waiting.remove(task)
                 self._fail(task, "internal", self.fault or "has cancelled the computation")
         for task in self._waiting.copy():
-            if self._serving is None or (self._isolated and self._running and self._must_wait(task)):
+            if self._serving is None or (self._isolated and self._must_wait(task)):
                 break
             if task.slot not in self._running:
                 self._waiting.remove(task)
                 self._running[task.slot] = task
                 task.started_at_s = time.perf_counter()
-                task.kill_at_s = task.started_at_s + INSPECTION_S + self._loading_s if task.slot == INSPECTOR else math.inf
+                task.kill_at_s = task.started_at_s + SILENT_PERIODS * self._grace_s if task.slot == INSPECTOR else math.inf
                 self._serving.slots[task.slot].send(task.job)
         self.busy.set(bool(self._running))
 
     def _must_wait(self, task: _Task) -> bool:
-        return any(each.request_ids[0] in self._isolated for each in (task, *self._running.values()))
+        """Whether this task or a running one must run alone. A job that takes long does not block the others for ever."""
+        for other in self._running.values():
+            count = self._isolated.count(task.request_ids[0]) + self._isolated.count(other.request_ids[0])
+            if time.perf_counter() < other.started_at_s + count * ISOLATED_PERIODS * self._grace_s:
+                return True
+        return False
 
     def cancel(self, slot: int) -> None:
         """Stop a slot's job, unless it has ended. It still gets a result."""
         for task in (*self._waiting, *self._running.values()):
             task.is_cancelled |= task.slot == slot
         if self._serving is not None and slot in self._running:
-            self._running[slot].kill_at_s = time.perf_counter() + GRACE_S + self._loading_s
+            self._running[slot].kill_at_s = time.perf_counter() + self._grace_s
             self._serving.control.send(Interrupt(slot, self._serving.slots[slot].num_sent))
         self._dispatch()
 
@@ -233,13 +246,17 @@ class WorkerSupervisor:
         """Ask the worker for its status."""
         if self._serving is not None:
             self._serving.control.send(poll)
+            self._silent_at_s = min(self._silent_at_s, time.perf_counter() + SILENT_PERIODS * self._grace_s)
 
     def watch(self, at_s: float) -> None:
-        """Kill the process if a job hangs. Call it about once a second. Loading a model may stall all jobs, so none hangs meanwhile."""
-        if self._running and not self._calling.locked() and any(at_s > task.kill_at_s for task in self._running.values()):
+        """Kill the process if a job hangs. Call it every second or two."""
+        if self._calling.locked() or at_s > self._watched_at_s + FROZEN_S:  # loading a model may stall all jobs too
+            self._spared_until_s = at_s + self._grace_s
+        self._watched_at_s = at_s
+        if self._running and at_s > max(self._spared_until_s, min(self._silent_at_s, *(task.kill_at_s for task in self._running.values()))):
             # Any job that has run for as long may be the cause, because one that holds the interpreter's lock stalls them all.
             self._replace([task for task in self._running.values() if at_s > task.started_at_s + GRACE_S])
-        elif self.fault:
+        elif self._waiting:
             self._dispatch()
 
     def _read(self, channel: Channel, slot: int | None) -> None:
@@ -251,11 +268,13 @@ class WorkerSupervisor:
             self._replace([])
             return
         if slot is None:
+            self._silent_at_s = math.inf
             # A new process has not measured the speeds yet.
             versions = {call.manifest.version for call in list(self.models.values())}
             message.speeds = {version: speed for version, speed in (self.status.speeds | message.speeds).items() if version in versions}
-            self.status = message
-            self._deliver(Tick(at_s=time.perf_counter(), speeds=message.speeds))
+            if message != self.status:
+                self.status = message
+                self._deliver(Tick(at_s=time.perf_counter(), speeds=message.speeds))
             return
         job = self._running.pop(slot).job
         self._dispatch()
@@ -272,6 +291,8 @@ class WorkerSupervisor:
         assert self._serving is not None
         for channel in (self._serving.control, *self._serving.slots.values()):
             self._loop.remove_reader(channel.socket)
+        if self._closed.is_set():  # a frontend's event loop outlives the node
+            return
         exit_code = self._serving.end()
         self._serving = None
         reason = "hung" if hung else f"ended {describe_exit(exit_code)}"

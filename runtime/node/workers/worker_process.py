@@ -173,14 +173,12 @@ class _Worker:
                 del cancellations[ended]
 
     def _serve_control(self) -> None:
-        reported = None
         while True:
             message = self._control.receive()
             if isinstance(message, Interrupt):
                 self._cancellations[message.slot].setdefault(message.number, Cancellation()).cancel()
-            elif (status := self._read_status(message)) != reported:
-                self._control.send(status)
-                reported = status
+            else:
+                self._control.send(self._read_status(message))
 
     def _read_status(self, poll: Poll) -> WorkerStatus:
         engines = {
