@@ -32,8 +32,9 @@ class Estimate:
     least_s: float = 0.0
     """Its latency with empty queues. Stale measurements count as 0, so that a machine or link that has recovered is tried again."""
     local_s: float = 0.0
+    """The expected time of this node's own stages."""
     remainder_s: float = 0.0
-    """The parts of `least_s` for this node's own stages, and for all that follows."""
+    """The part of `least_s` for all that follows them."""
     upstream_s: float = 0.0
     """The part of `least_s` that it spends on the next server and beyond."""
     arrives_at_s: float = 0.0

@@ -118,7 +118,7 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_node_waiting_requests",
         "gauge",
-        "Requests that wait for the processor",
+        "Requests that wait for a worker.  On a device, also those that wait for a decision or a server",
         {},
         lambda report: _wrap_value(report.telemetry[0].num_waiting),
     ),

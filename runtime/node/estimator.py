@@ -23,8 +23,9 @@ from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 
 class WorkAhead(msgspec.Struct):
-    """Work for a route that has not been sent yet, but will be before a given request."""
+    """Work for the device and a route that has not started yet, but will before a given request."""
 
+    device_s: float = 0.0
     uplink_bytes: int = 0
     edge_s: float = 0.0
     cloud_s: float = 0.0
@@ -48,10 +49,13 @@ class Estimator:
         request = attempt.request
         plan = attempt.plan
         estimate = attempt.estimate
-        ready_s = estimate.local_s = 0.0
+        ready_s = estimate.local_s = estimate.least_s = 0.0
         if plan.has_stages[self._tier]:
-            ready_s, estimate.local_s = self._scheduler.estimate_job(attempt, at_s)
-        estimate.least_s = estimate.local_s
+            scheduler = self._scheduler
+            job_s = scheduler.estimate_s(request, plan)
+            estimate.local_s = scheduler.pace.estimate(at_s) * job_s
+            estimate.least_s = scheduler.pace.estimate_least(at_s) * job_s
+            ready_s = scheduler.estimate_wait_s(request, at_s) + ahead.device_s + estimate.local_s
         estimate.expected_at_s = at_s + ready_s
         if peer is None or plan.top == self._tier:
             return estimate

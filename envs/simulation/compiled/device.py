@@ -167,7 +167,7 @@ def _resume(world: World, request: SimulatedRequest, signal: int) -> bool:
         request.is_answered = True
         return True
     if is_at_risk or signal != NONE:
-        failover.add_options(world, request)
+        failover.add_options(world, request, dispatcher.estimate_device_wait_s(world, request))
     dispatcher.offer(world, request)
     place = request.first_attempt
     while place != NONE and world.attempts[place].state == ENDED:

@@ -45,11 +45,11 @@ def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -
     """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse it."""
     demand = world.demands[attempt.path]
     estimator.update(world, attempt, NOTHING_AHEAD)
-    if demand.top == DEVICE or demand.has_own_answer:
+    if demand.top > DEVICE and demand.has_own_answer:
         start(world, attempt)
-    elif not world.hops[attempt.hop].heartbeat.is_reachable:
+    elif _is_unreachable(world, attempt):
         pipeline.end(world, attempt, LOSS)
-    elif attempt.estimate.least_s > request.due_at_s - world.env.now_s:
+    elif attempt.estimate.least_s > request.due_at_s - world.env.now_s or (demand.top == DEVICE and _is_full(world, request.node)):
         pipeline.end(world, attempt, REFUSAL)
     elif not world.devices[request.node].num_queued and _may_start(world, attempt):
         start(world, attempt)
@@ -60,8 +60,12 @@ def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -
         _await_credit(world, request)
 
 
+def _is_full(world: World, node: int) -> bool:
+    return world.nodes[node].num_waiting + count_waiting(world, node, NONE) >= world.nodes[node].max_waiting
+
+
 def offer(world: World, request: SimulatedRequest) -> None:
-    """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let those for servers wait."""
+    """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let them wait."""
     forget(world, request)
     best = NONE
     best_at_s = math.inf
@@ -72,10 +76,11 @@ def offer(world: World, request: SimulatedRequest) -> None:
         estimator.update(world, option, NOTHING_AHEAD)
         is_backup = attempts.get_top(world, option) == DEVICE
         at_s = option.estimate.expected_at_s
-        if at_s <= request.due_at_s and at_s < best_at_s and (is_backup or _may_start(world, option)):
+        if at_s <= request.due_at_s and at_s < best_at_s and _may_start(world, option):
             best = option.place
             best_at_s = at_s
-        option.state = WAITING if not is_backup and _may_return(world.hops[option.hop], world.env.now_s) else ENDED
+        is_worth_waiting = at_s <= request.due_at_s if is_backup else _may_return(world.hops[option.hop], world.env.now_s)
+        option.state = WAITING if is_worth_waiting else ENDED
     if best == NONE:
         _await_credit(world, request)
     else:
@@ -136,6 +141,8 @@ def start(world: World, attempt: SimulatedAttempt) -> None:
 
 
 def _choose_hedge_at_s(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -> float:
+    if attempts.get_top(world, attempt) == DEVICE:
+        return math.inf
     if world.demands[attempt.path].has_own_answer:
         return request.due_at_s - ANSWERING_S
     backup_s = failover.estimate_backup_s(world, request)
@@ -177,64 +184,68 @@ def _pick(world: World, node: int) -> tuple[int, int]:
         place = attempts.find(world, request.first_attempt, WAITING)
         while place != NONE:
             option = world.attempts[place]
-            if place == request.first_attempt and not world.hops[option.hop].heartbeat.is_reachable:
+            if place == request.first_attempt and _is_unreachable(world, option):
                 return request.place, place  # it fails at once, so that the request can go elsewhere
             if _may_start(world, option):
                 estimator.update(world, option, NOTHING_AHEAD)
                 if is_safe(option.estimate.expected_at_s - now_s, request.due_at_s - now_s, world.env.constants.deadline_s):
                     return request.place, place
-                if option.estimate.expected_at_s <= request.due_at_s or world.hops[option.hop].first_attempt == NONE:
+                if option.estimate.expected_at_s <= request.due_at_s or _may_try_anyway(world, option):
                     risky_request = request.place
                     risky_option = place
             place = attempts.find(world, option.sibling, WAITING)
     return risky_request, risky_option
 
 
+def _is_unreachable(world: World, attempt: SimulatedAttempt) -> bool:
+    return attempts.get_top(world, attempt) > DEVICE and not world.hops[attempt.hop].heartbeat.is_reachable
+
+
+def _may_try_anyway(world: World, attempt: SimulatedAttempt) -> bool:
+    if attempts.get_top(world, attempt) == DEVICE:
+        return attempt.place == world.requests[attempt.request].first_attempt
+    return world.hops[attempt.hop].first_attempt == NONE
+
+
 def sum_waiting(world: World, request: SimulatedRequest, hop: int) -> Ahead:
-    """The attempts that wait for a route and will be sent before a request. Those that are expected to be late do not count."""
-    uplink_bytes, edge_s, cloud_s = NOTHING_AHEAD
+    """The work for the device and for a route that waits, and starts before a request. What seems too late does not count."""
+    device_s, uplink_bytes, edge_s, cloud_s = NOTHING_AHEAD
     place = world.devices[request.node].first_open
     while place != NONE and world.requests[place].due_at_s <= request.due_at_s:
         other = world.requests[place]
         place = other.following
-        option = _find_first_option(world, other, hop)
-        if option == NONE:
+        first = _find_first_option(world, other)
+        if first == NONE or world.attempts[first].estimate.expected_at_s > other.due_at_s:
             continue
-        estimate = world.attempts[option].estimate
-        if estimate.expected_at_s <= other.due_at_s:
-            uplink_bytes += estimate.uplink_bytes
-            edge_s += estimate.edge_load_s
-            cloud_s += estimate.cloud_load_s
-    return uplink_bytes, edge_s, cloud_s
+        option = world.attempts[first]
+        device_s += option.estimate.local_s / world.nodes[request.node].cores
+        if option.hop == hop and attempts.get_top(world, option) > DEVICE:
+            uplink_bytes += option.estimate.uplink_bytes
+            edge_s += option.estimate.edge_load_s
+            cloud_s += option.estimate.cloud_load_s
+    return device_s, uplink_bytes, edge_s, cloud_s
 
 
 def estimate_device_wait_s(world: World, request: SimulatedRequest) -> float:
-    """The device's backlog before a request, including its own stages of the attempts that wait for a credit."""
-    waiting_s = 0.0
-    place = world.devices[request.node].first_open
-    while place != NONE and world.requests[place].due_at_s <= request.due_at_s:
-        other = world.requests[place]
-        place = other.following
-        option = attempts.find(world, other.first_attempt, WAITING) if other.is_queued else NONE
-        if option != NONE and world.attempts[option].estimate.expected_at_s <= other.due_at_s:
-            waiting_s += world.attempts[option].estimate.local_s
-    return workers.estimate_wait_s(world, request.node, request.due_at_s) + waiting_s / world.nodes[request.node].cores
+    """The device's backlog before a request, including the attempts that wait for a credit."""
+    return workers.estimate_wait_s(world, request.node, request.due_at_s) + sum_waiting(world, request, NONE)[0]
 
 
-def count_waiting(world: World, hop: int) -> int:
-    """The number of requests that wait for a route."""
+def count_waiting(world: World, node: int, hop: int) -> int:
+    """The number of a device's requests that wait for a route, or with NONE for the device."""
     number = 0
-    place = world.devices[world.hops[hop].lower].first_open
+    place = world.devices[node].first_open
     while place != NONE:
-        number += _find_first_option(world, world.requests[place], hop) != NONE
+        first = _find_first_option(world, world.requests[place])
         place = world.requests[place].following
+        if first != NONE:
+            option = world.attempts[first]
+            number += hop == (option.hop if attempts.get_top(world, option) > DEVICE else NONE)
     return number
 
 
-def _find_first_option(world: World, request: SimulatedRequest, hop: int) -> int:
-    """A request's first option if that waits for this route, or else NONE."""
-    option = attempts.find(world, request.first_attempt, WAITING) if request.is_queued else NONE
-    return option if option != NONE and world.attempts[option].hop == hop else NONE
+def _find_first_option(world: World, request: SimulatedRequest) -> int:
+    return attempts.find(world, request.first_attempt, WAITING) if request.is_queued else NONE
 
 
 # ---------------------------------------------------------------- credits
@@ -250,15 +261,19 @@ def _may_decide(world: World, request: SimulatedRequest) -> bool:
         for tier in range(EDGE, CLOUD + 1):
             if hops.has_server(world.hops[hop], tier) and _has_open_window(world, hop, tier):
                 return True
-    own = world.nodes[request.node]
-    if own.num_wanted >= own.cores:
+    if not _has_idle_worker(world, request.node):
         return False
     backup_s = failover.estimate_backup_s(world, request)
     return not may_return or is_device_fast_enough(backup_s, request.due_at_s - now_s, world.env.constants.deadline_s, has_server)
 
 
 def _may_start(world: World, attempt: SimulatedAttempt) -> bool:
-    return _has_open_window(world, attempt.hop, attempts.get_top(world, attempt))
+    top = attempts.get_top(world, attempt)
+    return _has_idle_worker(world, attempt.node) if top == DEVICE else _has_open_window(world, attempt.hop, top)
+
+
+def _has_idle_worker(world: World, node: int) -> bool:
+    return world.nodes[node].num_wanted < world.nodes[node].cores
 
 
 def _has_open_window(world: World, index: int, tier: int) -> bool:

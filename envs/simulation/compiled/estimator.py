@@ -11,9 +11,9 @@ from drlctl.runtime.protocol.peers import contention, link_estimate
 from drlctl.runtime.protocol.queue.estimates import SMOOTHING
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
-Ahead = tuple[int, float, float]
-"""Work for a route that will be sent before a given request: its uplink bytes, and its seconds on edge and cloud."""
-NOTHING_AHEAD = (0, 0.0, 0.0)
+Ahead = tuple[float, int, float, float]
+"""The fields of `WorkAhead`: seconds on the device, bytes on the uplink, and seconds on edge and cloud."""
+NOTHING_AHEAD = (0.0, 0, 0.0, 0.0)
 
 
 class HopLoad(NamedTuple):
@@ -33,13 +33,14 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     now_s = world.env.now_s
     demand = world.demands[attempt.path]
     estimate = attempt.estimate
-    ready_s = estimate.local_s = estimate.remainder_s = 0.0
+    ahead_device_s, ahead_bytes, ahead_edge_s, ahead_cloud_s = ahead
+    ready_s = estimate.local_s = estimate.least_s = estimate.remainder_s = 0.0
     if demand.has_stages[attempt.tier]:
         node = world.nodes[attempt.node]
         job_s = attempts.expect_work_s(world, attempt)
-        ready_s = workers.estimate_wait_s(world, attempt.node, attempt.due_at_s) + workers.estimate_pace(node, now_s) * job_s
-        estimate.local_s = workers.estimate_least_pace(node, now_s) * job_s
-    estimate.least_s = estimate.local_s
+        estimate.local_s = workers.estimate_pace(node, now_s) * job_s
+        estimate.least_s = workers.estimate_least_pace(node, now_s) * job_s
+        ready_s = workers.estimate_wait_s(world, attempt.node, attempt.due_at_s) + ahead_device_s + estimate.local_s
     estimate.expected_at_s = now_s + ready_s
     if demand.top == attempt.tier:
         return
@@ -58,7 +59,6 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     if attempt.tier > DEVICE:
         return
 
-    ahead_bytes, ahead_edge_s, ahead_cloud_s = ahead
     load = expect_load(world, hop)
     answer_s = link_estimate.get_recent_answer_s(link, now_s)
     wan_s = wan_delays_s + estimate.wan_bytes / max(hop.above.wan_bytes_per_s, FLOOR_BYTES_PER_S)

@@ -67,7 +67,7 @@ def describe_load(world: World, index: int, request: SimulatedRequest) -> tuple[
     """What a request finds on a route, with the attempts that wait before it: the load, and the uplink's bytes and overdue time."""
     hop = world.hops[index]
     load = estimator.expect_load(world, hop)
-    unsent_bytes, edge_s, cloud_s = dispatcher.sum_waiting(world, request, index)
+    _, unsent_bytes, edge_s, cloud_s = dispatcher.sum_waiting(world, request, index)
     for other in hops.list_node_hops(world, hop.lower):
         place = world.hops[other].first_attempt if world.hops[other].owner == hop.owner else NONE
         while place != NONE:
@@ -91,7 +91,7 @@ def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
     report = hop.above
     route = hop.route
     load, uplink_bytes, overdue_s = describe_load(world, index, request)
-    route.num_own = dispatcher.count_waiting(world, index)
+    route.num_own = dispatcher.count_waiting(world, hop.lower, index)
     place = hop.first_attempt
     while place != NONE:
         route.num_own += 1

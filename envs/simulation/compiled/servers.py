@@ -13,7 +13,7 @@ from drlctl.envs.simulation.compiled.events import release, use
 from drlctl.envs.simulation.compiled.state import EDGE, NONE, PING, PONG, REFUSAL, AboveReport, Hop, ScheduledEvent, SimulatedAttempt, World
 from drlctl.envs.workload import BACKGROUND_BUDGET_S
 from drlctl.runtime.protocol.peers import contention, link_estimate
-from drlctl.runtime.protocol.peers.downstream import SHORTEST_COUNT_S
+from drlctl.runtime.protocol.peers.downstream import SHORTEST_COUNT
 
 
 def on_work(world: World, event: ScheduledEvent) -> None:
@@ -122,7 +122,7 @@ def on_ping(world: World, event: ScheduledEvent) -> None:
     pong.above.num_others = contention.count_others(server.below)
     if hop.lower >= len(world.devices):  # only a device gets the rest of the report
         return
-    if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT_S:
+    if event.kind == PING and now_s - hop.counted_at_s >= SHORTEST_COUNT * hop.heartbeat.period_s:
         hop.others_load = max(0.0, server.offered_s - hop.counted_s) / (now_s - hop.counted_at_s) if hop.counted_at_s > -math.inf else 0.0
         # The next measurement counts only the work that others offer from now on.
         hop.counted_s = server.offered_s

@@ -16,9 +16,12 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from drlctl.runtime.accounts import is_used_up
-from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
-from drlctl.runtime.messages import TIERS
+from drlctl.runtime.inference.tenancy import Refusal
+from drlctl.runtime.latency import LEAD_S, STALL_S, Estimate, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.messages import TIERS, NodeTelemetry
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -76,12 +79,14 @@ class Dispatcher:
         peer = self._node.peers.find(attempt.route)
         estimate = self._pipeline.estimator.update(attempt, peer, at_s)
         left_s = request.due_at_s - at_s
-        if plan.top == DEVICE or plan.has_own_answer:  # the device's queue has its own admission control
+        if plan.top > DEVICE and plan.has_own_answer:  # a cascade may not need its server
             self._start(request, attempt, peer, at_s)
-        elif peer is None or not peer.connection.takes_work:
+        elif _is_unreachable(attempt, peer):
             self._pipeline.end(attempt, UNREACHABLE, at_s)
         elif estimate.least_s > left_s and self._node.identity.tenancy.admission:
             self._pipeline.refuse(attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s)
+        elif plan.top == DEVICE and (refusal := self._check_limits(request, estimate, at_s)) is not None:
+            self._pipeline.refuse(attempt, refusal, at_s)
         elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, peer, {}, at_s)):
             self._start(request, attempt, peer, at_s)
         else:
@@ -89,19 +94,30 @@ class Dispatcher:
             request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
             self._await_credit(request, [attempt], at_s)
 
+    def _check_limits(self, request: DeviceRequest, estimate: Estimate, at_s: float) -> Refusal | None:
+        """The owner's limits for the device's queue also count the attempts that wait here."""
+        choose_lane = self._node.identity.tenancy.choose_lane
+        others = [choose_lane(each.request.tenant) for each in self.list_waiting(None)]
+        wait_s = at_s - request.arrived_at_s + self.estimate_device_wait_s(request, at_s)
+        return self._node.scheduler.queue.check_limits(choose_lane(request.tenant), others, wait_s, estimate.least_s)
+
     def offer(self, request: DeviceRequest, options: Sequence[Attempt], at_s: float) -> None:
-        """Start the fastest of a request's further options that is on time and has a credit, or else let those for servers wait."""
+        """Start the fastest of a request's further options that is on time and has a credit, or else let them wait."""
         self.forget(request)
         for option in options:
             self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
         for option in sorted(options, key=lambda each: each.estimate.expected_at_s):
             peer = self._node.peers.find(option.route)
             is_on_time = option.estimate.expected_at_s <= request.due_at_s
-            if is_on_time and (option.plan.top == DEVICE or self._may_start(request, option, peer, {}, at_s)):
+            if is_on_time and self._may_start(request, option, peer, {}, at_s):
                 self._start(request, option, peer, at_s)
                 return
-        waiting = [each for each in options if each.plan.top > DEVICE and may_return(self._node.peers.find(each.route), at_s)]
-        self._await_credit(request, [*request.options, *waiting], at_s)
+        self._await_credit(request, [*request.options, *(each for each in options if self._is_worth_waiting(each, at_s))], at_s)
+
+    def _is_worth_waiting(self, option: Attempt, at_s: float) -> bool:
+        if option.plan.top == DEVICE:
+            return option.estimate.expected_at_s <= option.request.due_at_s
+        return may_return(self._node.peers.find(option.route), at_s)
 
     def forget(self, request: DeviceRequest) -> None:
         """Take a request out of its queue, and stop its timer."""
@@ -151,7 +167,9 @@ class Dispatcher:
             return UNREACHABLE
         return None
 
-    def _choose_hedge_at_s(self, request: DeviceRequest, attempt: Attempt, peer: Peer, at_s: float) -> float:
+    def _choose_hedge_at_s(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float) -> float:
+        if peer is None or attempt.plan.top == DEVICE:
+            return math.inf
         if attempt.plan.has_own_answer:
             return request.due_at_s - ANSWERING_S
         backup_s = self._failover.estimate_backup_s(request, at_s)
@@ -185,45 +203,47 @@ class Dispatcher:
                 return request, None
             for option in request.options:
                 peer = self._node.peers.find(option.route)
-                if option is request.first and (peer is None or not peer.connection.takes_work):
+                if option is request.first and _is_unreachable(option, peer):
                     return request, option  # it fails at once, so that the request can go elsewhere
                 if self._may_start(request, option, peer, known, at_s):
                     estimate = self._pipeline.estimator.update(option, peer, at_s)
                     if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
                         return request, option
-                    if estimate.expected_at_s <= request.due_at_s or peer is None or _may_try_anyway(request, peer, at_s):
+                    if estimate.expected_at_s <= request.due_at_s or _may_try_anyway(option, peer, at_s):
                         risky = request, option
         return risky
 
-    def _list_waiting(self, request: DeviceRequest) -> list[Attempt]:
-        """The attempts that wait for a credit and will start before a request. Those that are expected to be late do not count."""
-        waiting = []
+    def sum_waiting(self, request: DeviceRequest, peer: Peer | None) -> WorkAhead:
+        """The work for the device and for a route that waits here, and starts before a request. What seems too late does not count."""
+        ahead = WorkAhead()
         for other in self.queues.get(request.tenant, ()):
             if _PRIORITY(other) > _PRIORITY(request):
                 break
-            if other.options and other.options[0].estimate.expected_at_s <= other.due_at_s and not request.overtakes(other):
-                waiting.append(other.options[0])
-        return waiting
-
-    def sum_waiting(self, request: DeviceRequest, peer: Peer) -> WorkAhead:
-        """The work for a route that waits here, and will be sent before a request."""
-        ahead = WorkAhead()
-        for option in self._list_waiting(request):
-            if option.route in (None, peer.connection.name):
-                ahead.uplink_bytes += option.estimate.uplink_bytes
-                ahead.edge_s += option.estimate.edge_load_s
-                ahead.cloud_s += option.estimate.cloud_load_s
+            if not other.options or (estimate := other.options[0].estimate).expected_at_s > other.due_at_s or request.overtakes(other):
+                continue
+            ahead.device_s += estimate.local_s / self._node.scheduler.queue.num_workers
+            if peer is not None and other.options[0].route in (None, peer.connection.name):
+                ahead.uplink_bytes += estimate.uplink_bytes
+                ahead.edge_s += estimate.edge_load_s
+                ahead.cloud_s += estimate.cloud_load_s
         return ahead
 
     def estimate_device_wait_s(self, request: DeviceRequest, at_s: float) -> float:
-        """The device's backlog before a request, including its own stages of the attempts that wait for a credit."""
-        scheduler = self._node.scheduler
-        waiting_s = sum([each.estimate.local_s for each in self._list_waiting(request)]) if self.queues else 0.0
-        return scheduler.estimate_wait_s(request, at_s) + waiting_s / scheduler.queue.num_workers
+        """The device's backlog before a request, including the attempts that wait for a credit."""
+        waiting_s = self.sum_waiting(request, None).device_s if self.queues else 0.0
+        return self._node.scheduler.estimate_wait_s(request, at_s) + waiting_s
 
-    def count_waiting(self, peer: Peer) -> int:
-        """The number of requests that wait for a route."""
-        return sum(option.route == peer.name for queue in self.queues.values() for each in queue for option in each.options[:1])
+    def list_waiting(self, peer: Peer | None) -> list[Attempt]:
+        """The attempts that wait for a route, or with None for the device. Only the first option of each request counts."""
+        options = [each.options[0] for queue in self.queues.values() for each in queue if each.options]
+        if peer is None:
+            return [option for option in options if option.plan.top == DEVICE]
+        return [option for option in options if option.plan.top > DEVICE and option.route == peer.name]
+
+    def add_waiting(self, own: NodeTelemetry) -> NodeTelemetry:
+        """The device's telemetry with the requests that wait here."""
+        waiting_s = sum(each.estimate.local_s for each in self.list_waiting(None)) / self._node.scheduler.queue.num_workers
+        return replace(own, num_waiting=own.num_waiting + sum(map(len, self.queues.values())), backlog_s=own.backlog_s + waiting_s)
 
     # ------------------------------------------------------------ credits
 
@@ -246,6 +266,8 @@ class Dispatcher:
         return is_device_fast_enough(backup_s, request.due_at_s - at_s, request.deadline_s, has_server)
 
     def _may_start(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, known: dict[object, bool], at_s: float) -> bool:
+        if attempt.plan.top == DEVICE:
+            return self._has_credit(request, None, DEVICE, known, at_s)
         if peer is None:
             return False
         is_in_the_way = request.is_late and attempt.estimate.uplink_bytes > LEAD_S * peer.connection.estimate.rate_bytes_per_s
@@ -289,11 +311,19 @@ def may_return(peer: Peer | None, at_s: float) -> bool:
     return peer.connection.takes_work or at_s - peer.connection.heartbeat.heard_at_s < LONG_OUTAGE_S
 
 
-def _may_try_anyway(request: DeviceRequest, peer: Peer, at_s: float) -> bool:
-    """Whether a server gets an attempt that seems too late, because the estimate may be wrong.
+def _is_unreachable(attempt: Attempt, peer: Peer | None) -> bool:
+    return attempt.plan.top > DEVICE and (peer is None or not peer.connection.takes_work)
 
-    It does if it has nothing else of the tenant, or if its backlog includes other tenants, for which the attempt need not wait.
+
+def _may_try_anyway(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
+    """Whether an attempt that seems too late starts, because the estimate may be wrong.
+
+    On the device, it does unless it is a backup. A server gets it if it has nothing else of the tenant, or if its backlog includes
+    other tenants, for which the attempt need not wait.
     """
+    request = attempt.request
+    if peer is None or attempt.plan.top == DEVICE:
+        return attempt is request.first
     return any(node.tenants for node in peer.connection.last_telemetry) or not _select_ahead(peer.attempts.values(), request, at_s)
 
 

@@ -355,6 +355,7 @@ class DeviceMachine:
         report = self.node.status(request_id, at_s)
         return replace(
             report,
+            telemetry=(self.dispatcher.add_waiting(report.telemetry[0]), *report.telemetry[1:]),
             decisions=self.outcomes.totals.decisions(),
             latencies=self.outcomes.totals.count_latencies(),
             edges=self.edges.list_views() if self.edges is not None else (),

@@ -122,7 +122,7 @@ class Routes:
             reaches_cloud=view.cloud.reachable,
             is_direct=peer.connection.leads_to_cloud,
             cores=max(view.edge.cores, 1) * view.edge.batch_gain,
-            num_own=len(peer.attempts) + self._dispatcher.count_waiting(peer),
+            num_own=len(peer.attempts) + len(self._dispatcher.list_waiting(peer)),
             edge_jobs=view.contention[0],
             last_turn=self._last_turns.get(peer.name, 0),
         )
@@ -167,9 +167,8 @@ class Routes:
         )
 
     def _can_stay(self, request: DeviceRequest, at_s: float) -> bool:
-        return (
-            at_s + self._node.scheduler.estimate_wait_s(request, at_s) + self._failover.estimate_backup_s(request, at_s) <= request.due_at_s
-        )
+        wait_s = self._dispatcher.estimate_device_wait_s(request, at_s)
+        return at_s + wait_s + self._failover.estimate_backup_s(request, at_s) <= request.due_at_s
 
     def _view_server(
         self, up: Connection, server: NodeTelemetry, backlog_s: float, num_own: int, hosted: HostedModel, at_s: float

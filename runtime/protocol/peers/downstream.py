@@ -26,8 +26,8 @@ PRESENT_S = 1.0
 """A node that will stop waits this long for the next ping of a node below, from when that is due."""
 MAX_ARRIVALS = 256
 """Most acknowledgements that wait for a receipt."""
-SHORTEST_COUNT_S = 0.004
-"""Heartbeats that are closer than this were held up together. The time between them is too short to measure a load."""
+SHORTEST_COUNT = 0.75
+"""Shortest time over which a load is measured, in heartbeat periods. Extra pings follow bursts of work, and would overstate it."""
 FORGOTTEN_AFTER_S = 300.0
 """A node is removed after this time without a ping, five of the longest telemetry periods. If it reconnects, it has a new id."""
 
@@ -117,7 +117,7 @@ class Downstream:
         A probe follows a heartbeat at once, so it gets the same value.
         """
         node = self._nodes[peer]
-        if not is_probe and at_s - node.counted_at_s >= SHORTEST_COUNT_S:
+        if not is_probe and at_s - node.counted_at_s >= SHORTEST_COUNT * self._period_s:
             node.others_load = max(0.0, self._offered_s - node.counted_s) / (at_s - node.counted_at_s)
             node.counted_at_s = at_s
             node.counted_s = self._offered_s

@@ -281,11 +281,6 @@ class Scheduler:
             reference_s += pictures.estimate_reference_s(request.input_bytes)
         return self._identity.slowdown * reference_s
 
-    def estimate_job(self, attempt: Attempt, at_s: float) -> tuple[float, float]:
-        """The expected time until an attempt's job would be done if it were offered now, and the least time of the job alone."""
-        job_s = self.estimate_s(attempt.request, attempt.plan)
-        return self.estimate_wait_s(attempt.request, at_s) + self.pace.estimate(at_s) * job_s, self.pace.estimate_least(at_s) * job_s
-
     def estimate_wait_s(self, request: Request, at_s: float) -> float:
         """Expected seconds until a job of this request would start."""
         if not (self.running or self.queued):

@@ -87,11 +87,38 @@ def test_an_urgent_request_overtakes_patient_ones(place: str) -> None:
     assert site.started == {place: [0, 4, 1, 2, 3]}
 
 
-def test_what_cannot_be_on_time_is_refused_before_its_deadline_and_never_computed() -> None:
-    site = ExactSite(ON_EDGE, device=SLOW, has_cloud=False)
+def test_a_request_waits_for_the_device_although_it_seems_too_late() -> None:
+    """The jobs turn out to be twice as fast as expected, so all six are on time."""
+    site = ExactSite(ON_DEVICE)
+    site.pace = 0.5
+    site.request(4.5 * JOB_S, number=6)
+    assert [each.status for each in site.finish()] == ["ok"] * 6
+
+
+def test_policy_and_status_see_the_attempts_that_wait_for_the_device() -> None:
+    site = ExactSite(ON_DEVICE)
+    site.request(number=4)
+    seen = site.seen[-1].nodes[0]
+    assert (seen.num_waiting, seen.num_own, seen.backlog_s) == (2, 3, pytest.approx(3 * JOB_S))
+    reported = site.device.status(0, site.clock.now_s).telemetry[0]
+    assert (reported.num_waiting, reported.backlog_s) == (3, pytest.approx(4 * JOB_S))
+
+
+@pytest.mark.parametrize(
+    "limit", [{"max_waiting": 2}, {"tenancy": TenancyConfig(tenants=(TenantConfig(name="a", deadline_s=3.5 * JOB_S),))}]
+)
+def test_the_limits_of_the_devices_queue_count_the_attempts_that_wait_for_it(limit: dict[str, object]) -> None:
+    site = ExactSite(ON_DEVICE, device=limit)
+    site.request(number=4)
+    assert [each.status for each in site.finish()] == ["ok", "ok", "ok", "overload"]
+
+
+@pytest.mark.parametrize("place", [DEVICE, EDGE])
+def test_what_cannot_be_on_time_is_refused_before_its_deadline_and_never_computed(place: str) -> None:
+    site = ExactSite(PLACES[place], device=SLOW if place == EDGE else {}, has_cloud=False)
     site.request(0.45, number=10)
     outcomes = site.finish()
-    assert sum(each.status == "ok" for each in outcomes) == len(site.started[EDGE]) == 4
+    assert sum(each.status == "ok" for each in outcomes) == len(site.started[place]) == 4
     assert max(each.latency_s for each in outcomes) < 0.45
     assert {each.status for each in outcomes} == {"ok", "overload"}
 

@@ -71,9 +71,9 @@ def test_the_overdue_answer_takes_a_waiting_backup_out_of_the_backlog() -> None:
     device.handle(submit(1, 1.0, deadline_s=DEADLINE_S))
     device.handle(submit(2, HEDGE_AT_S - 0.001, ON_DEVICE))
     pass_time(device, HEDGE_AT_S, HEDGE_AT_S + 0.001)
-    assert device.node.scheduler.queue.num_waiting == 1
+    assert len(device.dispatcher.list_waiting(None)) == 1
     result(device, HEDGE_AT_S + 0.002)
-    assert device.node.scheduler.queue.num_waiting == 0
+    assert len(device.dispatcher.list_waiting(None)) == 0
 
 
 def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_pace() -> None:
@@ -235,7 +235,5 @@ def test_the_policy_sees_that_the_device_is_slower_than_it_reports() -> None:
     assert overrun_s == pytest.approx(idle_s + 1.2 * 0.2 * 0.031)
 
 
-def test_without_a_recent_pace_only_an_idle_device_accepts_what_seems_too_late() -> None:
-    device = make_device()
-    assert runs(device.handle(submit(1, 1.0, ON_DEVICE, deadline_s=0.02)))
-    assert outcome_in(device.handle(submit(2, 1.0, ON_DEVICE, deadline_s=0.05))).status == "overload"
+def test_without_a_recent_pace_an_idle_device_tries_what_seems_too_late() -> None:
+    assert runs(make_device().handle(submit(1, 1.0, ON_DEVICE, deadline_s=0.02)))
