@@ -68,7 +68,7 @@ class TenancyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     tenants: tuple[TenantConfig, ...] = (TenantConfig(name=DEFAULT_TENANT),)
     """Tenants of the node. Requests that name none belong to the first."""
     admission: bool = True
-    """Whether a request is refused at once if it is not expected to meet its deadline."""
+    """Whether a request that is not expected to meet its deadline is refused, and not computed."""
     credit_s: NotNegative = 0.2
     """Compute seconds that a tenant which used less than its share may catch up on. Each other tenant may wait that much longer, once.
 

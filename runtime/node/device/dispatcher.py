@@ -97,7 +97,7 @@ class Dispatcher:
     def _check_limits(self, request: DeviceRequest, estimate: Estimate, at_s: float) -> Refusal | None:
         """The owner's limits for the device's queue also count the attempts that wait here."""
         choose_lane = self._node.identity.tenancy.choose_lane
-        others = [choose_lane(each.request.tenant) for each in self.list_waiting(None)]
+        others = [choose_lane(each.request.tenant) for each in self.list_waiting(None) if request.is_late or not each.request.is_late]
         wait_s = at_s - request.arrived_at_s + self.estimate_device_wait_s(request, at_s)
         return self._node.scheduler.queue.check_limits(choose_lane(request.tenant), others, wait_s, estimate.least_s)
 

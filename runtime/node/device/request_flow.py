@@ -124,9 +124,8 @@ class RequestFlow:
             tried = [first, *(each for each in request.attempts[num_before:] if each is not first)]
             options = []
             if is_at_risk or isinstance(signal, Attempt):
-                options = self.failover.list_options(
-                    request, tried, self.dispatcher.estimate_device_wait_s(request, self.now_s), self.now_s
-                )
+                device_wait_s = self.dispatcher.estimate_device_wait_s(request, self.now_s)
+                options = self.failover.list_options(request, tried, device_wait_s, self.now_s)
             self.dispatcher.offer(request, options, self.now_s)
             if not request.options and all(each.state == "ended" and each not in self.node.pipeline.ended for each in request.attempts):
                 self.node.counters["refused_wait"] += failure is NO_ROOM

@@ -164,9 +164,7 @@ def test_the_simulated_edge_reports_the_load_that_it_was_given(tmp_path: Path) -
     scenario, profile = measure(tmp_path, one_core)
     sim = VectorSim(replace(scenario, background=scale_background(scenario, profile, 0.6)), profile, 8, pool_size=1)
     sim.reset(range(8))
-    # An overdue reply would cause a ping, so that bursts would be sampled more often.
-    on_device = next(action for action, decision in enumerate(sim.decisions) if decision.cuts[0] == profile.end(decision))
-    seen = [sim.step(np.full(8, on_device)).raw.neighbours_load for _ in range(100)]
+    seen = [sim.step(np.zeros(8, np.int64)).raw.neighbours_load for _ in range(100)]
     assert np.mean(seen[10:]) == pytest.approx(0.6, rel=0.1)
 
 
