@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import ssl
 import time
 from collections import Counter, deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from http.client import responses
+from itertools import chain
 from typing import Any
 from urllib.parse import unquote
 
@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 MAX_HEADER_BYTES = 1 << 16
 MAX_HEADERS = 100
 """Most headers of a request, the same limit as in Apache. A header takes 4 bytes on the wire, and 100 in memory."""
+MAX_PATH_BYTES = 1 << 10
+"""Decoding a path blocks the event loop for about 1 µs per percent sign, before any access check."""
 MAX_PIPELINED = 16
 """Most requests of a connection that wait for the response to an earlier one."""
 MAX_UNREAD_BYTES = 1 << 16
@@ -36,8 +38,6 @@ MAX_UNSENT_BYTES = 128 << 20
 """Most unsent bytes of responses on all connections together, not counting the connection with the newest response."""
 MAX_CONNECTIONS = 200
 """Beyond this number, a new connection ends an old one, so that silent clients neither use up files nor lock others out."""
-
-_UPGRADE = re.compile(rb"\r\nupgrade:[^\r]*", re.IGNORECASE)
 
 
 class HttpRequest(msgspec.Struct, kw_only=True):
@@ -86,7 +86,6 @@ class HttpConnection(asyncio.Protocol):
         self._url = bytearray()
         self.on_url = self._url.extend
         self._headers: list[tuple[str, str]] = []
-        self._is_between_requests = True
         self._is_answered = False
         """Whether the response to the oldest request has begun."""
         self._header_bytes = 0
@@ -103,11 +102,14 @@ class HttpConnection(asyncio.Protocol):
         """Keep the server within MAX_CONNECTIONS. Connections count before their TLS handshake."""
         self._transport: asyncio.Transport = transport
         self._host = (transport.get_extra_info("peername") or ("",))[0]
-        self._parser = httptools.HttpRequestParser(self)
-        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)  # ignores bytes after a connection's last request
+        self._start_parser()
         if len(self._connections) >= MAX_CONNECTIONS:
             self._choose_to_end().abort()
         self._connections.add(self)
+
+    def _start_parser(self) -> None:
+        self._parser = httptools.HttpRequestParser(self)
+        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)  # ignores bytes after a connection's last request
 
     def _choose_to_end(self) -> HttpConnection:
         """The least recently used untrusted connection of the host that has most of them. If few are untrusted, that of all idle ones."""
@@ -131,15 +133,11 @@ class HttpConnection(asyncio.Protocol):
         """Parse the bytes, and start or wake the task."""
         if self._tls is not None and not (data := self._tls.receive(data, self._transport)):
             return
-        # The parser would skip the body of a request that offers an upgrade to HTTP/2, as Java's do.
-        if self._is_between_requests and (upgrade := _UPGRADE.search(data, 0, max(0, data.find(b"\r\n\r\n")))):
-            data = data[: upgrade.start()] + data[upgrade.end() :]
-        self._is_between_requests = False
         self._header_bytes += len(data)
         try:
-            self._parser.feed_data(data)
+            self._parse(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
-            self.close(HttpResponse(b"The request is no valid HTTP/1.1, or has too many headers.\n", 400))
+            self.close(HttpResponse(b"The request is no valid HTTP/1.1, or its path or headers are too long.\n", 400))
         if self._header_bytes > MAX_HEADER_BYTES:
             self.close(HttpResponse(b"The headers have more than %d bytes.\n" % MAX_HEADER_BYTES, 400))
         if not self._requests or self._transport.is_closing():
@@ -151,6 +149,21 @@ class HttpConnection(asyncio.Protocol):
             self.task = asyncio.get_running_loop().create_task(self._serve())
         else:
             self._progress.set()
+
+    def _parse(self, data: bytes) -> None:
+        """The parser stops before the body of a request that offers HTTP/2, as Java's do. So it is parsed again without the offer."""
+        try:
+            self._parser.feed_data(data)
+        except httptools.HttpParserUpgrade as upgrade:
+            request = self._requests.pop()
+            if "upgrade" not in request.headers:  # CONNECT
+                raise
+            head = f"{request.method} {self._url.decode('latin-1')} HTTP/{self._parser.get_http_version()}\r\n"
+            head += "".join(f"{name}: {value}\r\n" for name, value in self._headers if name != "upgrade")
+            self._url.clear()
+            self._headers = []
+            self._start_parser()
+            self._parse(f"{head}\r\n".encode("latin-1") + data[upgrade.args[0] :])
 
     def pause_writing(self) -> None:
         """Keep unsent responses within MAX_UNSENT_BYTES, by ending the other connections that have the most."""
@@ -169,7 +182,7 @@ class HttpConnection(asyncio.Protocol):
         """Collect a header."""
         if len(self._headers) >= MAX_HEADERS:
             raise ValueError("too many headers")
-        self._headers.append((name.lower().decode("latin-1"), value.decode("latin-1")))
+        self._headers.append((name.lower().decode("latin-1"), value.rstrip().decode("latin-1")))
 
     def on_headers_complete(self) -> None:
         """Queue the request. End the connection if requests pile up, or a response is still unsent."""
@@ -177,6 +190,8 @@ class HttpConnection(asyncio.Protocol):
             self.abort()
             raise ValueError("the client sends requests faster than it reads the responses")
         url = httptools.parse_url(bytes(self._url))
+        if len(url.path) > MAX_PATH_BYTES or sum(map(len, chain([self._url], *self._headers))) > MAX_HEADER_BYTES:
+            raise ValueError("the path or the headers are too long")
         headers = dict(reversed(self._headers))
         request = HttpRequest(
             connection=self,
@@ -196,8 +211,9 @@ class HttpConnection(asyncio.Protocol):
 
     def on_message_complete(self) -> None:
         """Note the time from which the request's deadline counts, and expect the next request."""
+        if self._parser.should_upgrade():  # `_parse` begins it again
+            return
         self._requests[-1].received_at_s = self._used_at_s = time.perf_counter()
-        self._is_between_requests = True
         self._header_bytes = 0
         self._url.clear()
         self._headers = []
@@ -256,10 +272,11 @@ class HttpConnection(asyncio.Protocol):
         del response
         while self._unsent_bytes:
             await self._wait()
+        # Discard the body of a refused request. Closing before its end would reset the connection, and the client would lose the response.
+        while not (request.received_at_s or withholds_body):
+            await self.read(request)
         if not keeps_alive:
             self.close()
-        while keeps_alive and not request.received_at_s:  # discard the body of a refused request
-            await self.read(request)
 
     async def _stream(self, request: HttpRequest, parts: AsyncGenerator[bytes]) -> None:
         self.is_streaming = True

@@ -43,6 +43,7 @@ def test_the_page_has_the_numbers_of_the_code() -> None:
         f"| {http_connection.MAX_CONNECTIONS} connections, {mib(MAX_HELD_BYTES)} of large bodies,"
         f" {mib(http_connection.MAX_UNSENT_BYTES)} of",
         f"at most {http_connection.MAX_HEADERS} headers with {http_connection.MAX_HEADER_BYTES >> 10} KiB",
+        f"a path of {http_connection.MAX_PATH_BYTES >> 10} KiB",
         f"more than {http_connection.MAX_PIPELINED} requests",
         f"at most {MAX_WARNINGS} warnings",
         f"and {MAX_NOTES:,} other lines",

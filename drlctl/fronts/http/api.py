@@ -156,9 +156,12 @@ async def _read_parts(request: HttpRequest) -> AsyncIterator[bytes | bytearray]:
         return
     unpacker = zlib.decompressobj(zlib.MAX_WBITS + 32)  # with the header of either gzip or zlib
     while rest := bytes(await request.connection.read(request)):
+        was_complete = unpacker.eof
         while not unpacker.eof and (plain := await asyncio.to_thread(unpacker.decompress, rest, SMALL_BODY_BYTES)):
             yield plain
             rest = unpacker.unconsumed_tail
+        if was_complete or unpacker.unused_data:
+            raise zlib.error("it has data after its end; compress it as one stream")
     if not unpacker.eof:
         raise zlib.error("it is incomplete")
 

@@ -137,6 +137,7 @@ REFUSED = {
     "another compression": (415, "gzip or deflate", NUMBERS, GOOD, {"Content-Encoding": "br"}),
     "not compressed": (400, "decompress", NUMBERS, GOOD, {"Content-Encoding": "gzip"}),
     "half compressed": (400, "incomplete", NUMBERS, zlib.compress(json.dumps(GOOD).encode())[:-2], {"Content-Encoding": "deflate"}),
+    "two streams": (400, "after its end", NUMBERS, 2 * zlib.compress(json.dumps(GOOD).encode()), {"Content-Encoding": "deflate"}),
     "a bomb": (413, "at most", NUMBERS, zlib.compress(bytes(api.MAX_BODY_BYTES + 1), 1), {"Content-Encoding": "deflate"}),
     "another origin": (403, "another origin", NUMBERS, GOOD, {"Origin": "http://evil.example"}),
     "another port": (403, "another origin", NUMBERS, GOOD, {"Sec-Fetch-Site": "same-site"}),

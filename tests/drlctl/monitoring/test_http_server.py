@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
+from drlctl.monitoring.http_connection import MAX_HEADER_BYTES, HttpRequest, HttpResponse
 from drlctl.monitoring.http_server import HttpServer
 from tests.drlctl.monitoring.test_http_status import certificate, connect, from_file, make_request, read_all  # noqa: F401  # a fixture
 
@@ -50,6 +50,7 @@ def test_a_large_body_arrives_whole(certificate: Path, has_tls: bool) -> None:  
 
 
 LAST = make_request("/last", "Connection: close")
+UPGRADE = make_request("/a", "Connection: Upgrade", "Upgrade: h2c", "Content-Length: 1") + b"b"
 EXCHANGES = {
     "HTTP/1.0": (b"GET /a%20b HTTP/1.0\r\n\r\n", [(200, b"/a b")]),
     "HEAD": (b"HEAD /a HTTP/1.1\r\n\r\n" + LAST, [(200, b""), (200, b"/last")]),
@@ -58,6 +59,8 @@ EXCHANGES = {
         [(200, b"/ab"), (200, b"/last")],
     ),
     "after the last request": (LAST + make_request("/a"), [(200, b"/last")]),
+    "offers of HTTP/2": (2 * UPGRADE + LAST, [(200, b"/ab"), (200, b"/ab"), (200, b"/last")]),
+    "space after a value": (make_request("/a", "X: b \t") + LAST, [(200, b"/ab"), (200, b"/last")]),
     "a bug": (make_request("/bug") + LAST, [(500, b"Internal Server Error\n")]),
 }
 
@@ -71,10 +74,35 @@ def test_requests_on_one_connection_stay_apart(name: str) -> None:
     assert [(int(response[:3]), response.partition(b"\r\n\r\n")[2]) for response in responses] == expected
 
 
-@pytest.mark.parametrize("other", ["Content-Length: 6", "Transfer-Encoding: chunked"])
-def test_a_body_with_two_lengths_is_refused(other: str) -> None:
+def test_a_body_that_looks_like_headers_stays_whole() -> None:
+    body = b"a\r\nUpgrade: b\r\n\r\n"
     with contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server, connect(server) as connection:
-        connection.sendall(make_request("/", "Content-Length: 5", other) + b"0\r\n\r\n")
+        connection.sendall(make_request("/first") + make_request("/", f"Content-Length: {len(body)}"))
+        connection.recv(1)
+        connection.sendall(body + LAST)
+        assert body in read_all(connection)
+
+
+def test_a_refusal_reaches_a_client_that_sends_its_whole_body_first() -> None:
+    with contextlib.closing(HttpServer("127.0.0.1:0", lambda _: HttpResponse(b"", 401))) as server, connect(server) as connection:
+        connection.sendall(make_request("/", "Content-Length: 20000000", "Connection: close") + bytes(20_000_000))
+        assert read_all(connection).startswith(b"HTTP/1.1 401")
+
+
+INVALID = {
+    "two lengths": make_request("/", "Content-Length: 5", "Content-Length: 6") + b"0\r\n\r\n",
+    "a length and chunks": make_request("/", "Content-Length: 5", "Transfer-Encoding: chunked") + b"0\r\n\r\n",
+    "a hidden length": make_request("/", f"Upgrade: a\nContent-Length: {len(LAST)}"),
+    "a tunnel": UPGRADE.replace(b"GET", b"CONNECT"),
+    "long headers": make_request("/", "X: " + "a" * MAX_HEADER_BYTES),
+    "a long path": make_request("/" + "%" * 2000),
+}
+
+
+@pytest.mark.parametrize("name", INVALID)
+def test_an_invalid_request_is_refused(name: str) -> None:
+    with contextlib.closing(HttpServer("127.0.0.1:0", echo)) as server, connect(server) as connection:
+        connection.sendall(INVALID[name] + LAST)
         assert read_all(connection).startswith(b"HTTP/1.1 400")
 
 
