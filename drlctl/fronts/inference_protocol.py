@@ -139,17 +139,21 @@ def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tu
     # A model's only input may have any name.
     if sorted(names) != sorted(manifest.input_names) and not len(names) == len(manifest.input_names) == 1:
         raise InvalidInput(f"the inputs of {manifest.model} are {', '.join(manifest.input_names)}; got {', '.join(names)}")
-    takes_files = len(names) == 1 and (manifest.pictures is not None or manifest.sampling_rate_hz > 0)
     inputs: dict[str, Any] = {}
     for given in request.inputs:
         size = given.parameters.binary_data_size if given.parameters is not None else None
         if size is not None and size > len(binary):
             raise InvalidInput(f"input {given.name!r} has binary_data_size {size}, but only {len(binary)} bytes are left in the body")
-        inputs[given.name] = _read_input(given, binary[:size] if size is not None else None, takes_files)
+        inputs[given.name] = _read_input(given, binary[:size] if size is not None else None, takes_files(manifest))
         binary = binary[size or 0 :]
     if binary:
         raise InvalidInput(f"the body has {len(binary)} bytes more than its inputs")
     return request, inputs if len(inputs) > 1 else inputs[names[0]]
+
+
+def takes_files(manifest: Manifest) -> bool:
+    """Whether an input of the type BYTES is an image or sound file for this model, and no list of texts."""
+    return len(manifest.input_names) == 1 and (manifest.pictures is not None or manifest.sampling_rate_hz > 0)
 
 
 def _quote_not_finite(text: bytes) -> bytes:
@@ -165,12 +169,12 @@ def _quote_not_finite(text: bytes) -> bytes:
     return bytes(quoted + text[end:])
 
 
-def _read_input(given: _Input, binary: memoryview | None, takes_files: bool) -> np.ndarray | bytes:
+def _read_input(given: _Input, binary: memoryview | None, may_be_file: bool) -> np.ndarray | bytes:
     if given.datatype not in DATATYPES:
         raise InvalidInput(describe_unknown_name("datatype", given.datatype, DATATYPES))
     if (binary is None) == (not given.data):  # neither or both
         raise InvalidInput(f"input {given.name!r} needs either `data` or the parameter `binary_data_size`")
-    if given.datatype == BYTES and takes_files:
+    if given.datatype == BYTES and may_be_file:
         return _read_file(given, binary)
     try:
         if given.datatype == BYTES:
@@ -194,7 +198,7 @@ def _read_file(given: _Input, binary: memoryview | None) -> bytes:
     if binary is None:
         files = _decode(given.data, list[str], f"input {given.name!r}")
     else:
-        files = _split_elements(binary)
+        files = _split_elements(binary, MAX_BATCH_SIZE)
     if len(files) != 1 or math.prod(given.shape) != 1:
         raise InvalidTensor(f"input {given.name!r} of the type BYTES must be one file, got {len(files)} with the shape {list(given.shape)}")
     try:
@@ -233,12 +237,12 @@ def _pack_texts(values: list[Any]) -> np.ndarray:
     return np.array(values, np.str_)
 
 
-def _split_elements(binary: memoryview) -> list[bytes]:
+def _split_elements(binary: memoryview, max_elements: int = MAX_TEXTS) -> list[bytes]:
     elements: list[bytes] = []
     while binary:
         end = 4 + int.from_bytes(binary[:4], "little")
-        if end > len(binary) or len(elements) == MAX_TEXTS:
-            raise InvalidTensor(f"a tensor of the type BYTES has at most {MAX_TEXTS} elements, each after its length in four bytes")
+        if end > len(binary) or len(elements) == max_elements:
+            raise InvalidTensor(f"a tensor of the type BYTES has at most {max_elements} elements, each after its length in four bytes")
         elements.append(bytes(binary[4:end]))
         binary = binary[end:]
     return elements

@@ -28,7 +28,7 @@ from drlctl.client.client import MAX_REPEATS
 from drlctl.client.request_inputs import Data, is_quick_to_convert
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
 from drlctl.fronts.http.device import LocalDevice
-from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, describe_model, encode_outputs, read_request
+from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, describe_model, encode_outputs, read_request, takes_files
 from drlctl.fronts.summary import report_computation, report_findings
 from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
@@ -58,6 +58,8 @@ QUICK_OUTPUT_BYTES = 1 << 14
 """Outputs that are larger than this are converted to a response in a thread."""
 
 _READER = ThreadPoolExecutor(1, "json")
+_TEXTS = re.compile(rb'"BYTES"|\\')
+"""Matches the datatype of texts in JSON, and any escape that could hide it."""
 _INDEX = "/v2/repository/index"
 _MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?:1|(?P<version>[^/]+)))?(?:/(?P<action>ready|config|infer))?")
 """Version 1 means any version, because clients of numbered repositories ask for it."""
@@ -207,8 +209,8 @@ async def _parse_body(request: HttpRequest, body: bytearray, manifest: Manifest)
     if json_bytes > MAX_JSON_BYTES:
         raise _Refusal(413, f"the JSON has at most {MAX_JSON_BYTES} bytes; send large tensors as binary data")
     parts = memoryview(body)[:json_bytes], memoryview(body)[json_bytes:], manifest
-    # Binary numbers need no parsing, but binary texts do.
-    if len(body) <= QUICK_JSON_BYTES or (json_bytes <= QUICK_JSON_BYTES and b'"BYTES"' not in body[:json_bytes]):
+    # Binary numbers and files need no parsing, but binary texts do.
+    if len(body) <= QUICK_JSON_BYTES or (json_bytes <= QUICK_JSON_BYTES and (takes_files(manifest) or not _TEXTS.search(parts[0]))):
         return read_request(*parts)
     return await asyncio.wrap_future(_READER.submit(read_request, *parts))
 

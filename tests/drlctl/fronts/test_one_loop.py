@@ -21,7 +21,7 @@ from drlctl.client.client import AsyncClient, Client
 from drlctl.fronts.http import api
 from drlctl.fronts.http.front import HttpFront
 from drlctl.monitoring.http_status import PagesConfig
-from drlctl.runtime.errors import PeerLost
+from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.messages import Cancel, Submit
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.protocol.events import Event, Received
@@ -147,3 +147,19 @@ def test_only_quick_inputs_are_converted_in_the_loop(
     with serving_http(device_config(models)) as (place, _):
         assert [ask(place, NUMBERS, GOOD)[0], ask(place, path, body)[0]] == [200, 200]
     assert in_loop == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("path", "datatype", "is_in_loop"), [(PICTURES, b"BYTES", True), (NUMBERS, b"BYTES", False), (NUMBERS, rb"BYT\u0045S", False)]
+)
+def test_a_binary_file_is_read_in_the_loop_but_binary_texts_are_not(
+    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, path: str, datatype: bytes, is_in_loop: bool
+) -> None:
+    def name_thread(*_: object) -> None:
+        raise InvalidInput(threading.current_thread().name)
+
+    monkeypatch.setattr(api, "read_request", name_thread)
+    text = b'{"inputs": [{"datatype": "%b"}]}' % datatype
+    with serving_http(device_config(models)) as (place, _), contextlib.closing(http.client.HTTPConnection(place)) as connection:
+        connection.request("POST", path, text + bytes(api.QUICK_JSON_BYTES), {api.JSON_LENGTH: str(len(text))})
+        assert json.load(connection.getresponse())["error"] == ("node" if is_in_loop else "json_0")
