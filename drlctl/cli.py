@@ -8,6 +8,9 @@ from __future__ import annotations
 import copy
 import os
 import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -57,17 +60,7 @@ class Commands(TyperGroup):
 
     def invoke(self, ctx: Any) -> Any:
         """Run the command.  `ctx` is typer's context."""
-        try:
-            with raise_on_signal():
-                return super().invoke(ctx)
-        except (typer.Exit, typer.Abort, BrokenPipeError):  # typer ends quietly if the reader of stdout has gone, as in `| head`
-            raise
-        except (KeyboardInterrupt, Terminated) as exc:
-            raise typer.Exit(report_error(exc)) from None
-        except Exception as exc:
-            if _is_usage(exc):
-                raise
-            raise typer.Exit(report_error(exc)) from exc
+        return _call(partial(super().invoke, ctx))
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the commands with their summaries, in groups."""
@@ -86,6 +79,20 @@ class Command(TyperCommand):
         if any("--site" in parameter.opts and getattr(parameter, "is_flag", False) for parameter in self.params):
             args = [part for word in args for part in (word.split("=", 1) if word.startswith("--site=") else [word])]
         return super().parse_args(ctx, args)
+
+
+def _call(command: Callable[[], object]) -> object:
+    try:
+        with raise_on_signal():
+            return command()
+    except (typer.Exit, typer.Abort, BrokenPipeError):  # typer ends quietly if the reader of stdout has gone, as in `| head`
+        raise
+    except (KeyboardInterrupt, Terminated) as exc:
+        raise typer.Exit(report_error(exc)) from None
+    except Exception as exc:
+        if _is_usage(exc):
+            raise
+        raise typer.Exit(report_error(exc)) from exc
 
 
 def _get_name(module: Any) -> str:
@@ -146,7 +153,21 @@ def options(
 
 
 def run() -> None:
-    """Run this process's command line.  A command that it names is the only one whose parser is built, so that nodes start sooner."""
+    """Run this process's command line.  Those that restart a machine skip the parser, whose imports would delay it by a quarter."""
+    try:
+        match sys.argv[1:]:
+            case ["init"]:
+                _call(init.command)
+            case ["join", "--folder", folder, *rest] if rest in ([], ["--exit-with-parent"]) and "DRLCTL_TOKEN" not in os.environ:
+                _call(partial(join.command, folder=Path(folder), exit_with_parent=bool(rest)))
+            case _:
+                _parse_and_run()
+    except typer.Exit as exc:
+        sys.exit(exc.exit_code)
+
+
+def _parse_and_run() -> None:
+    """Build only the parser of the command that is named, which saves time."""
     needed = copy.copy(app)
     if named := [command for command in app.registered_commands if command.name in sys.argv[1:2]]:
         needed.registered_commands = named

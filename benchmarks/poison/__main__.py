@@ -12,7 +12,6 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
 from collections import Counter
 from pathlib import Path
 
@@ -41,16 +40,17 @@ async def send(session: aiohttp.ClientSession, url: str, value: int, after_s: fl
 
 
 async def play(url: str, load: float, duration_s: int, kinds: list[str]) -> float:
-    """The successful requests per second, as a share of the capacity."""
+    """The successful requests per second, as a share of the capacity.  In overload, responses after the end do not count."""
     rate_per_s = load * CAPACITY_PER_S
     times = list(zip(range(2, duration_s, POISON_PERIOD_S), itertools.cycle(kinds)))
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
-        began_at_s = time.monotonic()
         poison = asyncio.gather(*(send(session, url, MARKS[kind], at_s) for at_s, kind in times))
-        normal = await asyncio.gather(*(send(session, url, index, index / rate_per_s) for index in range(round(rate_per_s * duration_s))))
-        took_s = time.monotonic() - began_at_s
-        print(f"load {load:g}: statuses {dict(Counter(normal))}", *zip(times, await poison, strict=True))
-    return normal.count(200) / CAPACITY_PER_S / (took_s if load > 1 else duration_s)
+        normal = [asyncio.create_task(send(session, url, index, index / rate_per_s)) for index in range(round(rate_per_s * duration_s))]
+        ended, _ = await asyncio.wait(normal, timeout=duration_s if load > 1 else None)
+        statuses = Counter(task.result() for task in ended)
+        print(f"load {load:g}: statuses {dict(statuses)}", *zip(times, await poison, strict=True))
+        await asyncio.gather(*normal)
+    return statuses[200] / CAPACITY_PER_S / duration_s
 
 
 def main() -> None:

@@ -22,6 +22,7 @@ from drlctl.commands.options import (
     read_backend,
 )
 from drlctl.console.output import note
+from drlctl.runtime.host.imports import import_for_good
 
 if TYPE_CHECKING:
     from drlctl.site.first_boot import FirstBoot
@@ -92,6 +93,7 @@ def command(
 
     With --data, a device trains on these data in the jobs that a trainer of the site has signed.  `--data ''` ends that.
     """
+    import_for_good("drlctl.operate.joined_node")
     from msgspec.structs import replace
 
     from drlctl.operate import services

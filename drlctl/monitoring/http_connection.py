@@ -116,7 +116,9 @@ class HttpConnection(asyncio.Protocol):
         by_age = sorted(self._connections, key=lambda each: each._used_at_s)
         strangers = [each for each in by_age if not each.is_trusted]
         if len(strangers) < MAX_CONNECTIONS // 4:  # each new client needs time to show its token
-            return min(by_age, key=lambda each: each.task is not None and not each._is_answered)
+            # If all wait for responses, the newest request goes. The oldest is being computed, so ending it would waste the node's time.
+            others = [each for each in by_age if each._is_answered or not (each._requests and each._requests[0].received_at_s)]
+            return min(others, key=lambda each: each.task is not None and not each._is_answered, default=by_age[-1])
         by_host = Counter(each._host for each in strangers)
         return max(strangers, key=lambda each: by_host[each._host])
 

@@ -3,6 +3,8 @@
     <directory>/<sha256>      one file each; its modification time is that of its last use
     <directory>/.<sha256>     the beginning of a file whose download has not ended
 
+Engines add optimised networks under names of the same form (runtime/inference/shared_weights.py), which are evicted like other files.
+
 The directory is the whole state. Several nodes of a host may share it, and a file that another process evicts counts as missing. Files
 are written atomically, and verified when they are read as a whole.
 """
@@ -197,11 +199,11 @@ class StoredModel:
 
     def __init__(self, manifest: Manifest, store: ArtifactStore) -> None:
         self.manifest = manifest
-        self._store = store
+        self.store = store
 
     def read(self, file: StoredFile) -> bytes:
         """The verified content of a file. Raises MissingFile."""
-        data = self._store.read(file.sha256)
+        data = self.store.read(file.sha256)
         if data is None:
             what = f"file {file.path} of {self.manifest.model} (sha256 {file.sha256[:12]})"
             raise MissingFile(f"{what} is missing or corrupt", file.sha256)

@@ -45,6 +45,11 @@ def describe_processor() -> str:
     return f"{names[-1] if names else platform.machine()}, {cores:.3g} core{'' if cores == 1 else 's'}"
 
 
+def read_instruction_set() -> list[str]:
+    """The processor's architecture, and on Linux its extensions."""
+    return [platform.machine(), *re.findall(r"^(?:flags|Features)\s*:.*", _read(SYSTEM / "proc/cpuinfo"), re.MULTILINE)[:1]]
+
+
 def read_processor_limit(system: Path = SYSTEM) -> float:
     """Number of processors whose time the group of this process may use; infinite without a quota."""
     shares = [math.inf]

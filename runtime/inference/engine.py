@@ -40,8 +40,8 @@ from drlctl.runtime.inference.backend import BackendSession, Concurrency
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, append_cpu
-from drlctl.runtime.inference.sessions import Graph, ProviderSession, raise_if_cancelled, rank_providers
-from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable
+from drlctl.runtime.inference.sessions import Graph, ProviderSession, list_accelerators, raise_if_cancelled, rank_providers
+from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable, name_kept, read_kept
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
@@ -79,6 +79,7 @@ class Engine:
     ) -> None:
         self.manifest = load_manifest(source) if isinstance(source, Path) else source.manifest
         self._read = partial(read_stored, source) if isinstance(source, Path) else source.read
+        self._store = None if isinstance(source, Path) else source.store
         self.num_threads = 1
         self._backend_config = backend if backend is not None and backend.find_url(self.manifest.model) else None
         self._refusal = ""
@@ -87,7 +88,7 @@ class Engine:
             self._backend_config = None
             self._refusal = "a backend cannot compute a combined task; give --backend MODEL=URL for the other models only"
         self.backend: BackendSession | None = None
-        self._providers = dict.fromkeys(self.manifest.variants, append_cpu(providers)) if providers else {}
+        self._providers = dict.fromkeys(self.manifest.variants, append_cpu(providers)) if providers or not list_accelerators() else {}
         """Variant -> its providers in order. If none were given, a variant gets its entry when its first segment is loaded."""
         self._weights: dict[str, _Weights] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
@@ -212,7 +213,10 @@ class Engine:
         # An accelerator always gets the whole network. So does a backend, which can replace only that session.
         if self._providers[variant][0] != CPU or (self._backend_config and variant == self.manifest.full_variant):
             return self._get_session(variant, 0, stop, exit)
-        if not info.is_worth_a_session(0, stop, count_shareable(self._read_weights(variant, info).by_name)):
+        kept = self._find_kept(variant, info.segments.get(name_segment(0, stop, exit)))
+        if not (kept and kept.exists()) and not info.is_worth_a_session(
+            0, stop, count_shareable(self._read_weights(variant, info).by_name)
+        ):
             return None
         whole = self._get_session(variant, 0, stop, exit)
         if info.is_worth_a_session(0, stop, whole.shared_bytes):  # the test above had only an estimate of the shared bytes
@@ -252,20 +256,33 @@ class Engine:
         """Rank the providers on the device's largest segment, which every tier can run. Raises MissingFile."""
         return rank_providers(self._read_graph(variant, 0, self._find_largest(variant, "device")))
 
+    def _find_kept(self, variant: str, segment: SegmentFile | None) -> Path | None:
+        """The file for a segment's optimised graph; None unless it is the whole of a stored network, and runs only on the CPU."""
+        weights = self._get_info(variant).weights
+        is_on_cpu = self._providers.get(variant) == (CPU,)
+        if self._store and weights and segment and is_on_cpu and segment == self._find_largest(variant, "edge"):
+            return self._store.directory / name_kept(segment.sha256, weights.sha256)
+        return None
+
     def _read_graph(self, variant: str, start: int, segment: SegmentFile) -> Graph:
         """A segment with its weights. Raises UnknownModel."""
         info = self._get_info(variant)
         name = f"{self.manifest.model}/{variant}"
-        weights = {}
+        weights: dict[str, ort.OrtValue] = {}
         optimised = None
-        if segment.weights:
+        data = self._read(segment)
+        kept = self._find_kept(variant, segment)
+        if kept and (found := read_kept(kept)):
+            data, weights, _ = found
+            optimised = {data: found}
+        elif segment.weights:
             values, optimised = self._read_weights(variant, info)
             if not values.keys() >= set(segment.weights):
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
         example = partial(_make_trial_inputs, self.manifest, variant, start)
         is_exact = not variant.endswith(("int8", "fp16"))
-        return Graph(f"{name}/{Path(segment.path).stem}", self._read(segment), weights, example, self.num_threads, optimised, is_exact)
+        return Graph(f"{name}/{Path(segment.path).stem}", data, weights, example, self.num_threads, optimised, is_exact, kept)
 
     def _read_weights(self, variant: str, info: VariantInfo) -> _Weights:
         """The weights of a variant, read and verified once for all its sessions."""

@@ -18,6 +18,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, InvalidStateError, wait
 from contextlib import contextmanager, redirect_stdout, suppress
 from contextvars import ContextVar
 from functools import cache
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -63,6 +64,8 @@ class Graph(NamedTuple):
     """A cache by `data`. With it, sessions on the CPU share the weights of convolutions (shared_weights.py)."""
     is_exact: bool = True
     """False for a variant with fewer bits than the owner's model."""
+    kept: Path | None = None
+    """The file in which to keep the optimised graph."""
 
 
 class MissingProvider(SystemFailure):
@@ -282,7 +285,7 @@ def _open_on_cpu(graph: Graph) -> ort.InferenceSession:
     if graph.optimised is not None and count_shareable(graph.weights):
         try:
             if graph.data not in graph.optimised:
-                graph.optimised[graph.data] = optimise(graph.data, _make_cpu_options(graph._replace(num_threads=1)))
+                graph.optimised[graph.data] = optimise(graph.data, _make_cpu_options(graph._replace(num_threads=1)), graph.kept)
             return _SharingSession(graph, graph.optimised[graph.data])
         except Exception as exc:  # noqa: BLE001  # the errors of ONNX Runtime have no common base
             log.info("%s: its session has a copy of the weights, because they cannot be shared: %s", graph.name, exc)
@@ -310,14 +313,18 @@ def _make_options(graph: Graph) -> ort.SessionOptions:
     return options
 
 
+def list_accelerators() -> list[tuple[str, str]]:
+    """The names and devices of the installed execution providers, other than the CPU."""
+    available = ort.get_available_providers()
+    return [(name, device) for name, kind in PROVIDERS.items() if kind.full_name in available for device in kind.devices]
+
+
 def rank_providers(graph: Graph) -> tuple[str, ...]:
     """The execution providers of this host that compute a graph faster than the CPU, from the fastest on, and then the CPU.
 
     A provider whose results differ from the CPU's is left out.
     """
-    available = ort.get_available_providers()
-    found = [(name, device) for name, kind in PROVIDERS.items() if kind.full_name in available for device in kind.devices]
-    if not found:
+    if not (found := list_accelerators()):
         return (CPU,)
     reference = open_session(graph, CPU)
     feed = _make_trial_feed(reference, graph)

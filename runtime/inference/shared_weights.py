@@ -3,13 +3,20 @@
 ONNX Runtime rearranges these weights for the processor, and keeps the result in each session. So a graph is first optimised into a
 temporary file. Sessions then load that graph unchanged, and equal weights are the same memory: in a stage and the whole network, with
 one thread and with several, and in two versions of a model. Other weights are still copied, because their operators pack them.
+
+A node keeps that file of a whole network, because optimising takes most of the time of a restart.
+It has the weights, the graph, and TRAILER.
 """
 
 from __future__ import annotations
 
+import shutil
+import struct
 import tempfile
 import zlib
 from collections.abc import Mapping
+from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
@@ -17,16 +24,24 @@ from weakref import WeakValueDictionary
 import numpy as np
 import onnxruntime as ort
 from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
+
+from drlctl.runtime.host.limits import read_instruction_set
 
 MIN_BYTES = 1 << 16
 """With fewer weights of convolutions in a graph, a copy costs less than the longer loading."""
 CACHE_LINE_BYTES = 64
+WEIGHTS_NAME = "weights"
 CONVOLUTIONS = (b"Conv", b"FusedConv")
 MODEL_GRAPH, GRAPH_NODE, GRAPH_WEIGHT, NODE_INPUT, NODE_TYPE = 7, 1, 5, 1, 4
 TENSOR_SHAPE, TENSOR_TYPE, TENSOR_NAME, TENSOR_PLACE, KEY, VALUE = 1, 2, 8, 13, 1, 2
 DTYPES = {1: "float32", 2: "uint8", 3: "int8", 6: "int32", 7: "int64", 9: "bool", 10: "float16", 11: "float64"}
 """ONNX's numbers of protobuf fields and of types. Source: onnx.proto. The package onnx has them, but would add 40 MB to a device."""
+ROOM_FACTOR = 10
+"""A file is kept only if the disk has this multiple of its size free."""
+TRAILER = struct.Struct("<QI")
+"""The offset of the graph in a kept file, and the checksum of all before the trailer."""
 _IN_MEMORY: WeakValueDictionary[tuple[tuple[int, ...], int], ort.OrtValue] = WeakValueDictionary()
 """The shared weights in memory, by shape and checksum. The sessions keep them alive."""
 
@@ -54,24 +69,52 @@ def count_value_bytes(value: ort.OrtValue) -> int:
     return int(value.numpy().nbytes)
 
 
-def optimise(data: bytes, options: ort.SessionOptions) -> OptimisedGraph:
+def optimise(data: bytes, options: ort.SessionOptions, kept: Path | None) -> OptimisedGraph:
     """Optimise a graph as a session with these options would. The options must contain the graph's weights, and are modified.
 
+    `kept`: the file in which to keep the result, if there is room.
     Raises OSError without room for temporary files, ValueError or KeyError for weights that cannot be read, and the errors of ONNX Runtime.
     """
     with tempfile.TemporaryDirectory(prefix="drlctl-") as folder:
         graph_path = Path(folder, "graph.onnx")
-        weights_path = Path(folder, "weights")
+        weights_path = Path(folder, WEIGHTS_NAME)
         options.optimized_model_filepath = str(graph_path)
-        options.add_session_config_entry("session.optimized_model_external_initializers_file_name", weights_path.name)
+        options.add_session_config_entry("session.optimized_model_external_initializers_file_name", WEIGHTS_NAME)
         options.add_session_config_entry("session.disable_prepacking", "1")
         ort.InferenceSession(data, options, providers=["CPUExecutionProvider"], enable_fallback=0)
         optimised = graph_path.read_bytes()
-        (graph,) = _read_field(optimised, MODEL_GRAPH)
-        convolutions = [node for node in _read_field(graph, GRAPH_NODE) if _read_field(node, NODE_TYPE)[0] in CONVOLUTIONS]
-        kernels = {_read_field(node, NODE_INPUT)[1].decode() for node in convolutions}
-        external = [tensor for tensor in _read_field(graph, GRAPH_WEIGHT) if _read_field(tensor, TENSOR_PLACE)]
-        weights = {_read_field(tensor, TENSOR_NAME)[0].decode(): _read_tensor(weights_path, tensor) for tensor in external}
+        weights = memoryview(weights_path.read_bytes())
+    if kept is not None:
+        # The checksum exposes an interrupted write. The old file is unlinked, because another node may have it mapped.
+        with suppress(OSError):
+            kept.unlink(missing_ok=True)
+            if shutil.disk_usage(kept.parent).free > ROOM_FACTOR * len(weights):
+                with kept.open("xb") as file:
+                    file.writelines([weights, optimised, TRAILER.pack(len(weights), zlib.crc32(optimised, zlib.crc32(weights)))])
+    return _share(optimised, weights)
+
+
+def name_kept(*hashes: str) -> str:
+    """The name of the kept file for a graph and its weights. Another processor or version of ONNX Runtime arranges them differently."""
+    return sha256(repr((hashes, ort.__version__, ort.get_build_info(), read_instruction_set())).encode()).hexdigest()
+
+
+def read_kept(kept: Path) -> OptimisedGraph | None:
+    """What `optimise` has kept; None if that is missing or damaged."""
+    with suppress(OSError, ValueError, KeyError, DecodeError, struct.error):
+        content = np.memmap(kept, mode="r").data
+        offset, checksum = TRAILER.unpack(content[-TRAILER.size :])
+        if zlib.crc32(content[: -TRAILER.size]) == checksum:
+            return _share(bytes(content[offset : -TRAILER.size]), content)
+    return None
+
+
+def _share(optimised: bytes, content: memoryview) -> OptimisedGraph:
+    (graph,) = _read_field(optimised, MODEL_GRAPH)
+    convolutions = [node for node in _read_field(graph, GRAPH_NODE) if _read_field(node, NODE_TYPE)[0] in CONVOLUTIONS]
+    kernels = {_read_field(node, NODE_INPUT)[1].decode() for node in convolutions}
+    external = [tensor for tensor in _read_field(graph, GRAPH_WEIGHT) if _read_field(tensor, TENSOR_PLACE)]
+    weights = {_read_field(tensor, TENSOR_NAME)[0].decode(): _read_tensor(content, tensor) for tensor in external}
     shared = {name: _intern_tensor(array) for name, array in weights.items() if name in kernels and array.dtype == np.float32}
     others = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in weights.items() if name not in shared}
     return OptimisedGraph(optimised, shared | others, shared)
@@ -82,16 +125,13 @@ def _read_field(message: bytes, number: int) -> list[Any]:
     return [field.data for field in UnknownFieldSet(Empty.FromString(message)) if field.field_number == number]
 
 
-def _read_tensor(path: Path, tensor: bytes) -> np.ndarray:
+def _read_tensor(weights: memoryview, tensor: bytes) -> np.ndarray:
     """The values of a tensor with external data."""
     place = {_read_field(entry, KEY)[0].decode(): _read_field(entry, VALUE)[0].decode() for entry in _read_field(tensor, TENSOR_PLACE)}
-    if place["location"] != path.name:
-        raise ValueError(f"expected optimised weights in {path.name!r}, got {place['location'][:100]!r}")
+    if place["location"] != WEIGHTS_NAME:
+        raise ValueError(f"expected optimised weights in {WEIGHTS_NAME!r}, got {place['location'][:100]!r}")
     content = _allocate_aligned(int(place["length"]))
-    with path.open("rb") as file:
-        file.seek(int(place.get("offset", 0)))
-        if file.readinto(content.data) != len(content):
-            raise ValueError("the file with the optimised weights is incomplete")
+    content[:] = np.frombuffer(weights, np.uint8, len(content), int(place.get("offset", 0)))
     return content.view(DTYPES[_read_field(tensor, TENSOR_TYPE)[0]]).reshape(_read_field(tensor, TENSOR_SHAPE))
 
 

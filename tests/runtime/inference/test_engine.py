@@ -7,6 +7,7 @@ import shutil
 import tempfile
 import threading
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, WEIGHTS_NAME, load_manifest
 from drlctl.runtime.artifacts.reading import softmax
 from drlctl.runtime.artifacts.segments import list_files
+from drlctl.runtime.artifacts.store import ArtifactStore, StoredModel, list_stored_files
 from drlctl.runtime.errors import InvalidTensor, UnknownModel
 from drlctl.runtime.inference import shared_weights
 from drlctl.runtime.inference.engine import Engine
@@ -277,6 +279,28 @@ def test_all_sessions_share_one_copy_of_the_kernels_until_the_last_is_unloaded(e
     del each, first, second
     gc.collect()
     assert set(shared_weights._IN_MEMORY) <= before
+
+
+@pytest.mark.usefixtures("sharing")
+def test_a_stored_network_is_optimised_again_only_after_damage_or_an_upgrade(engine: Engine, digits_model: Path, tmp_path: Path) -> None:
+    store = ArtifactStore(tmp_path, 1 << 30)
+    for file in list_stored_files(engine.manifest):
+        store.keep(file.sha256, (digits_model / file.path).read_bytes())
+    originals = set(tmp_path.iterdir())
+    segment = ("fp32", 0, 7, 2, [load_examples(digits_model, "test").images[0]])
+
+    def count_optimisations() -> int:
+        with patch("drlctl.runtime.inference.sessions.optimise", wraps=shared_weights.optimise) as optimise:
+            np.testing.assert_array_equal(Engine(StoredModel(engine.manifest, store)).run(*segment), engine.run(*segment))
+        return optimise.call_count
+
+    assert [count_optimisations(), count_optimisations()] == [1, 0]
+    (kept,) = set(tmp_path.iterdir()) - originals
+    for damaged in (b"", kept.read_bytes()[:-1], b"oops" + kept.read_bytes()[4:]):
+        kept.write_bytes(damaged)
+        assert [count_optimisations(), count_optimisations()] == [1, 0]
+    with patch("onnxruntime.__version__", "99"):
+        assert count_optimisations() == 1
 
 
 def test_kernels_with_the_same_checksum_stay_apart(monkeypatch: pytest.MonkeyPatch) -> None:
