@@ -71,7 +71,10 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     threads: AtLeastOne = 4
     """Most threads for a request that is alone on the node, which uses them while that measures faster. With 1 it needs less memory."""
     max_waiting: AtLeastOne = 1024
-    """Computations that may wait. A further one is refused with `overload`."""
+    """Computations that may wait for a worker. A further one is refused with `overload`.
+
+    Requests that wait in a device's dispatcher count only towards `max_in_flight`.
+    """
     max_input_bytes: AtLeastOne = 256 << 20
     """Total size of the inputs of unfinished requests. A further request is refused with `overload`."""
     cache: CacheConfig | None = None

@@ -18,6 +18,7 @@ from typing import TypeVar
 import numpy as np
 
 from drlctl.runtime.inference.tenancy import Refusal
+from drlctl.runtime.latency import Estimate
 
 USABLE_SLACK = 0.9
 """Part of its slack that a request may wait. The rest is for durations that are longer than expected."""
@@ -36,6 +37,11 @@ Seconds = TypeVar("Seconds", float, np.ndarray)
 def compute_max_wait_s(slack_s: Seconds) -> Seconds:
     """The longest time for which a request with this slack may wait; negative if it cannot be on time."""
     return USABLE_SLACK * slack_s + ROUNDING_S
+
+
+def fits_queue(estimate: Estimate, due_at_s: float, at_s: float) -> bool:
+    """Whether the rule admits an attempt that ends on this node, even with its expected duration in place of its least one."""
+    return estimate.expected_at_s - estimate.local_s - at_s <= compute_max_wait_s(due_at_s - estimate.local_s - at_s)
 
 
 def refuse_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | None:

@@ -132,7 +132,7 @@ def on_decided(world: World, request: SimulatedRequest) -> None:
 def take_step(world: World, node: int) -> bool:
     """Resume one request: for an attempt that has ended, a credit, or its timer. False if there is none."""
     device = world.devices[node]
-    if world.env.first_signal == NONE and device.num_queued:
+    if world.env.first_signal == NONE and device.num_queued and _find_first_timer(world, device)[1] > world.env.now_s:
         undecided = dispatcher.advance(world, node)
         if undecided != NONE:
             _ask(world, world.requests[undecided])
@@ -167,7 +167,7 @@ def _resume(world: World, request: SimulatedRequest, signal: int) -> bool:
         request.is_answered = True
         return True
     if is_at_risk or signal != NONE:
-        failover.add_options(world, request, dispatcher.estimate_device_wait_s(world, request))
+        failover.add_options(world, request)
     dispatcher.offer(world, request)
     place = request.first_attempt
     while place != NONE and world.attempts[place].state == ENDED:

@@ -28,6 +28,7 @@ from drlctl.envs.simulation.compiled.state import (
 from drlctl.runtime import accounts
 from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.node.device.dispatcher import ANSWERING_S, LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
+from drlctl.runtime.protocol.admission import fits_queue
 
 # ---------------------------------------------------------------- one request
 
@@ -45,11 +46,12 @@ def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -
     """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse it."""
     demand = world.demands[attempt.path]
     estimator.update(world, attempt, NOTHING_AHEAD)
-    if demand.top > DEVICE and demand.has_own_answer:
+    needs_no_credit = demand.has_own_answer if demand.top > DEVICE else fits_queue(attempt.estimate, request.due_at_s, world.env.now_s)
+    if needs_no_credit:
         start(world, attempt)
     elif _is_unreachable(world, attempt):
         pipeline.end(world, attempt, LOSS)
-    elif attempt.estimate.least_s > request.due_at_s - world.env.now_s or (demand.top == DEVICE and _is_full(world, request.node)):
+    elif attempt.estimate.least_s > request.due_at_s - world.env.now_s:
         pipeline.end(world, attempt, REFUSAL)
     elif not world.devices[request.node].num_queued and _may_start(world, attempt):
         start(world, attempt)
@@ -60,12 +62,8 @@ def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -
         _await_credit(world, request)
 
 
-def _is_full(world: World, node: int) -> bool:
-    return world.nodes[node].num_waiting + count_waiting(world, node, NONE) >= world.nodes[node].max_waiting
-
-
 def offer(world: World, request: SimulatedRequest) -> None:
-    """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let them wait."""
+    """Start the fastest of a request's NEW attempts that is on time and has a credit, or else let those for servers wait."""
     forget(world, request)
     best = NONE
     best_at_s = math.inf
@@ -76,11 +74,10 @@ def offer(world: World, request: SimulatedRequest) -> None:
         estimator.update(world, option, NOTHING_AHEAD)
         is_backup = attempts.get_top(world, option) == DEVICE
         at_s = option.estimate.expected_at_s
-        if at_s <= request.due_at_s and at_s < best_at_s and _may_start(world, option):
+        if at_s <= request.due_at_s and at_s < best_at_s and (is_backup or _may_start(world, option)):
             best = option.place
             best_at_s = at_s
-        is_worth_waiting = at_s <= request.due_at_s if is_backup else _may_return(world.hops[option.hop], world.env.now_s)
-        option.state = WAITING if is_worth_waiting else ENDED
+        option.state = WAITING if not is_backup and _may_return(world.hops[option.hop], world.env.now_s) else ENDED
     if best == NONE:
         _await_credit(world, request)
     else:
@@ -177,7 +174,8 @@ def _pick(world: World, node: int) -> tuple[int, int]:
         request = world.requests[following]
         following = request.following
         position += request.is_queued
-        if not request.is_queued or NUM_SCANNED < position <= device.num_queued - NUM_SCANNED:
+        is_in_middle = NUM_SCANNED < position <= device.num_queued - NUM_SCANNED
+        if not request.is_queued or (is_in_middle and not _is_first_for_machine(world, request)):
             continue
         if request.first_attempt == NONE and _may_decide(world, request):
             return request.place, NONE
@@ -202,45 +200,58 @@ def _is_unreachable(world: World, attempt: SimulatedAttempt) -> bool:
 
 
 def _may_try_anyway(world: World, attempt: SimulatedAttempt) -> bool:
-    if attempts.get_top(world, attempt) == DEVICE:
-        return attempt.place == world.requests[attempt.request].first_attempt
-    return world.hops[attempt.hop].first_attempt == NONE
+    return attempts.get_top(world, attempt) == DEVICE or world.hops[attempt.hop].first_attempt == NONE
+
+
+def _is_first_for_machine(world: World, request: SimulatedRequest) -> bool:
+    place = world.devices[request.node].first_open
+    while not world.requests[place].is_queued or _find_machine(world, world.requests[place]) != _find_machine(world, request):
+        place = world.requests[place].following
+    return place == request.place
+
+
+def _find_machine(world: World, request: SimulatedRequest) -> tuple[int, int]:
+    """The hop and the tier for which a request waits; NONE for both if it has no waiting attempt."""
+    first = _find_first_option(world, request)
+    if first == NONE:
+        return NONE, NONE
+    return world.attempts[first].hop, attempts.get_top(world, world.attempts[first])
 
 
 def sum_waiting(world: World, request: SimulatedRequest, hop: int) -> Ahead:
-    """The work for the device and for a route that waits, and starts before a request. What seems too late does not count."""
+    """The work on the device and on a route of the offloads that wait before a request. What seems too late does not count."""
     device_s, uplink_bytes, edge_s, cloud_s = NOTHING_AHEAD
     place = world.devices[request.node].first_open
     while place != NONE and world.requests[place].due_at_s <= request.due_at_s:
         other = world.requests[place]
         place = other.following
         first = _find_first_option(world, other)
-        if first == NONE or world.attempts[first].estimate.expected_at_s > other.due_at_s:
+        if first == NONE:
             continue
         option = world.attempts[first]
-        device_s += option.estimate.local_s / world.nodes[request.node].cores
-        if option.hop == hop and attempts.get_top(world, option) > DEVICE:
+        if option.estimate.expected_at_s > other.due_at_s or attempts.get_top(world, option) == DEVICE:
+            continue
+        device_s += option.estimate.local_s
+        if option.hop == hop:
             uplink_bytes += option.estimate.uplink_bytes
             edge_s += option.estimate.edge_load_s
             cloud_s += option.estimate.cloud_load_s
-    return device_s, uplink_bytes, edge_s, cloud_s
+    return device_s / world.nodes[request.node].cores, uplink_bytes, edge_s, cloud_s
 
 
 def estimate_device_wait_s(world: World, request: SimulatedRequest) -> float:
-    """The device's backlog before a request, including the attempts that wait for a credit."""
+    """The device's backlog before a request, including its own stages of the attempts that wait for a credit."""
     return workers.estimate_wait_s(world, request.node, request.due_at_s) + sum_waiting(world, request, NONE)[0]
 
 
-def count_waiting(world: World, node: int, hop: int) -> int:
-    """The number of a device's requests that wait for a route, or with NONE for the device."""
+def count_waiting(world: World, hop: int) -> int:
+    """The number of requests that wait for a route."""
     number = 0
-    place = world.devices[node].first_open
+    place = world.devices[world.hops[hop].lower].first_open
     while place != NONE:
-        first = _find_first_option(world, world.requests[place])
+        its_hop, tier = _find_machine(world, world.requests[place])
+        number += its_hop == hop and tier > DEVICE
         place = world.requests[place].following
-        if first != NONE:
-            option = world.attempts[first]
-            number += hop == (option.hop if attempts.get_top(world, option) > DEVICE else NONE)
     return number
 
 

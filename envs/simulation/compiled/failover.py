@@ -22,7 +22,7 @@ from drlctl.runtime.node.device.failover import MAX_SENDS
 from drlctl.runtime.protocol.peers import heartbeat
 
 
-def add_options(world: World, request: SimulatedRequest, device_wait_s: float) -> None:
+def add_options(world: World, request: SimulatedRequest) -> None:
     """Give a request that has failed or is at risk its further options, as NEW attempts."""
     is_broken = uses_device = is_running = False
     num_sent = 0
@@ -31,16 +31,15 @@ def add_options(world: World, request: SimulatedRequest, device_wait_s: float) -
         attempt = world.attempts[place]
         place = attempt.sibling
         is_broken |= attempt.end == LOSS
-        is_offloaded = attempts.get_top(world, attempt) > DEVICE
-        uses_device |= attempt.state == WAITING and not is_offloaded
         if attempt.has_started:
+            is_offloaded = attempts.get_top(world, attempt) > DEVICE
             num_sent += is_offloaded
             uses_device |= attempt.state == LOCAL or not is_offloaded
             is_running |= pipeline.is_running(attempt)
     if world.demands[request.exit_path].top == DEVICE or not (world.env.constants.hedge or is_broken):
         return
     if not uses_device and world.backups_s[-1] < math.inf:
-        attempts.allocate(world, request, request.node, _choose_backup_path(world, request, device_wait_s), request.hop)
+        attempts.allocate(world, request, request.node, _choose_backup_path(world, request), request.hop)
     if num_sent < MAX_SENDS and not is_running:
         for hop in hops.list_node_hops(world, request.node):
             path = _choose_server_path(world, request, hop)
@@ -48,10 +47,11 @@ def add_options(world: World, request: SimulatedRequest, device_wait_s: float) -
                 attempts.allocate(world, request, request.node, path, hop)
 
 
-def _choose_backup_path(world: World, request: SimulatedRequest, device_wait_s: float) -> int:
+def _choose_backup_path(world: World, request: SimulatedRequest) -> int:
     # `backups_s` are times of the usual device without decoding, so the other two times are converted.
     slowdown = _estimate_slowdown(world, request)
-    wait_s = device_wait_s / slowdown + attempts.estimate_decode_s(world, DEVICE, request.more_bytes)
+    wait_s = workers.estimate_wait_s(world, request.node, request.due_at_s) / slowdown
+    wait_s += attempts.estimate_decode_s(world, DEVICE, request.more_bytes)
     return world.env.constants.first_backup + choose_backup(world.backups_s, wait_s, (request.due_at_s - world.env.now_s) / slowdown)
 
 

@@ -55,7 +55,7 @@ def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]
     raw[DEADLINE] = request.due_at_s - env.now_s
     raw[ARRIVAL_RATE] = state.arrivals_per_s
     raw[DEVICE_BACKLOG] = dispatcher.estimate_device_wait_s(world, request)
-    raw[DEVICE_OWN] = world.nodes[node].num_wanted + dispatcher.count_waiting(world, node, NONE)
+    raw[DEVICE_OWN] = world.nodes[node].num_wanted
     raw[NUM_IN_FLIGHT] = state.num_open - request.is_open  # without this request
     if env.constants.radio_has_memory:
         raw[RADIO_IDLE] = min(max(0.0, env.now_s - state.radio_free_at_s), LONGEST_IDLE_S)

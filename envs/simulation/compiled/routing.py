@@ -91,7 +91,7 @@ def _update_route(world: World, index: int, request: SimulatedRequest) -> None:
     report = hop.above
     route = hop.route
     load, uplink_bytes, overdue_s = describe_load(world, index, request)
-    route.num_own = dispatcher.count_waiting(world, hop.lower, index)
+    route.num_own = dispatcher.count_waiting(world, index)
     place = hop.first_attempt
     while place != NONE:
         route.num_own += 1

@@ -3,6 +3,7 @@
 1. Late binding. Requests wait here, earliest deadline first within a tenant. The policy is asked when a machine has a credit.
    It may still choose a machine without one, and the attempt then waits for that machine.
 2. Credits. A server gets only enough attempts to stay busy, and each reply returns a credit. The device has one for each idle worker.
+   An attempt that the device's own queue can finish on time needs none, because that queue forms the batches and serves tenants fairly.
 3. Deadlines. A credit goes to the oldest attempt that is safe, or else to the newest that might be on time. The others are shed.
 4. Late work comes last, and does not count against the credits of other work.
 
@@ -12,33 +13,30 @@ Sources: Ousterhout et al., Sparrow, SOSP 2013 (1); Cho et al., Breakwater, OSDI
 from __future__ import annotations
 
 import math
-from bisect import bisect_left, insort
+from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
-from msgspec.structs import replace
-
 from drlctl.runtime.accounts import is_used_up
-from drlctl.runtime.inference.tenancy import Refusal
-from drlctl.runtime.latency import LEAD_S, STALL_S, Estimate, choose_hedge_at_s, is_device_fast_enough, is_safe
-from drlctl.runtime.messages import TIERS, NodeTelemetry
+from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.estimator import WorkAhead
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import TOO_LATE
-from drlctl.runtime.protocol.admission import refuse_if_late
+from drlctl.runtime.protocol.admission import fits_queue, refuse_if_late
 from drlctl.runtime.protocol.identity import DEVICE
 from drlctl.runtime.protocol.peers.table import Peer
-from drlctl.runtime.protocol.request import Attempt, Failed
+from drlctl.runtime.protocol.request import Attempt, Failed, Request
 
 LAST_SHARE = 0.1
 """With this share of its deadline left, a request is decided even without a credit."""
 LONG_OUTAGE_S = 30.0
 """No request waits for a server that has been silent for longer."""
 NUM_SCANNED = 16
-"""Only this many requests at each end of a long queue are considered, which bounds the work for an event."""
+"""Of a long queue, only this many requests at each end are estimated, which bounds the work for an event."""
 ANSWERING_S = 0.01
 """Time before the deadline at which a cascade stops waiting. Timers are late, and the response must still reach the client."""
 QUIET_LINK_S = 5.0
@@ -75,18 +73,15 @@ class Dispatcher:
 
     def submit(self, request: DeviceRequest, attempt: Attempt, at_s: float) -> None:
         """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse it."""
-        plan = attempt.plan
         peer = self._node.peers.find(attempt.route)
         estimate = self._pipeline.estimator.update(attempt, peer, at_s)
         left_s = request.due_at_s - at_s
-        if plan.top > DEVICE and plan.has_own_answer:  # a cascade may not need its server
+        if self._needs_no_credit(attempt, at_s):
             self._start(request, attempt, peer, at_s)
         elif _is_unreachable(attempt, peer):
             self._pipeline.end(attempt, UNREACHABLE, at_s)
         elif estimate.least_s > left_s and self._node.identity.tenancy.admission:
             self._pipeline.refuse(attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s)
-        elif plan.top == DEVICE and (refusal := self._check_limits(request, estimate, at_s)) is not None:
-            self._pipeline.refuse(attempt, refusal, at_s)
         elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, peer, {}, at_s)):
             self._start(request, attempt, peer, at_s)
         else:
@@ -94,30 +89,24 @@ class Dispatcher:
             request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
             self._await_credit(request, [attempt], at_s)
 
-    def _check_limits(self, request: DeviceRequest, estimate: Estimate, at_s: float) -> Refusal | None:
-        """The owner's limits for the device's queue also count the attempts that wait here."""
-        choose_lane = self._node.identity.tenancy.choose_lane
-        others = [choose_lane(each.request.tenant) for each in self.list_waiting(None) if request.is_late or not each.request.is_late]
-        wait_s = at_s - request.arrived_at_s + self.estimate_device_wait_s(request, at_s)
-        return self._node.scheduler.queue.check_limits(choose_lane(request.tenant), others, wait_s, estimate.least_s)
+    def _needs_no_credit(self, attempt: Attempt, at_s: float) -> bool:
+        if attempt.plan.top > DEVICE:
+            return attempt.plan.has_own_answer  # a cascade may not need its server
+        return fits_queue(attempt.estimate, attempt.request.due_at_s, at_s) or not self._node.identity.tenancy.admission
 
     def offer(self, request: DeviceRequest, options: Sequence[Attempt], at_s: float) -> None:
-        """Start the fastest of a request's further options that is on time and has a credit, or else let them wait."""
+        """Start the fastest of a request's further options that is on time and has a credit, or else let those for servers wait."""
         self.forget(request)
         for option in options:
             self._pipeline.estimator.update(option, self._node.peers.find(option.route), at_s)
         for option in sorted(options, key=lambda each: each.estimate.expected_at_s):
             peer = self._node.peers.find(option.route)
             is_on_time = option.estimate.expected_at_s <= request.due_at_s
-            if is_on_time and self._may_start(request, option, peer, {}, at_s):
+            if is_on_time and (option.plan.top == DEVICE or self._may_start(request, option, peer, {}, at_s)):
                 self._start(request, option, peer, at_s)
                 return
-        self._await_credit(request, [*request.options, *(each for each in options if self._is_worth_waiting(each, at_s))], at_s)
-
-    def _is_worth_waiting(self, option: Attempt, at_s: float) -> bool:
-        if option.plan.top == DEVICE:
-            return option.estimate.expected_at_s <= option.request.due_at_s
-        return may_return(self._node.peers.find(option.route), at_s)
+        waiting = [each for each in options if each.plan.top > DEVICE and may_return(self._node.peers.find(each.route), at_s)]
+        self._await_credit(request, [*request.options, *waiting], at_s)
 
     def forget(self, request: DeviceRequest) -> None:
         """Take a request out of its queue, and stop its timer."""
@@ -180,7 +169,7 @@ class Dispatcher:
     def advance(self, at_s: float) -> DeviceRequest | None:
         """Start the attempts that have credits, until a request should be decided. Returns that request; call again after that."""
         self.link_free_at_s = math.inf
-        for queue in list(self.queues.values()):
+        for queue in sorted(self.queues.values(), key=lambda each: _PRIORITY(each[0])):  # tenants share the credits for late work
             while queue and (picked := self._pick(queue, at_s)) is not None:
                 request, option = picked
                 self.forget(request)
@@ -193,9 +182,8 @@ class Dispatcher:
         """The request that gets the next credit, with the option that starts; with None if it is undecided."""
         known: dict[object, bool] = {}
         risky = None
-        end = bisect_left(queue, (True, -math.inf, 0), key=_PRIORITY)  # the late requests begin here
-        for request in queue[: min(NUM_SCANNED, end)] + queue[max(min(NUM_SCANNED, end), end - NUM_SCANNED) : end + NUM_SCANNED]:
-            if request.is_late and risky is not None:
+        for request in _select_scanned(queue):
+            if risky is not None and (request.is_late or _should_go_first(risky[1], request)):
                 break
             if request.caller.questions:  # the client's decision may take the credit
                 continue
@@ -214,36 +202,31 @@ class Dispatcher:
         return risky
 
     def sum_waiting(self, request: DeviceRequest, peer: Peer | None) -> WorkAhead:
-        """The work for the device and for a route that waits here, and starts before a request. What seems too late does not count."""
+        """The work on the device and on a route of the offloads that wait before a request. What seems too late does not count."""
         ahead = WorkAhead()
-        for other in self.queues.get(request.tenant, ()):
-            if _PRIORITY(other) > _PRIORITY(request):
-                break
-            if not other.options or (estimate := other.options[0].estimate).expected_at_s > other.due_at_s or request.overtakes(other):
+        queue = self.queues.get(request.tenant, [])
+        for other in queue[: bisect_right(queue, _PRIORITY(request), key=_PRIORITY)]:
+            if not other.options or (estimate := other.options[0].estimate).expected_at_s > other.due_at_s:
                 continue
-            ahead.device_s += estimate.local_s / self._node.scheduler.queue.num_workers
+            if other.options[0].plan.top == DEVICE or (request.deadline_s < other.deadline_s and request.overtakes(other)):
+                continue
+            ahead.device_s += estimate.local_s
             if peer is not None and other.options[0].route in (None, peer.connection.name):
                 ahead.uplink_bytes += estimate.uplink_bytes
                 ahead.edge_s += estimate.edge_load_s
                 ahead.cloud_s += estimate.cloud_load_s
+        ahead.device_s /= self._node.scheduler.queue.num_workers
         return ahead
 
     def estimate_device_wait_s(self, request: DeviceRequest, at_s: float) -> float:
-        """The device's backlog before a request, including the attempts that wait for a credit."""
+        """The device's backlog before a request, including its own stages of the attempts that wait for a credit."""
         waiting_s = self.sum_waiting(request, None).device_s if self.queues else 0.0
         return self._node.scheduler.estimate_wait_s(request, at_s) + waiting_s
 
-    def list_waiting(self, peer: Peer | None) -> list[Attempt]:
-        """The attempts that wait for a route, or with None for the device. Only the first option of each request counts."""
+    def count_waiting(self, peer: Peer) -> int:
+        """The number of requests that wait for a route."""
         options = [each.options[0] for queue in self.queues.values() for each in queue if each.options]
-        if peer is None:
-            return [option for option in options if option.plan.top == DEVICE]
-        return [option for option in options if option.plan.top > DEVICE and option.route == peer.name]
-
-    def add_waiting(self, own: NodeTelemetry) -> NodeTelemetry:
-        """The device's telemetry with the requests that wait here."""
-        waiting_s = sum(each.estimate.local_s for each in self.list_waiting(None)) / self._node.scheduler.queue.num_workers
-        return replace(own, num_waiting=own.num_waiting + sum(map(len, self.queues.values())), backlog_s=own.backlog_s + waiting_s)
+        return [option.route for option in options if option.plan.top > DEVICE].count(peer.name)
 
     # ------------------------------------------------------------ credits
 
@@ -315,19 +298,32 @@ def _is_unreachable(attempt: Attempt, peer: Peer | None) -> bool:
     return attempt.plan.top > DEVICE and (peer is None or not peer.connection.takes_work)
 
 
+def _should_go_first(risky: Attempt, later: DeviceRequest) -> bool:
+    """Whether an attempt that is barely on time gets the credit, although a later request might be safe."""
+    return risky.request.overtakes(later) and risky.estimate.expected_at_s <= risky.request.due_at_s
+
+
 def _may_try_anyway(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
-    """Whether an attempt that seems too late starts, because the estimate may be wrong.
+    """Whether a machine with a credit gets an attempt that seems too late, because the estimate may be wrong.
 
-    On the device, it does unless it is a backup. A server gets it if it has nothing else of the tenant, or if its backlog includes
-    other tenants, for which the attempt need not wait.
+    A server does if it has nothing else of the tenant, or if its backlog includes other tenants, for which the attempt need not wait.
     """
-    request = attempt.request
-    if peer is None or attempt.plan.top == DEVICE:
-        return attempt is request.first
-    return any(node.tenants for node in peer.connection.last_telemetry) or not _select_ahead(peer.attempts.values(), request, at_s)
+    if peer is None or attempt.plan.top == DEVICE or any(node.tenants for node in peer.connection.last_telemetry):
+        return True
+    return not _select_ahead(peer.attempts.values(), attempt.request, at_s)
 
 
-def _select_ahead(attempts: Iterable[Attempt], request: DeviceRequest, at_s: float) -> list[Attempt]:
+def _select_scanned(queue: list[DeviceRequest]) -> list[DeviceRequest]:
+    """The oldest and the newest requests that can be on time, the oldest late ones, and the first that waits for each machine."""
+    if len(queue) <= NUM_SCANNED:
+        return queue
+    end = bisect_left(queue, (True, -math.inf, 0), key=_PRIORITY)  # the late requests begin here
+    machines = [(each.options[0].route, each.options[0].plan.top) if each.options else None for each in queue]
+    around_end = range(max(0, end - NUM_SCANNED), min(len(queue), end + NUM_SCANNED))
+    return [queue[index] for index in sorted({*range(NUM_SCANNED), *around_end, *map(machines.index, set(machines))})]
+
+
+def _select_ahead(attempts: Iterable[Attempt], request: Request, at_s: float) -> list[Attempt]:
     """The attempts behind which a request would queue on their machine."""
     ahead = []
     for attempt in attempts:

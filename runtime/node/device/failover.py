@@ -68,7 +68,7 @@ class Failover:
         self._node = node
         self._backups: dict[tuple[str, Allowance], list[Plan]] = {}
 
-    def list_options(self, request: DeviceRequest, tried: Sequence[Attempt], device_wait_s: float, at_s: float) -> list[Attempt]:
+    def list_options(self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float) -> list[Attempt]:
         """The attempts that a request may add to its waiting ones. `tried`: its attempts so far, first the one that was decided."""
         first = tried[0]
         failures = [each.end for each in tried if isinstance(each.end, Failed)]
@@ -79,24 +79,24 @@ class Failover:
         if any(each.plan.top == DEVICE and isinstance(each.end, Failed) and each.end.status not in REFUSALS for each in tried):
             return []  # the input is probably to blame, and must not open the circuit breaker of yet another server
         options = []
-        if all(each.plan.top > DEVICE and each.state not in ("queued", "computing") for each in (*tried, *request.options)):
-            options.append(self._make_backup(request, device_wait_s, at_s))
+        if all(each.plan.top > DEVICE and each.state not in ("queued", "computing") for each in tried):
+            options.append(self._make_backup(request, at_s))
         num_sent = sum(each.plan.top > DEVICE and each in request.attempts for each in tried)
         if num_sent < MAX_SENDS and all(each.state in ("new", "ended") for each in tried):
             options += self._list_servers(request, tried)
         return options
 
-    def _make_backup(self, request: DeviceRequest, wait_s: float, at_s: float) -> Attempt:
+    def _make_backup(self, request: DeviceRequest, at_s: float) -> Attempt:
         scheduler = self._node.scheduler
         backups = self._get_backups(request.hosted)
         times_s = [scheduler.pace.estimate(at_s) * scheduler.estimate_s(request, plan) for plan in backups]
-        return Attempt(request, backups[choose_backup(times_s, wait_s, request.due_at_s - at_s)])
+        return Attempt(request, backups[choose_backup(times_s, scheduler.estimate_wait_s(request, at_s), request.due_at_s - at_s)])
 
     def _list_servers(self, request: DeviceRequest, tried: Sequence[Attempt]) -> Iterator[Attempt]:
         peers = self._node.peers
         first = tried[0].plan
         cut = first.decision.cuts[0]
-        waiting = [peers.find(each.route) for each in request.options if each.plan.top > DEVICE]
+        waiting = [peers.find(each.route) for each in request.options]
         for peer in peers.routes:
             up = peer.connection
             # The tiers of this route that have refused or failed the request. The loss of the whole route does not count.

@@ -119,14 +119,14 @@ class DeviceMachine:
                 self._resume(attempt.request, attempt, at_s)
             elif self.own_requests:
                 self._resume(self.own_requests.popleft(), None, at_s)
+            elif timers and min(timers.values()) <= at_s:  # before the next decision, which should see the backups
+                due = min(timers, key=timers.__getitem__)
+                del timers[due]
+                self._resume(due, "timer", at_s)
             elif dispatcher.queues and (request := dispatcher.advance(at_s)) is not None:
                 self._resume(request, "credit", at_s)
-            elif pipeline.ended:
+            elif pipeline.ended or (timers and min(timers.values()) <= at_s):  # from attempts that have just started
                 continue
-            elif timers and min(timers.values()) <= at_s:
-                request = min(timers, key=timers.__getitem__)
-                del timers[request]
-                self._resume(request, "timer", at_s)
             else:
                 if pipeline.scheduler.queued or at_s >= pipeline.scheduler.next_start_at_s:
                     pipeline.start_next(at_s)
@@ -353,9 +353,11 @@ class DeviceMachine:
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status, with the ended requests and the edges. `request_id`: the id of the status query."""
         report = self.node.status(request_id, at_s)
+        own, *upstream = report.telemetry
+        num_waiting = own.num_waiting + sum(map(len, self.dispatcher.queues.values()))
         return replace(
             report,
-            telemetry=(self.dispatcher.add_waiting(report.telemetry[0]), *report.telemetry[1:]),
+            telemetry=(replace(own, num_waiting=num_waiting), *upstream),
             decisions=self.outcomes.totals.decisions(),
             latencies=self.outcomes.totals.count_latencies(),
             edges=self.edges.list_views() if self.edges is not None else (),

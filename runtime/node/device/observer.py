@@ -68,13 +68,13 @@ class Observer:
         uplink = route.uplink
         if job is not None and job.outstanding_bytes:  # the bytes of a large update count in full until it is acknowledged
             uplink = replace(uplink, overdue_s=0.0)
-        num_own = num_waiting = len(scheduler.queued) + (len(self._dispatcher.list_waiting(None)) if self._dispatcher.queues else 0)
+        num_own = len(scheduler.queued)
         for running in scheduler.running.values():
             num_own += len(running.attempts)
         device = NodeView(
             # The queue judges by the latest computations, and a policy by the reported speed. So the excess is shown as backlog.
             backlog_s=self._dispatcher.estimate_device_wait_s(request, at_s) + scheduler.expect_excess_s(at_s),
-            num_waiting=num_waiting,
+            num_waiting=len(scheduler.queued),
             num_own=num_own,
             age_s=0.0,
             time_factor=node.identity.time_factor,

@@ -122,11 +122,8 @@ class RequestFlow:
             if first.unsure is not None:  # a cascade falls back on the response of its first model
                 return self._use_unsure(request, first, first.unsure)
             tried = [first, *(each for each in request.attempts[num_before:] if each is not first)]
-            options = []
-            if is_at_risk or isinstance(signal, Attempt):
-                device_wait_s = self.dispatcher.estimate_device_wait_s(request, self.now_s)
-                options = self.failover.list_options(request, tried, device_wait_s, self.now_s)
-            self.dispatcher.offer(request, options, self.now_s)
+            wants_more = is_at_risk or isinstance(signal, Attempt)
+            self.dispatcher.offer(request, self.failover.list_options(request, tried, self.now_s) if wants_more else (), self.now_s)
             if not request.options and all(each.state == "ended" and each not in self.node.pipeline.ended for each in request.attempts):
                 self.node.counters["refused_wait"] += failure is NO_ROOM
                 return failure

@@ -122,7 +122,7 @@ class Routes:
             reaches_cloud=view.cloud.reachable,
             is_direct=peer.connection.leads_to_cloud,
             cores=max(view.edge.cores, 1) * view.edge.batch_gain,
-            num_own=len(peer.attempts) + len(self._dispatcher.list_waiting(peer)),
+            num_own=len(peer.attempts) + self._dispatcher.count_waiting(peer),
             edge_jobs=view.contention[0],
             last_turn=self._last_turns.get(peer.name, 0),
         )

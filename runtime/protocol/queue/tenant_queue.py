@@ -122,13 +122,6 @@ class TenantQueue:
         self._fair.push(tenant, item, overtaken)
         return None
 
-    def check_limits(self, tenant: str, others: list[str], wait_s: float, needed_s: float) -> Refusal | None:
-        """Apply the limits on waiting to a job that waits outside this queue. `others`: the tenant of each further such job."""
-        refusal = self._check_room(tenant, others)
-        if refusal is None and self._admission and (objective_s := self._tenants[tenant].deadline_s) is not None:
-            return refuse_if_late(wait_s, needed_s, objective_s)
-        return refusal
-
     def refund_request(self, tenant: str, at_s: float) -> None:
         """Call this before a preempted job is offered again, so that its request counts once."""
         self._quotas[tenant].refund_request(at_s)
@@ -232,13 +225,13 @@ class TenantQueue:
 
     # ------------------------------------------------------------ details
 
-    def _check_room(self, tenant: str, others: list[str]) -> Refusal | None:
+    def _check_room(self, tenant: str, late_tenants: list[str]) -> Refusal | None:
         if tenant not in self._tenants:
             return Refusal(reason="unknown_tenant", message=f"tenant {tenant!r} does not exist; this node has {sorted(self._tenants)}")
         lane = self._fair.lanes[tenant]
-        if self._fair.num_waiting + len(others) >= self._max_waiting:
+        if self._fair.num_waiting + len(late_tenants) >= self._max_waiting:
             return Refusal(reason="queue_full", message=f"the queue is full with {self._max_waiting} jobs")
-        if len(lane.jobs) + others.count(tenant) >= lane.max_waiting:
+        if len(lane.jobs) + late_tenants.count(tenant) >= lane.max_waiting:
             return Refusal(reason="tenant_full", message=f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
         return None
 

@@ -16,7 +16,7 @@ from drlctl.runtime.node.device.dispatcher import LONG_OUTAGE_S
 from drlctl.runtime.protocol.events import ConnectionChanged
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.protocol.queue.scheduler import MAX_PREEMPTED
-from tests.runtime.exact_site import DELAY_S, JOB_S, ON_DEVICE, ON_EDGE, PLACES, ExactSite
+from tests.runtime.exact_site import DELAY_S, IN_CLOUD, JOB_S, ON_DEVICE, ON_EDGE, PLACES, ExactSite
 from tests.runtime.faults.network import DEVICE, EDGE
 from tests.runtime.protocol_helpers import decision, tiny_manifest
 
@@ -95,13 +95,27 @@ def test_a_request_waits_for_the_device_although_it_seems_too_late() -> None:
     assert [each.status for each in site.finish()] == ["ok"] * 6
 
 
-def test_policy_and_status_see_the_attempts_that_wait_for_the_device() -> None:
-    site = ExactSite(ON_DEVICE)
-    site.request(number=4)
-    seen = site.seen[-1].nodes[0]
-    assert (seen.num_waiting, seen.num_own, seen.backlog_s) == (2, 3, pytest.approx(3 * JOB_S))
-    reported = site.device.status(0, site.clock.now_s).telemetry[0]
-    assert (reported.num_waiting, reported.backlog_s) == (3, pytest.approx(4 * JOB_S))
+@pytest.mark.parametrize(("place", "num_waiting"), [(DEVICE, 4), (EDGE, 3)])
+def test_the_status_counts_all_requests_that_wait_on_the_device(place: str, num_waiting: int) -> None:
+    site = ExactSite(PLACES[place])
+    site.request(3.5 * JOB_S, number=5, given=PLACES[place])
+    assert site.device.status(0, site.clock.now_s).telemetry[0].num_waiting == num_waiting
+
+
+def test_an_idle_machine_gets_its_request_from_the_middle_of_a_long_queue() -> None:
+    site = ExactSite(ON_EDGE)
+    site.request(6.0, number=25)
+    site.request(7.0, number=25)
+    site.request(6.5, given=IN_CLOUD)
+    assert site.finish()[-1].latency_s == pytest.approx(JOB_S, abs=5 * DELAY_S)
+
+
+def test_an_urgent_request_that_is_barely_on_time_goes_before_a_patient_one() -> None:
+    site = ExactSite(ON_EDGE, device=SLOW)
+    site.request(3.25 * JOB_S, number=3)
+    site.request(7 * JOB_S, number=3)
+    assert [each.status for each in site.finish()] == ["ok"] * 6
+    assert [each.request_id for each in site.list_messages(Work)] == list(range(6))
 
 
 @pytest.mark.parametrize(
@@ -141,6 +155,17 @@ def test_a_flood_of_earlier_deadlines_does_not_delay_another_tenant(place: str) 
     outcome = site.finish()[-1]
     assert outcome.status == "ok"
     assert outcome.latency_s < 2 * JOB_S
+
+
+@pytest.mark.parametrize("place", [DEVICE, EDGE])
+def test_a_flood_of_late_work_does_not_starve_that_of_another_tenant(place: str) -> None:
+    site = make_shared_site(place)
+    for tenant in "aaaab":
+        site.request(JOB_S / 2, grace_s=1.0, tenant=tenant)
+    for _ in range(15):
+        site.request(JOB_S / 2, grace_s=1.0, tenant="a")
+        site.wait(0.9 * JOB_S)
+    assert site.finish()[4].status == "late"
 
 
 @pytest.mark.parametrize("place", [DEVICE, EDGE])

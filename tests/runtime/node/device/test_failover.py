@@ -71,9 +71,9 @@ def test_the_overdue_answer_takes_a_waiting_backup_out_of_the_backlog() -> None:
     device.handle(submit(1, 1.0, deadline_s=DEADLINE_S))
     device.handle(submit(2, HEDGE_AT_S - 0.001, ON_DEVICE))
     pass_time(device, HEDGE_AT_S, HEDGE_AT_S + 0.001)
-    assert len(device.dispatcher.list_waiting(None)) == 1
+    assert device.node.scheduler.queue.num_waiting == 1
     result(device, HEDGE_AT_S + 0.002)
-    assert len(device.dispatcher.list_waiting(None)) == 0
+    assert device.node.scheduler.queue.num_waiting == 0
 
 
 def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_pace() -> None:
