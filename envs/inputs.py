@@ -49,8 +49,7 @@ def perturb(name: PerturbationName, picture: np.ndarray, rng: np.random.Generato
 
 
 def _round_to_uint8(values: np.ndarray) -> np.ndarray:
-    grey: np.ndarray = np.clip(np.rint(values), 0, 255).astype(np.uint8)
-    return grey
+    return np.clip(np.rint(values), 0, 255).astype(np.uint8)
 
 
 class InputsConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -86,8 +86,7 @@ class _RawField:
         self._index = ROW[name]
 
     def __get__(self, raw: RawState, owner: type[RawState]) -> FloatArray:
-        row: FloatArray = raw.matrix[self._index]
-        return row
+        return raw.matrix[self._index]
 
     def __set__(self, raw: RawState, values: npt.ArrayLike) -> None:
         raw.matrix[self._index] = values

@@ -142,5 +142,4 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     def _encode(self, raw: RawState) -> FeatureDict:
         self.raw = raw
         self.features = self.encoder.encode(raw)
-        seen: FeatureDict = self._view(raw, self.features)  # an array if the user's view makes one
-        return seen
+        return self._view(raw, self.features)  # an array if the user's view makes one

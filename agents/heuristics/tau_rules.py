@@ -64,8 +64,7 @@ class DecreasingTau:
         self._waited_s = np.where(is_over, 0.0, waited_s)
         self._num_rounds = num_rounds.copy()
         # The distances [N, taus] are ratios, so the nearest tau is found on a logarithmic scale.
-        nearest: NDArray[np.int64] = self._taus[np.abs(np.log(np.maximum(self._tau, 1)[:, None] / self._taus)).argmin(axis=1)]
-        return nearest
+        return self._taus[np.abs(np.log(np.maximum(self._tau, 1)[:, None] / self._taus)).argmin(axis=1)]
 
     def __str__(self) -> str:
         return f"from {self._first_tau}, less every {self._interval_s:.3g} s"
@@ -87,8 +86,7 @@ class ThresholdTau(NamedTuple):
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
         """The next tau of each of N episodes, [N], by its request rate and uplink rate."""
         case = 2 * (raw.arrival_rate_per_s > self.busy_per_s) + (raw.uplink_rate_bytes_per_s < self.slow_bytes_per_s)
-        taus: NDArray[np.int64] = np.array(self.taus)[case]
-        return taus
+        return np.array(self.taus)[case]
 
     def __str__(self) -> str:
         quiet, quiet_slow, busy, busy_slow = self.taus

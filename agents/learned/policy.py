@@ -76,8 +76,7 @@ class BundlePolicy:
         logits = self._tau_network.compute_logits(features.state, features.taus, features.tau_mask)
         if not np.isfinite(logits).all():
             raise NoDecision("a score of the tau network is not finite")
-        taus: NDArray[np.int64] = np.array(self._taus)[logits.argmax(axis=1)]
-        return taus
+        return np.array(self._taus)[logits.argmax(axis=1)]
 
     def _choose_tau(self, features: Features, observation: Observation) -> int:
         assert self._tau_network is not None

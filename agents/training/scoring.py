@@ -192,8 +192,7 @@ class StateValue(nn.Module):
         weights = mask / mask.sum(dim=1, keepdim=True).clamp(min=1)
         mean = torch.einsum("nk,nkf->nf", weights, candidates)
         inputs = [self.of_state(obs["state"]), self.of_candidate(take_root(of_best)), self.of_candidate(take_root(mean))]
-        value: Tensor = self.output(self.layers(torch.cat(inputs, dim=1)))
-        return value
+        return self.output(self.layers(torch.cat(inputs, dim=1)))
 
 
 class PassThrough(BaseFeaturesExtractor):
@@ -242,8 +241,7 @@ class CandidateScoringPolicy(ActorCriticPolicy):
 
     def predict_values(self, obs: PyTorchObs) -> Tensor:
         """Values [N, 1]."""
-        value: Tensor = self.value(self._get_features(obs))
-        return value
+        return self.value(self._get_features(obs))
 
     def _get_features(self, obs: PyTorchObs) -> ObsTensors:
         return cast(ObsTensors, self.extract_features(obs))

@@ -161,5 +161,4 @@ def simulate_mean_costs(
         step = sim.step(np.where(predictor.find_sensible(raw, timeline), costs, np.inf).argmin(axis=0))
         cost = cost + step.job_reward - step.reward
         raw = step.raw
-    means: FloatArray = cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests
-    return means
+    return cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests

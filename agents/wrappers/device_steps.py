@@ -33,8 +33,7 @@ class SortedSteps(NamedTuple):
     @property
     def is_complete(self) -> NDArray[np.bool_]:
         """Whether a step can be learned from."""
-        is_complete: NDArray[np.bool_] = ~np.isnan(self.costs) & (self.following >= 0)
-        return is_complete
+        return ~np.isnan(self.costs) & (self.following >= 0)
 
 
 class DeviceSteps(OffloadWrapper):

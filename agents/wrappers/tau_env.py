@@ -56,8 +56,7 @@ class TauEnv(OffloadWrapper):
     def get_job_row(self, name: str) -> NDArray[Any]:
         """[N] one field of the job's state as the devices observe it now, by its name in JOB_ROWS."""
         assert self._offload.raw.job is not None
-        row: NDArray[Any] = self._offload.raw.job[JOB_ROW[name]]
-        return row
+        return self._offload.raw.job[JOB_ROW[name]]
 
     def advise_taus(self) -> NDArray[np.int64]:
         """[N] the taus that the adviser would choose now."""

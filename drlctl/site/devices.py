@@ -171,8 +171,7 @@ class SiteDevice:
         self._line.close()
 
     def _step(self, action: int | Decision) -> SystemStep:
-        step: SystemStep = self._call(StepEpisode(action), SystemStep)
-        return step
+        return self._call(StepEpisode(action), SystemStep)
 
     def _call(self, order: DeviceOrder, kind: Any = None) -> Any:
         try:

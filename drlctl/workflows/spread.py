@@ -212,8 +212,7 @@ def _start_ray_workers(function: Function[Result], address: str) -> Iterator[_Wo
 
     def start(index: int, part: Part) -> Future[Result]:
         files = _read_changed_files(part.folder, {}) if part.folder is not None else None
-        future: Future[Result] = work.remote(function, index, part, files, news).future()
-        return future
+        return work.remote(function, index, part, files, news).future()
 
     def get_result(future: Future[Result]) -> Result:
         try:

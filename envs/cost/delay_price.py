@@ -49,8 +49,7 @@ def price_delay(
     deadline_s = np.maximum(deadline_s, SHORTEST_S)
     slow_and_wrong = objective.latency_per_s * deadline_s + (objective.error + LEAST_WORSE_ANSWER * per_miss)
     of_worse_answer = OF_WORSE_ANSWER * np.sqrt(per_miss * slow_and_wrong) / deadline_s
-    per_s: FloatArray = OF_LATENCY * objective.latency_per_s + of_worse_answer * (1 + PER_ARRIVAL * num_arriving)
-    return per_s
+    return OF_LATENCY * objective.latency_per_s + of_worse_answer * (1 + PER_ARRIVAL * num_arriving)
 
 
 class DelayPrice:

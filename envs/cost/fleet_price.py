@@ -48,15 +48,13 @@ def estimate_crowd(raw: RawState, deadline_s: float) -> FloatArray:
         return np.zeros(len(raw))
     own_per_s = np.maximum(np.minimum(raw.arrival_rate_per_s, MAX_COUNT), 1 / np.maximum(raw.recent_gap_s, LEAST_GAP_S))
     squared = (np.minimum(raw.contention[NUM_OTHERS], MAX_COUNT) * own_per_s * deadline_s / HALF_CROWD) ** 2
-    crowd: FloatArray = squared / (1 + squared)
-    return crowd
+    return squared / (1 + squared)
 
 
 def compute_margin(contention: FloatArray, crowd: FloatArray, factors: FloatArray) -> FloatArray:
     """[N] the safety margin as a share of the deadline; 0 without other devices.  `crowd` is from `estimate_crowd`."""
     first = (factors[4] + CROWD_FIRST_MARGIN * crowd**2) * np.exp((1 - contention[NUM_REQUESTS]) / FIRST_REQUESTS)
-    margin: FloatArray = ((factors[3] + CROWD_MARGIN * crowd**2 + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
-    return margin
+    return ((factors[3] + CROWD_MARGIN * crowd**2 + first) * (contention[NUM_OTHERS] > 0)).astype(crowd.dtype)
 
 
 class FleetPrice:
@@ -84,8 +82,7 @@ class FleetPrice:
             jobs[0] *= compute_machine_factors(self._cost_model, raw.machines)[2]
         if raw.input_scale is not None:
             jobs *= raw.input_scale
-        lost_s: FloatArray = self._demands @ jobs.astype(self._demands.dtype)
-        return lost_s
+        return self._demands @ jobs.astype(self._demands.dtype)
 
     def estimate_risk(self, latency_s: FloatArray, miss: FloatArray, deadline_s: FloatArray, margin: FloatArray) -> FloatArray:
         """[D, N] the probability of a miss that an offloaded request has beyond the predicted one, `miss`.  `margin` is [N].
@@ -93,5 +90,4 @@ class FleetPrice:
         It is a half at the deadline, and falls by a factor of e with each margin before it.
         """
         spare = np.maximum(deadline_s - latency_s, 0.0) / (margin * deadline_s + _NO_MARGIN_S)
-        risk: FloatArray = self._sends * (margin > 0) * (1 - miss) * np.exp(-spare) / 2
-        return risk
+        return self._sends * (margin > 0) * (1 - miss) * np.exp(-spare) / 2

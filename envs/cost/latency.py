@@ -175,8 +175,7 @@ class Inputs:
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row of that name, [N]."""
-        row: FloatArray = self.rows[INPUT[name]]
-        return row
+        return self.rows[INPUT[name]]
 
     def _slice_rows(self, first: str, last: str) -> FloatArray:
         return self.rows[INPUT[first] : INPUT[last] + 1]

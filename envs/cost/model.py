@@ -252,14 +252,12 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     def mean(self, fact: str) -> np.ndarray:
         """float64 [D]: mean of one of FACTS over the exit paths of each decision."""
-        mean: np.ndarray = self.mixture @ np.array(getattr(self, fact))
-        return mean
+        return self.mixture @ np.array(getattr(self, fact))
 
     @cached_property
     def exit_path_ends(self) -> np.ndarray:
         """int64 [V]: number of stages that run on each exit path."""
-        ends: np.ndarray = np.array(self.exit_ends)[np.array(self.exit_path_exit)]
-        return ends
+        return np.array(self.exit_ends)[np.array(self.exit_path_exit)]
 
     @cached_property
     def exit_path_cuts(self) -> np.ndarray:

@@ -174,8 +174,7 @@ class Timeline:
 
     def __getitem__(self, name: str) -> FloatArray:
         """The row called `name`, [V or D, N]."""
-        row: FloatArray = self.rows[_AT[name]]
-        return row
+        return self.rows[_AT[name]]
 
 
 class Predictor:
@@ -307,8 +306,7 @@ class Predictor:
         per_miss, per_byte, per_joule = timeline.goal_prices
         expected = self.compute_quantities(timeline)
         traffic_bytes = expected.uplink_bytes + self._sends * self.cost_model.result_bytes
-        cost: FloatArray = per_miss * expected.miss + per_byte * traffic_bytes + per_joule * expected.energy_joules
-        return cost
+        return per_miss * expected.miss + per_byte * traffic_bytes + per_joule * expected.energy_joules
 
     def compute_queue_cost(self, timeline: Timeline, factors: FloatArray | None = None) -> FloatArray:
         """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.

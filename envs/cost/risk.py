@@ -39,5 +39,4 @@ def estimate_miss(
     # The device admits a request only if it waits at most the share USABLE_SLACK of its spare time.  So that wait counts a little more.
     late_s = latency_s + (1 / USABLE_SLACK - 1) * device_wait_s + outage_s - deadline_s
     # The logistic function of lateness over scale, written with tanh.
-    miss: FloatArray = 0.5 + 0.5 * np.tanh(0.5 * late_s / (np.minimum(scale_s, LARGEST_SCALE * deadline_s) + TINY_S))
-    return miss
+    return 0.5 + 0.5 * np.tanh(0.5 * late_s / (np.minimum(scale_s, LARGEST_SCALE * deadline_s) + TINY_S))

@@ -92,8 +92,7 @@ class JobEncoder:
             np.minimum(row["outstanding_bytes"] / self._traits.up_bytes, 1.0),
             row["tau_due"],
         ]
-        state: npt.NDArray[np.float32] = np.clip(np.stack(fields, axis=1), -BOUND, BOUND).astype(np.float32)
-        return state
+        return np.clip(np.stack(fields, axis=1), -BOUND, BOUND).astype(np.float32)
 
     def _encode_taus(self, job: Array, raw: RawState) -> npt.NDArray[np.float32]:
         num = raw.matrix.shape[1]
@@ -108,5 +107,4 @@ class JobEncoder:
         taus[:, :, 4] = np.log1p(send_s / self._deadline_s)[:, None] / 2
         taus[:, :, 5] = send_s[:, None] / (send_s[:, None] + self._compute_s)
         taus[:, :, 6] = 1.0
-        clipped: npt.NDArray[np.float32] = np.clip(taus, -BOUND, BOUND).astype(np.float32)
-        return clipped
+        return np.clip(taus, -BOUND, BOUND).astype(np.float32)

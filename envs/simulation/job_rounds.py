@@ -69,8 +69,7 @@ class JobRounds:
     def compute_work_s(self, envs: np.ndarray) -> np.ndarray:
         """[n] compute seconds of the present round on the device; 0 if the budget is spent."""
         steps = self.tau_now[envs] + self._more_steps
-        work_s: np.ndarray = np.where(self._tau[envs] == OVER, 0.0, steps * self.job.step_s)
-        return work_s
+        return np.where(self._tau[envs] == OVER, 0.0, steps * self.job.step_s)
 
     def aggregate(self, envs: np.ndarray, at_s: np.ndarray) -> np.ndarray:
         """End the rounds of these environments at `at_s` [n], and begin the next ones.  Returns the client drift [n], 0..1."""

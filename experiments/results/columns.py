@@ -148,5 +148,4 @@ def _concatenate(parts: Sequence[Results], axis: int) -> dict[str, FloatArray]:
 
 
 def _drop_unknown(values: FloatArray) -> FloatArray:
-    known: FloatArray = values[~np.isnan(values)]
-    return known
+    return values[~np.isnan(values)]

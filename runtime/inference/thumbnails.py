@@ -37,13 +37,11 @@ def average_blocks(planes: np.ndarray, num_rows: int, num_columns: int) -> np.nd
     values = planes.astype(np.float32)
     if height % rows == 0 and width % columns == 0:  # takes half the time of the general case
         strips = values.reshape(*lead, rows, height // rows, width).sum(axis=-2)
-        even: np.ndarray = strips.reshape(*lead, rows, columns, width // columns).mean(axis=-1) / np.float32(height // rows)
-        return even
+        return strips.reshape(*lead, rows, columns, width // columns).mean(axis=-1) / np.float32(height // rows)
     row_edges = np.arange(rows + 1) * height // rows
     column_edges = np.arange(columns + 1) * width // columns
     sums = np.add.reduceat(np.add.reduceat(values, row_edges[:-1], axis=-2), column_edges[:-1], axis=-1)
-    means: np.ndarray = sums / np.outer(np.diff(row_edges), np.diff(column_edges)).astype(np.float32)
-    return means
+    return sums / np.outer(np.diff(row_edges), np.diff(column_edges)).astype(np.float32)
 
 
 def make_thumbnail(picture: np.ndarray, side: int) -> np.ndarray:

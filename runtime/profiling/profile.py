@@ -407,8 +407,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_bits(text: str) -> np.ndarray:
     """A string of 0 and 1, as `write_bits` makes it, as an array: bool [N]."""
-    bits: np.ndarray = np.frombuffer(text.encode(), dtype=np.uint8) == ord("1")
-    return bits
+    return np.frombuffer(text.encode(), dtype=np.uint8) == ord("1")
 
 
 def write_bits(correct: np.ndarray) -> tuple[str, ...]:

@@ -126,8 +126,7 @@ def draw_trace(config: RateConfig, seed: int, link: str, direction: str) -> np.n
             rates = _draw_cellular(config, rng, num)
         case TraceRate():
             rates = _replay(config, rng)
-    floored: np.ndarray = np.maximum(rates, FLOOR_BYTES_PER_S)
-    return floored
+    return np.maximum(rates, FLOOR_BYTES_PER_S)
 
 
 def _derive_link_salt(link: str) -> int:
@@ -141,8 +140,7 @@ def _draw_cellular(config: CellularRate, rng: np.random.Generator, num: int) -> 
     noise = rng.standard_normal(num) * math.sqrt(1 - decay**2)
     log_rate = _sum_with_decay(np.concatenate([[rng.standard_normal()], noise]), decay)[1:]
     fading = _mark_fades(rng.random(num), GRID_S / config.fade_every_s, GRID_S / config.fade_s)
-    rates: np.ndarray = config.median_bytes_per_s * np.exp(config.sigma * log_rate) * np.where(fading, config.fade_factor, 1.0)
-    return rates
+    return config.median_bytes_per_s * np.exp(config.sigma * log_rate) * np.where(fading, config.fade_factor, 1.0)
 
 
 def _sum_with_decay(values: np.ndarray, decay: float) -> np.ndarray:
@@ -172,8 +170,7 @@ def _replay(config: TraceRate, rng: np.random.Generator) -> np.ndarray:
     start_s = 0.0 if config.from_start else rng.random() * times_s[-1]
     num = max(1, round(min(times_s[-1], LONGEST_TRACE_S) / GRID_S))
     grid_s = (start_s + np.arange(num) * GRID_S) % times_s[-1]
-    rates: np.ndarray = bytes_per_s[np.searchsorted(times_s, grid_s, side="right") - 1] * config.scale
-    return rates
+    return bytes_per_s[np.searchsorted(times_s, grid_s, side="right") - 1] * config.scale
 
 
 class _Label(msgspec.Struct, frozen=True):

@@ -121,14 +121,12 @@ class EpisodeBatch:
     @property
     def at_s(self) -> np.ndarray:
         """Times of the observations, [N]."""
-        at_s: np.ndarray = self._turn.at_s
-        return at_s
+        return self._turn.at_s
 
     @property
     def asked(self) -> np.ndarray:
         """The DrawnArrival records of the observed requests, [N]."""
-        asked: np.ndarray = self.worlds.arrivals.take(self._turn.asked)
-        return asked
+        return self.worlds.arrivals.take(self._turn.asked)
 
     @property
     def over(self) -> bool:

@@ -36,21 +36,18 @@ class EndedQuantities:
         # A cascade tries a small model before a large one.  If the large one's answer does not come, that of the small one counts.
         if self._setup.profile.models:
             wrong = np.where(self._ended["is_late_cascade"], answers.get_late_errors(*asked), wrong)
-        error: np.ndarray = np.maximum(wrong, self.miss)
-        return error
+        return np.maximum(wrong, self.miss)
 
     @property
     def energy_joules(self) -> np.ndarray:
         """Energy of the device's computations and of its radio; or that of the profile's table."""
         table = self._setup.joules
-        joules: np.ndarray = table[self._ended["final_path"]] * self._ended["is_decided"] if len(table) else self._ended["joules"]
-        return joules
+        return table[self._ended["final_path"]] * self._ended["is_decided"] if len(table) else self._ended["joules"]
 
     @property
     def leakage(self) -> np.ndarray:
         """Leakage of requests that were sent, as in `Profile.find_leakage`."""
-        leakage: np.ndarray = self._setup.leakage[self._ended["decided_path"]] * (self.uplink_bytes > 0)
-        return leakage
+        return self._setup.leakage[self._ended["decided_path"]] * (self.uplink_bytes > 0)
 
     @property
     def memory_bytes(self) -> np.ndarray:

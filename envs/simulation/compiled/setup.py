@@ -161,8 +161,7 @@ class Answers:
 
     def get_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """1.0 if the answer is wrong, else 0.0, or the expected error; [N]."""
-        wrong: np.ndarray = self._wrong[self._start[exit_paths] + examples] if self._expected is None else self._expected[exit_paths]
-        return wrong
+        return self._wrong[self._start[exit_paths] + examples] if self._expected is None else self._expected[exit_paths]
 
     def get_late_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """[N] the errors if a late cascade answers with its first model: 1.0 or 0.0, or the expected error."""

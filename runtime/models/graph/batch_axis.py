@@ -188,5 +188,4 @@ def _sample(spec: TensorSpec, rng: np.random.Generator, lowest: int, highest: in
 
 def _run(session: ort.InferenceSession, tensors: list[np.ndarray]) -> list[np.ndarray]:
     names = [value.name for value in session.get_inputs()]
-    outputs: list[np.ndarray] = session.run(None, dict(zip(names, tensors, strict=True)))
-    return outputs
+    return session.run(None, dict(zip(names, tensors, strict=True)))

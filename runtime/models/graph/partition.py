@@ -78,5 +78,4 @@ def find_cuts_after(graph: onnx.GraphProto, candidates: Sequence[CutPoint], name
 def _read_scopes(node: onnx.NodeProto) -> list[str]:
     """Names of the submodules that contain a node; the last entry is the call of the node itself."""
     text = next((entry.value for entry in node.metadata_props if entry.key == SCOPES_KEY), "[]")
-    scopes: list[str] = ast.literal_eval(text)
-    return scopes
+    return ast.literal_eval(text)

@@ -49,8 +49,7 @@ class ExitHead(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, F, ...] -> logits [N, num_classes]"""
-        logits: torch.Tensor = self.classify(x.mean(self.pooled) if self.pooled else x)
-        return logits
+        return self.classify(x.mean(self.pooled) if self.pooled else x)
 
 
 def add_exits(module: nn.Module, example: torch.Tensor, count: int, seed: int = 0) -> fx.GraphModule:

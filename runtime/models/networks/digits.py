@@ -34,8 +34,7 @@ class Head(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, C, H, W] -> logits float32 [N, num_classes]"""
-        logits: torch.Tensor = self.classify(x.mean((2, 3)))
-        return logits
+        return self.classify(x.mean((2, 3)))
 
 
 class StagedCnn(nn.Module):

@@ -53,8 +53,7 @@ class Separable(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, in, H, W] -> float32 [N, out, H/stride, W/stride]"""
-        result: torch.Tensor = self.bn2(self.conv_pw(self.act1(self.bn1(self.conv_dw(x)))))
-        return result
+        return self.bn2(self.conv_pw(self.act1(self.bn1(self.conv_dw(x)))))
 
 
 class InvertedResidual(nn.Module):
@@ -104,8 +103,7 @@ class PhotographNetwork(nn.Module):
     def forward(self, image: torch.Tensor) -> torch.Tensor:
         """float32 [N, 3, H, W], normalised -> logits [N, num_classes]"""
         features = self.blocks(self.act1(self.bn1(self.conv_stem(image))))
-        logits: torch.Tensor = self.classifier(self.act2(self.bn2(self.conv_head(features))).mean((2, 3)))
-        return logits
+        return self.classifier(self.act2(self.bn2(self.conv_head(features))).mean((2, 3)))
 
 
 def efficientnet_lite(*, num_classes: int = 1000, width: float = 1.0, depth: float = 1.0) -> nn.Module:

@@ -33,8 +33,7 @@ class LstmClassifier(nn.Module):
             rest = rest[:, length:]
             for index, layer in enumerate(self.layers):
                 steps, states[index] = layer(steps, states[index])
-        logits: torch.Tensor = self.classify(steps[:, -1])
-        return logits
+        return self.classify(steps[:, -1])
 
 
 def lstm(

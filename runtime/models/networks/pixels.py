@@ -20,8 +20,7 @@ class PixelInput(nn.Module):
 
     def forward(self, image: torch.Tensor) -> torch.Tensor | list[torch.Tensor]:
         """uint8 [N, C, H, W] -> output of the network"""
-        result: torch.Tensor | list[torch.Tensor] = self.network(image.to(torch.float32) * (1 / WHITE))
-        return result
+        return self.network(image.to(torch.float32) * (1 / WHITE))
 
 
 class Normalised(nn.Module):
@@ -41,8 +40,7 @@ class Normalised(nn.Module):
     def forward(self, image: torch.Tensor) -> torch.Tensor | list[torch.Tensor]:
         """float32 [N, C, H, W] -> output of the network"""
         ordered = image.flip(1) if self.is_blue_first else image
-        result: torch.Tensor | list[torch.Tensor] = self.network(ordered * self.gain + self.offset)
-        return result
+        return self.network(ordered * self.gain + self.offset)
 
 
 class LowResolution(nn.Module):
@@ -54,5 +52,4 @@ class LowResolution(nn.Module):
 
     def forward(self, image: torch.Tensor) -> torch.Tensor | list[torch.Tensor]:
         """uint8 or float32 [N, C, H, W] -> output of the network for the smaller picture"""
-        result: torch.Tensor | list[torch.Tensor] = self.network(functional.avg_pool2d(image.to(torch.float32), 2))
-        return result
+        return self.network(functional.avg_pool2d(image.to(torch.float32), 2))

@@ -37,8 +37,7 @@ class Classifier(nn.Module):
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """float32 [N, C, H, W] -> logits float32 [N, num_classes]"""
-        logits: torch.Tensor = self.linear(x.mean((2, 3)))
-        return logits
+        return self.linear(x.mean((2, 3)))
 
 
 class ResNet(nn.Module):

@@ -60,8 +60,7 @@ class LinearInverse:
         regularised = self._kernel + max(ridge * np.trace(self._kernel) / num, 1e-9) * np.eye(num)
         weights = np.linalg.solve(regularised, self._pictures - self._mean_picture)
         flat = (features - self._mean) @ self._features.T @ weights + self._mean_picture
-        guesses: np.ndarray = np.clip(flat, 0, 1).reshape(len(features), *self._shape).astype(np.float32)
-        return guesses
+        return np.clip(flat, 0, 1).reshape(len(features), *self._shape).astype(np.float32)
 
 
 # ----------------------------------------------------------------
@@ -103,8 +102,7 @@ class LocalInverse:
             blocks = self._gather_neighbourhoods([each[start : start + _AT_ONCE] for each in maps]) @ weights
             cells = blocks.transpose(1, 2).unflatten(2, self._grid)  # [M, cells, C * block^2] -> [M, C * block^2, *grid]
             parts.append(functional.pixel_shuffle(cells, self._block)[:, :, : self._height, : self._width])
-        guesses: np.ndarray = torch.cat(parts).clamp(0, 1).numpy()
-        return guesses
+        return torch.cat(parts).clamp(0, 1).numpy()
 
     def _gather_neighbourhoods(self, maps: list[np.ndarray]) -> torch.Tensor:
         """Features of each cell, [N, cells, 9 * channels + 1]: its 3x3 neighbourhood, and a constant 1.

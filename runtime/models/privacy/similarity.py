@@ -56,8 +56,7 @@ def make_gaussian_window() -> np.ndarray:
     """float64 [WINDOW], summing to 1; the two-dimensional window is its outer product with itself."""
     places = np.arange(WINDOW) - WINDOW // 2
     weights = np.exp(-(places**2) / (2 * SIGMA**2))
-    window: np.ndarray = weights / weights.sum()
-    return window
+    return weights / weights.sum()
 
 
 def _blur(pictures: np.ndarray) -> np.ndarray:
@@ -110,5 +109,4 @@ def _compute_centred_distances(x: np.ndarray) -> np.ndarray:
     norms = np.diag(gram)
     distances = np.sqrt(np.maximum(norms[:, None] + norms[None, :] - 2 * gram, 0.0))
     means = distances.mean(axis=0)
-    centred: np.ndarray = distances - means[None, :] - means[:, None] + distances.mean()
-    return centred
+    return distances - means[None, :] - means[:, None] + distances.mean()

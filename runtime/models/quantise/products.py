@@ -192,8 +192,7 @@ def _compute_factors(channels: Channels, matrices: Sequence[np.ndarray], exponen
         return np.ones(len(channels.mean))
     inputs, weights = (np.log(np.maximum(each, SMALLEST_RANGE * each.max())) for each in ranges)
     logarithms = exponent * inputs - (1 - exponent) * weights
-    factors: np.ndarray = np.exp(logarithms - logarithms.mean())
-    return factors
+    return np.exp(logarithms - logarithms.mean())
 
 
 def _compute_range(channels: Channels, factors: np.ndarray) -> tuple[float, int]:

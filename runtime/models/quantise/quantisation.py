@@ -222,5 +222,4 @@ def _compute_mean_output(weight: np.ndarray, means: np.ndarray, groups: int) -> 
     """float64 [C_out]: the convolution's output for an input that has the channel means everywhere."""
     # [C_out, C_in / groups, *kernel] -> [groups, C_out / groups, C_in / groups]
     summed = weight.reshape(groups, -1, weight.shape[1], math.prod(weight.shape[2:])).sum(axis=3)
-    result: np.ndarray = (summed * means.reshape(groups, 1, -1)).sum(axis=2).ravel()
-    return result
+    return (summed * means.reshape(groups, 1, -1)).sum(axis=2).ravel()

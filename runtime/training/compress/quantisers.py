@@ -131,8 +131,7 @@ class Qsgd:
                 f"qsgd{self._bits}: expected norms >= 0 and levels <= {2 * self._num_levels}, got {scales.min():.3g} and {levels.max()}"
             )
         fractions = (levels.astype(np.float32) - np.float32(self._num_levels)) / np.float32(self._num_levels)
-        vector: np.ndarray = fractions * spread(scales, self._bucket, num_elements)
-        return vector
+        return fractions * spread(scales, self._bucket, num_elements)
 
 
 # ----------------------------------------------------------------
@@ -166,5 +165,4 @@ class Sign:
         if (scales < 0).any():
             raise MalformedMessage(f"sign: expected scales >= 0, got {scales.min():.3g}")
         signs = np.float32(1) - np.float32(2) * unpack(compressed.frames[1], 1, num_elements)
-        vector: np.ndarray = signs * spread(scales, self.bucket_elements, num_elements)
-        return vector
+        return signs * spread(scales, self.bucket_elements, num_elements)

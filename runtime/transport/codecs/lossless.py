@@ -68,8 +68,7 @@ class Lz4:
 
     def compress(self, data: Frame) -> bytes:
         """Compress the data into one LZ4 block, without a size prefix."""
-        block: bytes = lz4.block.compress(data, store_size=False)
-        return block
+        return lz4.block.compress(data, store_size=False)
 
     def decompress(self, data: Frame, max_bytes: int) -> bytes:
         """Decompress into a buffer of `max_bytes`."""
