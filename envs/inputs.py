@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages import MAX_NAME_CHARS
 from drlctl.runtime.messages.common import LARGEST, Fraction
@@ -52,7 +52,7 @@ def _round_to_uint8(values: np.ndarray) -> np.ndarray:
     return np.clip(np.rint(values), 0, 255).astype(np.uint8)
 
 
-class InputsConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class InputsConfig(Config, kw_only=True):
     """Repetition of inputs.  By default every picture is drawn independently and uniformly."""
 
     zipf_exponent: Annotated[float, msgspec.Meta(ge=0, le=10)] | None = None
@@ -70,7 +70,7 @@ class InputsConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Name of the video stream that the requests are frames of. The frame filter ignores requests without one."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         require(len(self.stream) <= MAX_NAME_CHARS, f"stream must have at most {MAX_NAME_CHARS} characters")
 
 

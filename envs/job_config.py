@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.messages import FitJob, TauSpec
 from drlctl.runtime.messages.common import AtLeastOne
 from drlctl.runtime.topology import require
@@ -17,7 +17,7 @@ ENDLESS = 1_000_000
 """Nominal number of rounds of a training job beside requests.  The job really ends with the episode."""
 
 
-class JobConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class JobConfig(Config, kw_only=True):
     """The `[job]` table.  If a scenario has it, the training job in `[fit]` starts anew with each episode, on the same nodes.
 
     Network, data, number of clients and the first tau are in `[fit]`.
@@ -33,7 +33,7 @@ class JobConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Length of these two runs, which also give the times of a round. The other runs take at most as long."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         require(
             len(self.taus) > 0 and list(self.taus) == sorted(set(self.taus)) and self.taus[0] >= 1,
             f"job.taus must rise from at least 1, got {list(self.taus)}",

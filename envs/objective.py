@@ -11,9 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import reduce
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-import msgspec
-
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import ANSWERED, Breakdown, Outcome
 from drlctl.runtime.messages.common import NotNegative
@@ -23,7 +21,7 @@ Value_co = TypeVar("Value_co", covariant=True)
 """A float for one request, an array for several."""
 
 
-class Objective(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Objective(Config, kw_only=True):
     """Weights: the price of one unit of each quantity."""
 
     latency_per_s: NotNegative = 4.0
@@ -46,7 +44,7 @@ class Objective(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Cost of a byte that the edge sends to the cloud."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         for field in self.__struct_fields__:
             paid = any(term.weight == field for term in (*TERMS.values(), *JOB_TERMS.values()))
             require(paid, f"objective.{field} has no term, so it would have no effect: add one to TERMS in envs/objective.py")

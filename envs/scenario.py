@@ -14,7 +14,7 @@ from drlctl.envs.job_config import JobConfig, check_beside
 from drlctl.envs.objective import Objective
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s
 from drlctl.runtime.artifacts.losses import Allowance
-from drlctl.runtime.config import FilePath, check_ranges, decode_config, load_toml, locate_files, parse_setting
+from drlctl.runtime.config import Config, FilePath, decode_config, load_toml, locate_files, parse_setting
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
@@ -27,7 +27,7 @@ from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 SCENARIO_DIR = Path(__file__).parent / "scenarios"
 
 
-class Techniques(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Techniques(Config, kw_only=True):
     """Techniques that decisions can use besides cuts, exits and variants. For your own model, `[workload]` must allow lossy codecs."""
 
     codecs: tuple[str, ...] = ("identity",)
@@ -54,7 +54,7 @@ class Techniques(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 NO_TECHNIQUES = Techniques()
 
 
-class TrainingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TrainingConfig(Config, kw_only=True):
     """The length of the agent's training, its number of parallel environments, and the settings of its algorithm."""
 
     timesteps: AtLeastOne | None = None
@@ -67,11 +67,8 @@ class TrainingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     settings: dict[str, Any] = {}
     """Settings of the learning algorithm that are not its defaults, like `learning_rate`. A wrong name prints all."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
-
-class EvaluationConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class EvaluationConfig(Config, kw_only=True):
     """The episodes in which policies are compared."""
 
     seeds: Annotated[tuple[int, ...], msgspec.Meta(min_length=1)] = (1001, 1002, 1003)
@@ -83,9 +80,6 @@ class EvaluationConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     max_repeats: Count = 6
     """Most episodes that may be repeated because of steal time. 0 also disables the repetition of a disturbed profile."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
-
 
 QueueFactors = tuple[NotNegative, NotNegative, NotNegative]
 """Factors of the queue price for device, uplink and edge (agents/heuristics/queue_price.py)."""
@@ -93,7 +87,7 @@ USUAL_QUEUE_FACTORS: QueueFactors = (1.3, 0.25, 3.0)
 """Factors without tuning.  They were fitted together with the constants in envs/cost/delay_price.py."""
 
 
-class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class FleetFactors(Config):
     """Factors of the queue price for devices that share servers."""
 
     edge: NotNegative = 10.0
@@ -108,11 +102,8 @@ class FleetFactors(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Extra margin for about the first ten requests of a device, because no price has risen yet if all devices start together.
     It grows with the request rate of the other devices."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
-
-class SiteConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SiteConfig(Config, kw_only=True):
     """Services of the machines of a site.  Simulators and environments have none."""
 
     discovery: bool = False
@@ -127,7 +118,7 @@ class SiteConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Factor between measured and expected times from which the queue price decides in place of a bundle; 1e9 for never."""
 
 
-class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Scenario(Config, kw_only=True):
     """The definition of one problem."""
 
     name: str
@@ -168,7 +159,6 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Discovery and traces."""
 
     def __post_init__(self) -> None:
-        check_ranges(self.goals)
         if self.job is not None:
             check_beside(self.job, self.fit)
             if self.topology.num_devices > 1:

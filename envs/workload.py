@@ -14,7 +14,7 @@ import numpy as np
 from drlctl.envs.arrivals import replay_arrival_times
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
 from drlctl.runtime.artifacts.losses import EXITS, name_codec
-from drlctl.runtime.config import FilePath, check_ranges
+from drlctl.runtime.config import Config, FilePath
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
 from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
@@ -22,7 +22,7 @@ from drlctl.runtime.topology import require
 from drlctl.runtime.transport.codecs import CODECS, is_for_pictures
 
 
-class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class WorkloadConfig(Config, kw_only=True):
     """Requests of one device: a Markov-modulated Poisson process with two states, calm and burst.
 
     With `burst_rate_per_s` equal to `rate_per_s` it is a Poisson process.
@@ -57,14 +57,14 @@ class WorkloadConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     Default: times are drawn."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         known = {EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS)}
         for name in self.allow_lossy:
             is_known = known.issuperset(name.split("+")) or is_for_pictures(name)
             require(is_known, f"allow_lossy must have variants like int8, exits, or codecs like webp30 and fp16-codec; got {name!r}")
 
 
-class BackgroundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class BackgroundConfig(Config, kw_only=True):
     """Background load: requests of other users, sent directly to the edge node, also in bursts."""
 
     rate_per_s: NotNegative = 0.0
@@ -83,7 +83,7 @@ class BackgroundConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     """Tenant of the edge that they belong to. Default: the first, like the requests of the devices."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         require(len(self.tenant) <= MAX_NAME_CHARS, f"background tenant must have at most {MAX_NAME_CHARS} characters")
 
 

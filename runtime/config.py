@@ -1,6 +1,6 @@
 """Strict decoding of typed configuration from TOML and JSON.
 
-Each configuration is a frozen struct, defined next to the code that it configures.
+Each configuration is a subclass of `Config`, defined next to the code that it configures.
 Relative paths in a configuration file are relative to the folder of that file.
 """
 
@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, TypeVar, Union, dataclass_transform, get_args, get_origin
 
 import msgspec
 
@@ -28,6 +28,18 @@ FilePath = Annotated[str, msgspec.Meta(extra={"file": "path"})]
 """Type of a field with the path of a file or folder."""
 NameOrPath = Annotated[str, msgspec.Meta(extra={"file": "name or path"})]
 """Type of a field with a path, or with a name that a node resolves."""
+
+
+@dataclass_transform(frozen_default=True)
+class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A table of a configuration file. It is immutable, and refuses unknown keys."""
+
+    def __post_init__(self) -> None:
+        """Raise InvalidConfig for a number outside the range in its field's type; msgspec itself checks only when it decodes."""
+        for name, limits in _list_ranged_fields(type(self)):
+            value = getattr(self, name)
+            if value is not None and not all(COMPARISONS[sign](value, bound) for sign, bound in list_bounds(limits)):
+                raise InvalidConfig(f"{name} must be {format_range(limits)}, got {value}")
 
 
 def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
@@ -51,17 +63,6 @@ def _is_retired(key: str, value: object) -> bool:
     if key == "neighbour" and isinstance(value, dict):
         return value.get("emulated") is False
     return key in ("difficulty", "handover", "distribute", "model_memory_bytes") and (value is False or value is None)
-
-
-def check_ranges(config: msgspec.Struct) -> None:
-    """Raise InvalidConfig for a number outside the range in its field's type.
-
-    msgspec checks ranges only when it decodes.  Call this in `__post_init__`, so that the constructor checks them too.
-    """
-    for name, limits in _list_ranged_fields(type(config)):
-        value = getattr(config, name)
-        if value is not None and not all(COMPARISONS[sign](value, bound) for sign, bound in list_bounds(limits)):
-            raise InvalidConfig(f"{name} must be {format_range(limits)}, got {value}")
 
 
 COMPARISONS: dict[str, Callable[[float, float], bool]] = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}

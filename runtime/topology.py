@@ -15,7 +15,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS, RadioName
 from drlctl.runtime.errors import InvalidConfig
@@ -56,7 +56,7 @@ def require(condition: bool, message: str) -> None:
         raise InvalidConfig(message)
 
 
-class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TierConfig(Config, kw_only=True):
     """One tier's machine."""
 
     slowdown: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] = 1.0
@@ -84,7 +84,7 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Batches of requests that run together."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         append_cpu(self.providers or ())  # called only for its check of the names
 
     @property
@@ -122,7 +122,7 @@ class TierConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         return max(self.full_model_s, full_model_reference_s)
 
 
-class LinkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LinkConfig(Config, kw_only=True):
     """One link, both ways.  `emulated = false` leaves the real network as it is."""
 
     emulated: bool = True
@@ -138,11 +138,8 @@ class LinkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     loss: Annotated[float, msgspec.Meta(ge=0, le=0.2)] = 0.0
     """Share of the packets that are lost, in each direction. TCP repeats them, so that makes payloads slower."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
-
-class NodeGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NodeGroup(Config, kw_only=True):
     """Equal nodes, and how they differ from the usual machine of their tier."""
 
     count: Annotated[int, msgspec.Meta(ge=1, le=MOST_DEVICES)] = 1
@@ -152,11 +149,8 @@ class NodeGroup(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
     """Requests that each computes at the same time. Default: as the usual machine."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
-
-class DeviceGroup(NodeGroup, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class DeviceGroup(NodeGroup, kw_only=True):
     """Equal devices."""
 
     uplink: LinkConfig | None = None
@@ -167,7 +161,7 @@ class DeviceGroup(NodeGroup, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Names of the edges that they reach. Default: all."""
 
 
-class EdgeGroup(NodeGroup, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class EdgeGroup(NodeGroup, kw_only=True):
     """Equal edges."""
 
     uplink: LinkConfig | None = None
@@ -191,7 +185,7 @@ def make_node_name(group: str, index: int) -> str:
     return f"{group}-{index}"
 
 
-class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, dict=True):
+class Topology(Config, kw_only=True, dict=True):
     """Devices, edges and the cloud, uplinks from devices to edges, and a wan from each edge to the cloud.
 
     Nodes and links are the usual ones of their tier, unless `devices` and `edges` name them.
@@ -251,7 +245,7 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             msgspec.structs.force_setattr(self, "radio_power", named)
         self._count_named("devices", self.devices)
         self._count_named("edges", self.edges)
-        check_ranges(self)
+        super().__post_init__()
         self._check_names()
         for name in TIERS[1:]:
             require(self.tier(name).filter is None, f"{name}.filter: only the device filters streams; move it to device.filter")

@@ -7,14 +7,14 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from drlctl.agents.learned.network import Activation
-from drlctl.runtime.config import decode_config
+from drlctl.runtime.config import Config, decode_config
 from drlctl.runtime.messages.common import AtLeastOne, Fraction, NotNegative, Positive
 
 Algorithm = Literal["ppo", "dqn"]
 Discount = Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)]
 
 
-class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NetworkConfig(Config, kw_only=True):
     """Sizes and first weights of the policy and value networks."""
 
     hidden_size: AtLeastOne = 48
@@ -26,7 +26,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The untrained policy.  A scorer with another width or activation than the generalist's starts as the rule, the queue price."""
 
 
-class PPOConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class PPOConfig(Config, kw_only=True):
     """Proximal policy optimisation.  Source: Schulman et al., arXiv 1707.06347; parameters as in stable-baselines3."""
 
     network: NetworkConfig = NetworkConfig()
@@ -55,7 +55,7 @@ TAU_CONFIG = PPOConfig(kappa=5.0, learning_rate=3e-3, n_epochs=4, entropy_coeffi
 """For the policy that decides a training job's tau (agents/training/tau_ppo.py), which needs no horizon, discount or scale."""
 
 
-class DQNConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class DQNConfig(Config, kw_only=True):
     """Deep Q-learning.  Source: Mnih et al., Nature 2015; parameters as in stable-baselines3."""
 
     network: NetworkConfig = NetworkConfig()

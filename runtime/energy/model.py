@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import NotNegative
 
 
-class ComputePower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ComputePower(Config, kw_only=True):
     """Power of the device's processor. Defaults: Raspberry Pi 4, 7.3 W busy and 2.56 W idle.
 
     Raises InvalidConfig unless 0 <= idle_watts <= busy_watts, both finite.
@@ -27,7 +27,7 @@ class ComputePower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Power while idle. Only the difference to `busy_watts` counts as energy of a request."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         if self.idle_watts > self.busy_watts:
             got = f"busy_watts = {self.busy_watts}, idle_watts = {self.idle_watts}"
             raise InvalidConfig(f"busy_watts must be at least idle_watts, got {got}: give both")
@@ -37,7 +37,7 @@ class ComputePower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return (self.busy_watts - self.idle_watts) * compute_s
 
 
-class RadioStates(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RadioStates(Config, kw_only=True):
     """Power of the radio besides sending: promotion, tail and receiving. Zero by default.
 
     Raises InvalidConfig for a value that is negative or not finite.
@@ -54,9 +54,6 @@ class RadioStates(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     receive_slope_watts_per_byte_per_s: NotNegative = 0.0
     """Increase of the power with the rate of receiving."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
-
     @property
     def has_memory(self) -> bool:
         """Whether the energy of a transmission depends on the time since the last one."""
@@ -66,7 +63,7 @@ class RadioStates(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 NO_STATES = RadioStates()
 
 
-class RadioPower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RadioPower(Config, kw_only=True):
     """Radio power while sending: P = slope * rate + base. Defaults: LTE uplink, 438.39 mW per Mbit/s + 1288.04 mW.
 
     Raises InvalidConfig for a value that is negative or not finite.
@@ -79,9 +76,6 @@ class RadioPower(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Power while sending, in addition to the part that depends on the rate."""
     states: RadioStates | msgspec.UnsetType = msgspec.UNSET
     """Energy before and after a transmission, and while receiving. Default: none."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
     @property
     def radio_states(self) -> RadioStates:

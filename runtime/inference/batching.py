@@ -16,12 +16,12 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.segments import Segment
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages.common import Fraction, NotNegative
 
 
-class BatchingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class BatchingConfig(Config, kw_only=True):
     """How a node forms batches. By default it forms none."""
 
     max_batch: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
@@ -35,9 +35,6 @@ class BatchingConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     nothing else waited runs to its end.  With 0, no batch of several forms while another tenant's request waits."""
     fixed_fraction: Fraction | None = None
     """Share of a request's time that a batch pays only once. Default: measured when the node starts."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
 
 NO_BATCHING = BatchingConfig()

@@ -18,7 +18,7 @@ from typing import Annotated, Generic, Literal, TypeVar
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.inference.thumbnails import average_blocks
 from drlctl.runtime.messages.common import NotNegative, Positive
 
@@ -29,7 +29,7 @@ NUM_BLOCKS = 8
 A = TypeVar("A")
 
 
-class FilterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class FilterConfig(Config, kw_only=True):
     """Conditions for skipping a frame. By default no frame is skipped."""
 
     threshold: NotNegative = 0.0
@@ -40,9 +40,6 @@ class FilterConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Difference of two frames: the largest of a block (`blocked`), or the mean over the frame."""
     side: Annotated[int, msgspec.Meta(ge=1, le=256)] = 32
     """Height and width, in pixels, to which frames are reduced before they are compared."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
 
 def compute_difference(left: np.ndarray, right: np.ndarray, measure: Literal["blocked", "mean"]) -> float:

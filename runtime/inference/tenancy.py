@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import MAX_NAME_CHARS, Status
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Fraction, Name, NotNegative, Positive
@@ -28,7 +28,7 @@ _SLACK = 1e-9
 """Tolerance for rounding errors, as a share of the requested amount."""
 
 
-class TenantConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TenantConfig(Config, kw_only=True):
     """Share and limits of one tenant. By default nothing is limited."""
 
     name: Name
@@ -56,13 +56,13 @@ class TenantConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     def __post_init__(self) -> None:
         if not 0 < len(self.name) <= MAX_NAME_CHARS:
             raise InvalidConfig(f"a tenant's name has 1..{MAX_NAME_CHARS} characters, got {self.name!r}")
-        check_ranges(self)
+        super().__post_init__()
         for rate, burst in (("rate_s_per_s", "burst_s"), ("rate_requests_per_s", "burst_requests")):
             if (getattr(self, rate) is None) != (getattr(self, burst) is None):
                 raise InvalidConfig(f"tenant {self.name!r}: {rate} and {burst} come together, got only one of them")
 
 
-class TenancyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TenancyConfig(Config, kw_only=True):
     """The tenants of a node. By default there is one, and jobs are served in order of arrival."""
 
     tenants: tuple[TenantConfig, ...] = (TenantConfig(name=DEFAULT_TENANT),)
@@ -79,7 +79,7 @@ class TenancyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         names = [tenant.name for tenant in self.tenants]
         if not names or len(set(names)) != len(names):
             raise InvalidConfig(f"a node needs at least one tenant, and different names for all, got {names}")

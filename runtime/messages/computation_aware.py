@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, NotNegative, Positive
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ SUMMED = ("fedavg", "fedavgm", "fedadam")
 """Aggregators that need only the weighted sum of the updates."""
 
 
-class StragglerSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class StragglerSpec(Config, kw_only=True):
     """What a round does about its slowest clients."""
 
     rule: Literal["leave_out", "backup", "coded"] = "coded"
@@ -24,9 +24,6 @@ class StragglerSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     several parts of the data and sends one combination, so that the others' answers give the exact sum (gradient coding)."""
     tolerated: AtLeastOne = 1
     """Slow clients that a round does not wait for (s). With `backup` and `coded`, each part of the data is on s + 1 clients."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
     @property
     def copies(self) -> int:
@@ -42,16 +39,13 @@ class StragglerSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         return num_clients - self.tolerated
 
 
-class AirSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class AirSpec(Config, kw_only=True):
     """Over-the-air aggregation, MODELLED: clients send at the same time, and the server gets only the noisy sum of their updates."""
 
     snr_db: Finite = 20.0
     """Transmit power of a client over the receiver's noise, at the mean gain of the channel."""
     bandwidth_hz: Positive = 1e6
     """Band that all clients share."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
 
 class AirCost(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
+from drlctl.runtime.config import Config
 from drlctl.runtime.messages.common import Count, Fraction, NotNegative, Positive
 
 GoalState = Literal["met", "at risk", "out of reach"]
@@ -22,7 +23,7 @@ GOAL_NAMES: tuple[GoalName, ...] = get_args(GoalName)
 MAX_NOTE_CHARS = 200
 
 
-class Goals(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Goals(Config, kw_only=True):
     """What each device must achieve.  If goals conflict, `in_time` yields."""
 
     in_time: Annotated[float, msgspec.Meta(gt=0, lt=1)] | None = None

@@ -6,11 +6,11 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from drlctl.runtime.config import NameOrPath, check_ranges
+from drlctl.runtime.config import Config, NameOrPath
 from drlctl.runtime.messages.common import AtLeastOne, Count, Positive, TensorSpec, Version
 
 
-class NetworkSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NetworkSpec(Config, kw_only=True):
     """The network that a job trains."""
 
     factory: str = "drlctl.runtime.models.networks.compact:compact_cnn"
@@ -19,7 +19,7 @@ class NetworkSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Keyword arguments of the factory."""
 
 
-class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ModelFacts(Config, kw_only=True):
     """What nodes need to train a model that only the trainer's host has.  runtime/training/model.py fills it in."""
 
     version: Version
@@ -55,7 +55,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Numbers of the job's classes that the model lacks."""
 
 
-class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class DataSpec(Config, kw_only=True):
     """The examples of a job, and their partition among the clients."""
 
     source: NameOrPath = "digits"
@@ -81,7 +81,7 @@ class DataSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """Whether examples must stay with their owners. Then `centralised` jobs and copies for slow clients (`stragglers`) are refused."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         if len(set(self.classes)) != len(self.classes):
             raise ValueError(f"expected each class once, got {self.classes}")
         if self.is_own and self.examples_per_client:

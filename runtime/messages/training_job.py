@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, AtLeastOne, Count, Name, NotNegative, Positive
 from drlctl.runtime.messages.computation_aware import SUMMED, AirSpec, StragglerSpec, check_air, check_stragglers
@@ -179,7 +179,7 @@ Architecture = Literal["local", "federated", "hierarchical", "centralised", "gos
 """`local`: every client trains alone, and sends no weights. `federated` is `hierarchical` with one edge round per cloud round."""
 
 
-class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LocalSpec(Config, kw_only=True):
     """Local training of a client."""
 
     optimiser: Literal["sgd", "adamw"] = "sgd"
@@ -203,11 +203,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     seed: Count = 0
     """Seed of the order of examples and of dropout. Each client adds its own number."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
-
-class PrivacyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class PrivacyConfig(Config, kw_only=True):
     """Client-level differential privacy (runtime/training/aggregation/differential_privacy.py)."""
 
     max_norm: Positive
@@ -219,11 +216,8 @@ class PrivacyConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     delta: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 1e-5
     """Delta of the (epsilon, delta) guarantee. It should be well below 1 / number of clients."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
-
-class TauSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TauSpec(Config, kw_only=True):
     """Local steps per round (tau)."""
 
     rule: Literal["fixed", "adaptive", "decided"] = "fixed"
@@ -238,12 +232,12 @@ class TauSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """`adaptive` only: control parameter phi of the paper, which weighs the number of steps against divergence."""
 
     def __post_init__(self) -> None:
-        check_ranges(self)
+        super().__post_init__()
         if self.tau > self.max_tau:
             raise ValueError(f"tau must be at most max_tau, got tau = {self.tau} and max_tau = {self.max_tau}")
 
 
-class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class FitJob(Config, kw_only=True):
     """The configuration of one training job, the same on all nodes that take part."""
 
     name: Name = "fit"
@@ -324,7 +318,7 @@ class FitJob(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     def __post_init__(self) -> None:
         if not 0 < len(self.name) <= MAX_NAME_CHARS or "/" in self.name or self.name.startswith("."):
             raise ValueError(f"a job's name has 1..{MAX_NAME_CHARS} characters, no slash and no leading dot, got {self.name!r}")
-        check_ranges(self)
+        super().__post_init__()
         if self.edge_rounds > 1 and self.architecture != "hierarchical":
             raise ValueError(f"edge_rounds > 1 belong to the hierarchical architecture, not to {self.architecture!r}")
         check_combination(self)

@@ -17,7 +17,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import FilePath, check_ranges
+from drlctl.runtime.config import Config, FilePath
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import Positive
 
@@ -34,21 +34,18 @@ _LINK_SALT = {"uplink": 1, "wan": 2}
 _DIRECTION_SALT = {"up": 1, "down": 2}
 
 
-class ConstantRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="constant"):
+class ConstantRate(Config, kw_only=True, tag_field="kind", tag="constant"):
     """A constant rate."""
 
     bytes_per_s: Positive = 12.5e6
     """Rate. 12.5e6 is 100 Mbit/s."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
     def describe(self) -> str:
         """The rate in words."""
         return f"constant {self.bytes_per_s * 8e-6:.3g} Mbit/s"
 
 
-class CellularRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="cellular"):
+class CellularRate(Config, kw_only=True, tag_field="kind", tag="cellular"):
     """A rate that varies like a 4G uplink: log-normal around a median, with sudden fades.
 
     log(rate / median) is a first-order autoregressive process with standard deviation `sigma` and correlation time `memory_s`. Fades
@@ -69,15 +66,12 @@ class CellularRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     fade_factor: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.2
     """Factor by which a fade multiplies the rate."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
-
     def describe(self) -> str:
         """The rate in words."""
         return f"cellular, median {self.median_bytes_per_s * 8e-6:.3g} Mbit/s, log-deviation {self.sigma:g}, fades"
 
 
-class TraceRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="trace"):
+class TraceRate(Config, kw_only=True, tag_field="kind", tag="trace"):
     """Replay of measured traces from a JSON-lines file, possibly .gz, with `t` in seconds and `mbps` in Mbit/s per line.
 
     The seed selects one of the matching lines, and the start in it. Times must not decrease. Each rate holds until the next time.
@@ -94,9 +88,6 @@ class TraceRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Factor by which the rates are multiplied."""
     from_start: bool = False
     """Whether an episode begins at the start of its line."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
     def describe(self) -> str:
         """The rate in words."""

@@ -23,7 +23,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import check_ranges
+from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.cache.hamming_index import HammingIndex
 from drlctl.runtime.inference.cache.key import Question
@@ -53,7 +53,7 @@ _Place = tuple[Question, bytes]
 """A question and the digest of an input."""
 
 
-class CacheConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CacheConfig(Config, kw_only=True):
     """Size, lifetime and similarity bound of the cache."""
 
     max_bytes: Count = 16 << 20
@@ -62,9 +62,6 @@ class CacheConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Time after which an entry expires."""
     max_distance: Count | None = None
     """Most bits in which the sketch of a similar input may differ. Default: only identical inputs are answered from the cache."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
 
 class Hit(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,11 +11,11 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.config import FilePath, decode_config, load_toml, locate_files
+from drlctl.runtime.config import Config, FilePath, decode_config, load_toml, locate_files
 from drlctl.runtime.messages import Tier
 
 
-class TableConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TableConfig(Config, kw_only=True):
     """A table of measurements, and the rows and columns to read from it."""
 
     file: FilePath
@@ -44,7 +44,7 @@ class TableConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Confidence threshold of the early exits, if the table has several."""
 
 
-class TablesFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class TablesFile(Config, kw_only=True):
     """A file for `drlctl profile --from` that describes the tables of one model."""
 
     tables: Annotated[tuple[TableConfig, ...], msgspec.Meta(min_length=1)]
