@@ -12,7 +12,7 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.messages.common import Name
+from drlctl.runtime.messages.common import Name, Tagged
 
 CHUNK_BYTES = 64 * 1024
 """Largest chunk. It takes half a second on the slowest links of the shipped scenarios, and 5 ms at 100 Mbit/s."""
@@ -25,20 +25,20 @@ Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 FileBytes = Annotated[int, msgspec.Meta(ge=0, le=MAX_FILE_BYTES)]
 
 
-class ManifestQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class ManifestQuery(Tagged, kw_only=True):
     """Asks a device for the manifest of a model."""
 
     request_id: int
     model: Name
 
 
-class ManifestFound(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class ManifestFound(Tagged, kw_only=True):
     """Answer to ManifestQuery. One uint8 tensor follows, with the manifest as JSON."""
 
     request_id: int
 
 
-class ChunkQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class ChunkQuery(Tagged, kw_only=True):
     """Asks the controller for the bytes of a file from `offset` on."""
 
     sha256: Sha256
@@ -46,7 +46,7 @@ class ChunkQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     max_bytes: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_BYTES)] = CHUNK_BYTES
 
 
-class Chunk(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Chunk(Tagged, kw_only=True):
     """Answer to ChunkQuery. One uint8 tensor follows: at most `max_bytes` of the file's `num_bytes`, from `offset` on."""
 
     sha256: Sha256
@@ -54,7 +54,7 @@ class Chunk(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     num_bytes: FileBytes
 
 
-class NotHere(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class NotHere(Tagged, kw_only=True):
     """Answer to ChunkQuery: the file is missing or damaged."""
 
     sha256: Sha256

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Annotated, Literal
+from typing import Annotated, Literal, dataclass_transform
 
 import msgspec
 
@@ -72,6 +72,11 @@ Version = Annotated[str, msgspec.Meta(max_length=64)]
 
 NOBODY = -1
 """Client number of probes, training transfers and model files, which belong to no client."""
+
+
+@dataclass_transform(frozen_default=True)
+class Tagged(msgspec.Struct, frozen=True, tag=True):
+    """The base of all messages: immutable, and encoded with the name of its class, by which the receiver tells them apart."""
 
 
 def make_local_id(client: int, request_id: int) -> int:

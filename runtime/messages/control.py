@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tier
+from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tagged, Tier
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.goals import GoalSummary, GoalViews
 from drlctl.runtime.messages.health import Condition, Problem
@@ -21,7 +21,7 @@ from drlctl.runtime.messages.route_map import RouteMap, RouteReports
 from drlctl.runtime.messages.telemetry import LinkView, NodeTelemetry
 
 
-class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class Ping(Tagged, kw_only=True, omit_defaults=True):
     """Heartbeat to the node above, every `telemetry_period_s`.
 
     A ping with a tensor is a probe: the sender measures the link's rate with it.
@@ -32,7 +32,7 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     """The sender's name, if the topology has named nodes. The receiver emulates the link of that name."""
 
 
-class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Pong(Tagged, kw_only=True):
     """Answer to Ping: telemetry of the node and of the nodes and links above it, nearest first."""
 
     sequence: int
@@ -47,14 +47,14 @@ class Pong(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     receipt: Receipt | None = None
 
 
-class Leaving(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Leaving(Tagged, kw_only=True):
     """A stopping node to the nodes below: send no further work. They send it back once they have no work left on that node.
 
     A device also sends it to an edge that it has left for another one.
     """
 
 
-class StartEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class StartEpisode(Tagged, kw_only=True, omit_defaults=True):
     """Start of a client's episode: sent to the device, which passes it on to the nodes above.
 
     Nodes drop this client's unfinished requests and restart its emulated links from `seed`. Requests of other clients continue.
@@ -72,7 +72,7 @@ class StartEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_def
     """The number that the sender has given the client."""
 
 
-class ResumeEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class ResumeEpisode(Tagged, kw_only=True, omit_defaults=True):
     """A client's episode goes on after a pause, so its emulated links go back to that time of their traces. It has no answer.
 
     It takes the way of StartEpisode. The client sends it when it has no unfinished requests.
@@ -85,7 +85,7 @@ class ResumeEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_de
     """The number that the sender has given the client."""
 
 
-class EpisodeStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class EpisodeStarted(Tagged, kw_only=True, omit_defaults=True):
     """Answer to StartEpisode: this node and all nodes above it have started the episode."""
 
     seed: int
@@ -93,7 +93,7 @@ class EpisodeStarted(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_d
     """The client number of the StartEpisode that this answers."""
 
 
-class StatusQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class StatusQuery(Tagged, kw_only=True):
     """Request for a node's StatusReport."""
 
     request_id: int
@@ -136,7 +136,7 @@ class EdgeView(msgspec.Struct, frozen=True, kw_only=True):
     """`in use`, `ready`, or why the device does not use it."""
 
 
-class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class StatusReport(Tagged, kw_only=True):
     """Answer to StatusQuery. `counters` are totals since the node started."""
 
     request_id: int
@@ -182,7 +182,7 @@ class StatusReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Of a device: the timeout that goes with `deadline_s`."""
 
 
-class ControllerReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class ControllerReport(Tagged, kw_only=True):
     """A controller's answer to StatusQuery."""
 
     request_id: int

@@ -16,13 +16,13 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, Name, Version
+from drlctl.runtime.messages.common import Count, Name, Tagged, Version
 from drlctl.runtime.messages.control import Pong
 
 Address = Annotated[str, msgspec.Meta(pattern=r"\A(tcp|ipc)://[!-~]{1,400}\Z")]
 
 
-class OfferQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class OfferQuery(Tagged, kw_only=True):
     """Asks an edge what it serves."""
 
     request_id: int
@@ -32,7 +32,7 @@ class OfferQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether its next question may take IDLE_PERIOD_S."""
 
 
-class Offer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Offer(Tagged, kw_only=True):
     """Answer to OfferQuery. When its service moves, an edge also sends one to its devices, because idle ones ask rarely."""
 
     request_id: int
@@ -49,13 +49,13 @@ class Offer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The edge that devices should use instead, if they trust it."""
 
 
-class DevicesQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class DevicesQuery(Tagged, kw_only=True):
     """Operator to an edge: which devices use you?"""
 
     request_id: int
 
 
-class DevicesReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class DevicesReport(Tagged, kw_only=True):
     """Answer to DevicesQuery."""
 
     request_id: int

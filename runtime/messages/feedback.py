@@ -11,7 +11,7 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
-from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status
+from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status, Tagged
 from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
@@ -106,7 +106,7 @@ class Drift(msgspec.Struct, frozen=True, kw_only=True):
         return f"{subject} takes {self.measured_s * 1e3:.1f} ms instead of {self.expected_s * 1e3:.1f} ms for {self.model}"
 
 
-class DeviceReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class DeviceReport(Tagged, kw_only=True):
     """Device to its controller: the requests that have ended since the last report, and the present state. The answer is a Rollout."""
 
     name: Name

@@ -10,15 +10,13 @@ from __future__ import annotations
 
 from typing import Literal
 
-import msgspec
-
-from drlctl.runtime.messages.common import Count, NotNegative
+from drlctl.runtime.messages.common import Count, NotNegative, Tagged
 
 Leg = Literal["part", "activations", "logits", "logit_gradients", "gradients", "done"]
 """Content of a SplitStep. `part`: the weights of the device's stages. `done`: the server has received them."""
 
 
-class SplitStep(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class SplitStep(Tagged, kw_only=True):
     """One message of one training step between device and server. float32 tensors follow, none with `done`.
 
     `part`: the weights of the device's stages [P]. `activations`: the tensors of the cut, [N, ...] each, then labels int64 [N] unless
@@ -53,7 +51,7 @@ class SplitStep(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 # client ──Join──► server ──Wanted──► client ──Upload──► server ──Wanted──► ... ──Wanted (all)──► client ──Uploaded──► server
 
 
-class Wanted(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Wanted(Tagged, kw_only=True):
     """Server to client: send the examples from index `first` on. The server has those before it."""
 
     job: str
@@ -61,7 +59,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     first: Count
 
 
-class Upload(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Upload(Tagged, kw_only=True):
     """Client to server: some of its examples. Two tensors follow: images [N, 1, ...] and labels int64 [N]."""
 
     request_id: int
@@ -78,7 +76,7 @@ class Upload(msgspec.Struct, frozen=True, kw_only=True, tag=True):
             raise ValueError(f"expected 0 <= first < total, got {self.first} and {self.total}")
 
 
-class Uploaded(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Uploaded(Tagged, kw_only=True):
     """Client to server: all examples are uploaded. `joules` is the energy for sending since the last such message."""
 
     job: str

@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from drlctl.runtime.messages.artifacts import FileBytes, Sha256
-from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Count, Name, Tier
+from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Count, Name, Tagged, Tier
 from drlctl.runtime.messages.health import Condition, Error
 
 KILLS = "release {} has ended the node twice, perhaps for lack of memory, and must be released anew"
@@ -43,7 +43,7 @@ class TrialTurn(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this is the candidate's turn."""
 
 
-class Rollout(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class Rollout(Tagged, kw_only=True, omit_defaults=True):
     """Controller to node: the releases that it should hold."""
 
     present: ReleaseRef | None = None
@@ -65,7 +65,7 @@ class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """Why it cannot load a release of the rollout."""
 
 
-class NodeReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class NodeReport(Tagged, kw_only=True):
     """An edge, a cloud, or a node that is starting, to its controller: what it runs. The answer is a Rollout."""
 
     name: Name

@@ -18,6 +18,7 @@ from drlctl.runtime.messages.common import (
     RequestId,
     Reused,
     Status,
+    Tagged,
     Tier,
     Version,
     WantsObjects,
@@ -27,7 +28,7 @@ from drlctl.runtime.messages.common import (
 MAX_LABEL_CHARS = 1000
 
 
-class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class Decision(Tagged, kw_only=True, omit_defaults=True):
     """Where and how one request runs: stages [0,p) on the device, [p,q) on the edge, [q,end) in the cloud.
 
     `cuts` is (p, q) with 0 <= p <= q <= end, `end` being the number of stages that `exit` needs.
@@ -74,7 +75,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_default
         return f"{self.variant} x{early}{self.exit} d{p}-e{q}{codec}"
 
 
-class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Submit(Tagged, kw_only=True):
     """Client to device: a new request. The tensors of its input follow."""
 
     request_id: RequestId
@@ -118,7 +119,7 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return self.deadline_s + self.grace_s
 
 
-class Cancel(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class Cancel(Tagged, kw_only=True, omit_defaults=True):
     """Nobody waits for this Submit or Work any more. The receiver stops working on it, tells its upstream nodes, and does not reply."""
 
     request_id: RequestId
@@ -126,21 +127,21 @@ class Cancel(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=
     """The client number of the Work; 0 for a Submit."""
 
 
-class Decided(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Decided(Tagged, kw_only=True):
     """The client of an episode to its device: the decision for an Observation."""
 
     request_id: int
     decision: Decision
 
 
-class Refused(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Refused(Tagged, kw_only=True):
     """The answer to a message that its receiver does not accept."""
 
     request_id: int
     message: str
 
 
-class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class Work(Tagged, kw_only=True, omit_defaults=True):
     """A node to the node above: continue this request at `stage`. The tensors of that cut follow."""
 
     request_id: RequestId
@@ -171,7 +172,7 @@ class Work(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=Tr
     """The time that the request had at first, which tells urgent requests from patient ones; 0 if it is unknown."""
 
 
-class Ack(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Ack(Tagged, kw_only=True):
     """A payload of a training job has arrived completely. The sender measures the link's rate with it."""
 
     request_id: int
@@ -210,7 +211,7 @@ class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Size of the batch that this request was computed in; 0 if nothing was computed."""
 
 
-class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class Result(Tagged, kw_only=True, omit_defaults=True):
     """Answer to Work with the result. The outputs of the exit follow, such as logits."""
 
     request_id: int
@@ -227,7 +228,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=
     receipt: Receipt | None = None
 
 
-class Failure(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class Failure(Tagged, kw_only=True, omit_defaults=True):
     """Answer to Work: the request ended without a result."""
 
     request_id: int
@@ -279,7 +280,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-class Outcome(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Outcome(Tagged, kw_only=True):
     """The end of one request, successful or not."""
 
     request_id: int

@@ -18,6 +18,7 @@ from typing import Annotated
 
 import msgspec
 
+from drlctl.runtime.messages.common import Tagged
 from drlctl.runtime.messages.training_job import MIN_HIDDEN
 
 MASKED = "masked"
@@ -52,7 +53,7 @@ class KeyPair(msgspec.Struct, frozen=True, kw_only=True):
     mask: PublicKey
 
 
-class _InRound(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class _InRound(Tagged, kw_only=True):
     """A message from or to one client in one round of a job."""
 
     job: str
@@ -60,37 +61,37 @@ class _InRound(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     round: int
 
 
-class MaskKeys(_InRound, frozen=True, kw_only=True):
+class MaskKeys(_InRound, kw_only=True):
     """Client to server: its public keys for this round."""
 
     keys: KeyPair
 
 
-class KeyBook(_InRound, frozen=True, kw_only=True):
+class KeyBook(_InRound, kw_only=True):
     """Server to client: the keys of all clients that sent theirs in time, by number."""
 
     keys: dict[int, KeyPair]
 
 
-class KeyShares(_InRound, frozen=True, kw_only=True):
+class KeyShares(_InRound, kw_only=True):
     """Client to server: shares of its secrets for the other clients, each encrypted for its receiver."""
 
     sealed: dict[int, bytes]
 
 
-class SealedShares(_InRound, frozen=True, kw_only=True):
+class SealedShares(_InRound, kw_only=True):
     """Server to client: the encrypted shares that the other clients sent for it. The client masks its update with them."""
 
     sealed: dict[int, bytes]
 
 
-class Survivors(_InRound, frozen=True, kw_only=True):
+class Survivors(_InRound, kw_only=True):
     """Server to client: the numbers of the clients whose masked updates arrived."""
 
     numbers: tuple[int, ...]
 
 
-class Revealed(_InRound, frozen=True, kw_only=True):
+class Revealed(_InRound, kw_only=True):
     """Client to server: one share for each other client: of its own seed if its update arrived, else of its mask key. Never both."""
 
     mask_keys: dict[int, bytes]

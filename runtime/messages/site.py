@@ -18,7 +18,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from drlctl.runtime.keys.keyring import Holder
-from drlctl.runtime.messages.common import Count, Name, Tier
+from drlctl.runtime.messages.common import Count, Name, Tagged, Tier
 
 PublicKey = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 Host = Annotated[str, msgspec.Meta(pattern=r"\A[0-9A-Za-z:][0-9A-Za-z:._-]{0,252}\Z")]
@@ -36,7 +36,7 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
 
 
-class JoinQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class JoinQuery(Tagged, kw_only=True):
     """Asks to admit a machine's own key.  The same question again gets the same answer."""
 
     request_id: int
@@ -47,7 +47,7 @@ class JoinQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The token's public key, signed with `key`.  So nobody can claim the key of another."""
 
 
-class MembershipQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class MembershipQuery(Tagged, kw_only=True):
     """Asks for the machine's membership, now and after each change."""
 
     request_id: int
@@ -78,7 +78,7 @@ class Member(msgspec.Struct, kw_only=True):
     """The id of the token with which it joined."""
 
 
-class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Membership(Tagged, kw_only=True):
     """All that a machine needs to run its node, except the release."""
 
     request_id: int = 0
@@ -96,7 +96,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     controller_hosts: Annotated[tuple[Host, ...], msgspec.Meta(max_length=4)] = ()
 
 
-class DeviceCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class DeviceCall(Tagged, kw_only=True):
     """An order from a command on the controller's host to a device, such as to play an episode.  The controller passes it on.
 
     A part of the encoded order follows, as a tensor of bytes (drlctl/site/devices.py).
@@ -110,7 +110,7 @@ class DeviceCall(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether the next call has a further part of this order."""
 
 
-class DeviceAnswer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class DeviceAnswer(Tagged, kw_only=True):
     """The answer to a DeviceCall.  Without an error, the result follows as a tensor of bytes."""
 
     request_id: int

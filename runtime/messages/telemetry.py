@@ -12,7 +12,7 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Tier, Version
+from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Tagged, Tier, Version
 
 MAX_MEASURED_VARIANTS = 16
 NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
@@ -236,7 +236,7 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
             raise ValueError(f"num_steps must be at most tau, got {self.num_steps} steps of {self.tau}")
 
 
-class Observation(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Observation(Tagged, kw_only=True):
     """Everything that a policy may use to decide one request. envs/features turns it into the arrays that an agent sees."""
 
     request_id: int

@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Positive
+from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Positive, Tagged
 from drlctl.runtime.messages.computation_aware import AirCost
 from drlctl.runtime.messages.raw_training_data import SplitStep, Upload, Uploaded, Wanted
 from drlctl.runtime.messages.secure_aggregation import Masking, MaskingMessage
@@ -43,7 +43,7 @@ Outcomes = tuple[Count, Count, Count, Count]
 # ---------------------------------------------------------------- session and nodes
 
 
-class FitStart(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class FitStart(Tagged, kw_only=True):
     """Session to node: take part in this job, also after a restart. A node that takes part already only answers."""
 
     request_id: int
@@ -55,7 +55,7 @@ class FitStart(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Index of a client's part of the data."""
 
 
-class FitReady(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class FitReady(Tagged, kw_only=True):
     """Answer to FitStart: the network is built and the data are loaded."""
 
     request_id: int
@@ -73,7 +73,7 @@ class FitReady(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Lines about the files and folders of its own data that a client does not read."""
 
 
-class FitInvite(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class FitInvite(Tagged, kw_only=True):
     """Session to edge, and edge to its devices: a trainer asks these devices to train on their own data.
 
     The edge answers with each Enrolment that it has, and then with a FitReport. The session repeats it, so devices may come at any time.
@@ -87,7 +87,7 @@ class FitInvite(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     signature: Annotated[str, msgspec.Meta(max_length=128)] = ""
 
 
-class Enrolment(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Enrolment(Tagged, kw_only=True):
     """A device's answer to FitInvite. Without `ready` and `error`, it is still loading."""
 
     request_id: int = 0
@@ -102,7 +102,7 @@ class Enrolment(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return self.ready is not None or bool(self.error)
 
 
-class FitQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class FitQuery(Tagged, kw_only=True):
     """Session to node: request for a FitReport."""
 
     request_id: int
@@ -199,7 +199,7 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Client, or attempt at this round -> why it does not count. Those in `missing` that were just silent are not repeated here."""
 
 
-class FitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class FitReport(Tagged, kw_only=True):
     """Answer to FitQuery. Only the server reports more than the phase."""
 
     request_id: int
@@ -217,7 +217,7 @@ class FitReport(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Test loss of the untrained network, from a server with a test split."""
 
 
-class FitStop(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class FitStop(Tagged, kw_only=True):
     """Session to node: leave the job. An edge passes it on to the devices that it has invited."""
 
     request_id: int
@@ -226,7 +226,7 @@ class FitStop(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether to remove the job's state from the disk."""
 
 
-class SetTau(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class SetTau(Tagged, kw_only=True):
     """Sets the local steps of the coming rounds, in jobs whose tau rule is `decided`. Nodes pass it up to the server.
 
     The server limits it to the job's max_tau. Round records have the value that was used.
@@ -239,7 +239,7 @@ class SetTau(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 # ---------------------------------------------------------------- aggregators and clients
 
 
-class Join(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Join(Tagged, kw_only=True):
     """Client or edge to the aggregator above: ready for a Round. Repeated until one arrives, and after a long time without one."""
 
     job: str
@@ -251,7 +251,7 @@ class Join(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether it is only a sign of life, because the client trains, or weights are on their way."""
 
 
-class Round(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Round(Tagged, kw_only=True):
     """Aggregator to client: train from these weights. They follow as a float32 tensor [P], and for a client that lacks the base network
     its weights as another, float32 [F].
     """
@@ -279,7 +279,7 @@ class Round(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     scoring: Scoring = "no"
 
 
-class Score(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Score(Tagged, kw_only=True):
     """Client to server, before its answer to a Round: how well that round's weights do. Edges pass it on."""
 
     job: str
@@ -311,7 +311,7 @@ class UpdateHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Measurements of the client by name: `loss`, `compute_s`, ... They do not affect the aggregation."""
 
 
-class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
+class Contribution(Tagged, kw_only=True, omit_defaults=True):
     """Client to aggregator: its update. The compressor's frames follow as tensors of bytes, and then the gradient of `estimate`, if any."""
 
     request_id: int
@@ -325,7 +325,7 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_def
     """(rho, beta) for adaptive tau. The gradient at the global weights follows as the last tensor, float32 [T]."""
 
 
-class Declined(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Declined(Tagged, kw_only=True):
     """Client to aggregator: no update for this round. In split training also from server to device: the round is given up."""
 
     job: str
@@ -334,7 +334,7 @@ class Declined(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     message: str
 
 
-class Gossip(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Gossip(Tagged, kw_only=True):
     """Peer to peer: the weights of the sender, float32 [P], and half of its gossip weight. Nodes between pass the message on."""
 
     request_id: int
@@ -346,7 +346,7 @@ class Gossip(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """The weights of all peers add up to 1."""
 
 
-class PeerState(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class PeerState(Tagged, kw_only=True):
     """Peer to observer: its weights, one float32 tensor [P], or none if its training failed. These bytes do not count for the job."""
 
     request_id: int

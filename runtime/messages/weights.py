@@ -12,24 +12,24 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.messages.common import Count, TensorSpec
+from drlctl.runtime.messages.common import Count, Tagged, TensorSpec
 
 
-class WeightsQuery(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class WeightsQuery(Tagged, kw_only=True):
     """Asks for the job's Weights."""
 
     request_id: int
     job: str
 
 
-class Weights(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class Weights(Tagged, kw_only=True):
     """Answer to WeightsQuery. The trained weights follow as float32 [P], and the frozen ones as float32 [F], which may be empty."""
 
     request_id: int
     job: str
 
 
-class TensorPart(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class TensorPart(Tagged, kw_only=True):
     """Some bytes of the tensors of a later message. They follow as uint8 [n]."""
 
     job: str
@@ -40,7 +40,7 @@ class TensorPart(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """All tensors of the message. Only part 0 has them."""
 
 
-class PartTaken(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+class PartTaken(Tagged, kw_only=True):
     """Answer to TensorPart."""
 
     job: str
