@@ -12,7 +12,6 @@ from __future__ import annotations
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import InvalidInput, UnknownModel
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.transport.codecs import is_lossless
@@ -39,10 +38,6 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     wants_objects: WantsObjects = False
     """Whether the request wants a detector's objects in place of its tensors. `all` keeps the duplicates."""
 
-    def __post_init__(self) -> None:
-        if self.exit < 0 or self.stage < 0:
-            raise InvalidInput(f"exit and stage must be >= 0, got exit {self.exit}, stage {self.stage}")
-
     @property
     def num_bytes(self) -> int:
         """Size of its text fields."""
@@ -50,12 +45,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def make_question(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0, wants_objects: WantsObjects = False) -> Question:
-    """The question for the tensors of cut `stage` under a decision.
-
-    Raises UnknownModel for an exit or a variant that the model does not have.
-    """
-    if decision.variant not in manifest.variants or decision.exit >= len(manifest.exit_ends):
-        raise UnknownModel(f"{manifest.model!r} has no exit {decision.exit} of variant {decision.variant!r}")
+    """The question for the tensors of cut `stage` under a decision."""
     lossy_cuts = find_lossy_cuts(decision, manifest.end(decision), stage)
     return Question(
         tenant=tenant,

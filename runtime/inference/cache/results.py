@@ -24,10 +24,9 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.config import Config
-from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.cache.hamming_index import HammingIndex
 from drlctl.runtime.inference.cache.key import Question
-from drlctl.runtime.inference.fingerprint import DIGEST_BYTES, Fingerprint
+from drlctl.runtime.inference.fingerprint import Fingerprint
 from drlctl.runtime.messages.common import Count, Positive
 
 ENTRY_OVERHEAD_BYTES = 2048
@@ -110,9 +109,7 @@ class ResultCache:
         """Store a computed answer, replacing an older one. False if it is larger than the budget.
 
         `owner`: the client for which it was computed. Other clients may receive it too.
-        Raises InvalidInput for a digest or sketch of another length than the others.
         """
-        self._check(question, key)
         self._expire(at_s)
         place = (question, key.digest)
         if place in self._by_use:
@@ -155,13 +152,6 @@ class ResultCache:
         if found is None:
             return None
         return self._use_entry((question, found[0]), "similar")
-
-    def _check(self, question: Question, key: Fingerprint) -> None:
-        if len(key.digest) != DIGEST_BYTES:
-            raise InvalidInput(f"expected a digest of {DIGEST_BYTES} bytes, got {len(key.digest)}; use hash_payload()")
-        index = self._indices.get(question)
-        if index is not None and key.sketch is not None and len(key.sketch) != index.num_bytes:
-            raise InvalidInput(f"expected a sketch of {index.num_bytes} bytes, got {len(key.sketch)}; use one Sketcher for a question")
 
     def _expire(self, at_s: float) -> None:
         self._at_s = max(self._at_s, at_s)

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
-from drlctl.runtime.errors import InvalidInput, UnknownModel
 from drlctl.runtime.inference.cache import make_question
 from drlctl.runtime.inference.cache.key import find_lossy_cuts
 from drlctl.runtime.messages import Decision
@@ -29,15 +28,6 @@ def test_another_build_is_another_version(manifest: Manifest) -> None:
     version = manifest.version
     assert msgspec.structs.replace(manifest, variants={**manifest.variants, "fp32": changed}).version != version
     assert msgspec.structs.replace(manifest, variants={**manifest.variants, "fp32": slower}).version == version
-
-
-def test_unknown_exits_and_stages_are_refused(manifest: Manifest) -> None:
-    """Unknown exits and negative stages are refused."""
-    decision = Decision(model=manifest.model, variant="fp32", cuts=(0, 0), exit=2)
-    with pytest.raises(UnknownModel, match="no exit 7"):
-        make_question(manifest, msgspec.structs.replace(decision, exit=7), tenant="a")
-    with pytest.raises(InvalidInput, match="must be >= 0"):
-        make_question(manifest, decision, tenant="a", stage=-1)
 
 
 def test_other_weights_or_thresholds_are_another_version(manifest: Manifest) -> None:

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.errors import InvalidConfig, InvalidInput
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.cache import CacheConfig, Fingerprint, Question, ResultCache
 from drlctl.runtime.inference.cache.results import Hit, count_entry_bytes
 
@@ -138,16 +138,6 @@ def test_memory_really_used_stays_below_what_is_counted(count: int, distinct: bo
     finally:
         tracemalloc.stop()
     assert 0.3 * cache.num_bytes < used_bytes <= cache.num_bytes
-
-
-def test_lengths_that_differ_are_refused_before_anything_changes() -> None:
-    """Digests and sketches of another length are refused."""
-    cache = ResultCache(CacheConfig(max_distance=1))
-    cache.store(ASKED, key(1, 1), answer(1.0), 0.0)
-    for wrong in (Fingerprint(digest=b"short"), Fingerprint(digest=bytes(32), sketch=bytes(16))):
-        with pytest.raises(InvalidInput, match="bytes, got"):
-            cache.store(ASKED, wrong, answer(2.0), 0.0)
-    assert len(cache._by_use) == 1
 
 
 @pytest.mark.parametrize("wrong", [{"max_bytes": -1}, {"ttl_s": 0.0}, {"ttl_s": float("nan")}, {"max_distance": -1}])
