@@ -31,46 +31,6 @@ def make_job_column(view: JobView) -> npt.NDArray[np.floating[Any]]:
 
 FloatArray = npt.NDArray[np.floating[Any]]
 
-RAW_FIELDS = (
-    "device_backlog_s",
-    "arrival_rate_per_s",
-    "uplink_answer_s",
-    "wan_answer_s",
-    "uplink_delay_s",
-    "wan_delay_s",
-    "cloud_backlog_s",
-    "edge_backlog_s",
-    "cloud_age_s",
-    "edge_age_s",
-    "wan_outstanding_bytes",
-    "uplink_outstanding_bytes",
-    "uplink_rate_bytes_per_s",
-    "wan_rate_bytes_per_s",
-    "edge_reachable",
-    "cloud_reachable",
-    "deadline_s",
-    "uplink_age_s",
-    "wan_age_s",
-    "num_in_flight",
-    "device_num_own",
-    "edge_num_own",
-    "cloud_num_own",
-    "edge_num_waiting",
-    "cloud_num_waiting",
-    "uplink_overdue_s",
-    "radio_idle_s",
-    "neighbours_load",
-    "mean_neighbours_load",
-    "mean_edge_backlog_s",
-    "uplink_spread",
-    "mean_uplink_rate_bytes_per_s",
-    "mean_gap_s",
-    "recent_gap_s",
-)
-"""Row order of `RawState.matrix`.  Rows that envs/cost/latency.py uses together are adjacent."""
-
-ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
-"""Field name -> row."""
 OTHERS_JOBS, NUM_OTHERS, NUM_REQUESTS = slice(3), 3, 4
 """Rows of `RawState.contention`: other devices' jobs on edge, wan and cloud; the number of other devices; own requests so far."""
 USUAL_MACHINES = (1.0, 1.0, 0.0, 0.0)
@@ -83,13 +43,13 @@ class _RawField:
     """A row of the matrix as an attribute: reading returns a view [N], and assigning writes into the matrix."""
 
     def __set_name__(self, owner: type[RawState], name: str) -> None:
-        self._index = ROW[name]
+        self._name = name
 
     def __get__(self, raw: RawState, owner: type[RawState]) -> FloatArray:
-        return raw.matrix[self._index]
+        return raw.matrix[ROW[self._name]]
 
     def __set__(self, raw: RawState, values: npt.ArrayLike) -> None:
-        raw.matrix[self._index] = values
+        raw.matrix[ROW[self._name]] = values
 
 
 class RawState:
@@ -109,6 +69,7 @@ class RawState:
 
     __slots__ = ("contention", "file_bytes", "input_scale", "job", "machines", "matrix", "max_similarity", "prices", "tensor_bytes")
 
+    # The rows in their order. Those that envs/cost/latency.py uses together are adjacent.
     device_backlog_s = _RawField()
     arrival_rate_per_s = _RawField()
     uplink_answer_s = _RawField()
@@ -243,6 +204,12 @@ class RawState:
 
     def __len__(self) -> int:
         return int(self.matrix.shape[1])
+
+
+RAW_FIELDS = tuple(name for name, value in vars(RawState).items() if isinstance(value, _RawField))
+"""Row order of `RawState.matrix`."""
+ROW = {name: index for index, name in enumerate(RAW_FIELDS)}
+"""Field name -> row."""
 
 
 def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:

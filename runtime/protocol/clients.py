@@ -63,10 +63,6 @@ class Clients:
         client.asked_at_s = at_s
         return client
 
-    def get(self, number: int) -> KnownClient | None:
-        """The client with this number; None after its removal."""
-        return self._by_number.get(number)
-
     def is_alone(self, client: KnownClient, at_s: float) -> bool:
         """Whether no other client is present."""
         return all(other is client or at_s - other.asked_at_s > PRESENT_S for other in self._by_name.values())

@@ -22,8 +22,8 @@ import numpy as np
 from drlctl.runtime.errors import InvalidDecision, MalformedMessage
 from drlctl.runtime.messages import Message, TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
-from drlctl.runtime.transport.codecs.payload import IDENTITY, MAX_TENSOR_BYTES, MAX_TENSORS, Payload, check_fits, unpack
-from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, count_raw_bytes, get_dtype, make_tensor_spec, write_raw
+from drlctl.runtime.transport.codecs.payload import IDENTITY, MAX_TENSOR_BYTES, MAX_TENSORS, Payload, pack, unpack
+from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, count_raw_bytes, get_dtype
 from drlctl.runtime.transport.compatibility import MAGIC, check_version, make_unknown_name_error
 
 MAX_FRAMES = 1 + MAX_TENSORS
@@ -57,12 +57,7 @@ def to_frames(message: Message, tensors: Sequence[np.ndarray] = ()) -> list[Fram
 
     Raises InvalidTensor for tensors that are too large for one message, or have an unsupported dtype.
     """
-    check_fits(tensors)
-    packed = [np.asarray(tensor, order="C") for tensor in tensors]
-    envelope = _Envelope(message, tuple(make_tensor_spec(tensor) for tensor in packed))
-    frames: list[Frame] = [MAGIC + _ENCODER.encode(envelope)]
-    frames.extend(write_raw(tensor) for tensor in packed)
-    return frames
+    return seal(message, pack(tensors))
 
 
 def from_frames(frames: Sequence[Frame], max_header_bytes: int = MAX_HEADER_BYTES) -> tuple[Message, list[np.ndarray]]:

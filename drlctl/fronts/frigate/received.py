@@ -39,7 +39,6 @@ class ReceivedModels:
             session = ProviderSession(Graph(file_name, content, {}, list, TierConfig().choose_threads(count_usable_cores())), (CPU,))
         except Exception as exc:  # the errors of ONNX Runtime have no common base
             raise InvalidModel(f"Frigate's file is no ONNX model that can be loaded: {exc}") from exc
-        self._path.parent.mkdir(parents=True, exist_ok=True)
         write_atomically(self._path, content)
         self._loaded = (file_name, session)
         add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--answer", "boxes"]
