@@ -40,6 +40,7 @@ class Techniques(Config, kw_only=True):
     That may change answers, within `goals.changed_answers` if you set it."""
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if "identity" not in self.codecs or len(set(self.codecs)) != len(self.codecs):
             raise ValueError(f"techniques.codecs must contain 'identity' and no name twice, got {list(self.codecs)}")
         for name in self.codecs:
@@ -159,6 +160,7 @@ class Scenario(Config, kw_only=True):
     """Discovery and traces."""
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         if self.job is not None:
             check_beside(self.job, self.fit)
             if self.topology.num_devices > 1:
