@@ -23,11 +23,10 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import check_ranges
-from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.config import Config
 from drlctl.runtime.inference.cache.hamming_index import HammingIndex
 from drlctl.runtime.inference.cache.key import Question
-from drlctl.runtime.inference.fingerprint import DIGEST_BYTES, Fingerprint
+from drlctl.runtime.inference.fingerprint import Fingerprint
 from drlctl.runtime.messages.common import Count, Positive
 
 ENTRY_OVERHEAD_BYTES = 2048
@@ -53,7 +52,7 @@ _Place = tuple[Question, bytes]
 """A question and the digest of an input."""
 
 
-class CacheConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CacheConfig(Config, kw_only=True):
     """Size, lifetime and similarity bound of the cache."""
 
     max_bytes: Count = 16 << 20
@@ -62,9 +61,6 @@ class CacheConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """Time after which an entry expires."""
     max_distance: Count | None = None
     """Most bits in which the sketch of a similar input may differ. Default: only identical inputs are answered from the cache."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
 
 class Hit(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,9 +109,7 @@ class ResultCache:
         """Store a computed answer, replacing an older one. False if it is larger than the budget.
 
         `owner`: the client for which it was computed. Other clients may receive it too.
-        Raises InvalidInput for a digest or sketch of another length than the others.
         """
-        self._check(question, key)
         self._expire(at_s)
         place = (question, key.digest)
         if place in self._by_use:
@@ -158,13 +152,6 @@ class ResultCache:
         if found is None:
             return None
         return self._use_entry((question, found[0]), "similar")
-
-    def _check(self, question: Question, key: Fingerprint) -> None:
-        if len(key.digest) != DIGEST_BYTES:
-            raise InvalidInput(f"expected a digest of {DIGEST_BYTES} bytes, got {len(key.digest)}; use hash_payload()")
-        index = self._indices.get(question)
-        if index is not None and key.sketch is not None and len(key.sketch) != index.num_bytes:
-            raise InvalidInput(f"expected a sketch of {index.num_bytes} bytes, got {len(key.sketch)}; use one Sketcher for a question")
 
     def _expire(self, at_s: float) -> None:
         self._at_s = max(self._at_s, at_s)
