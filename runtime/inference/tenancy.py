@@ -63,7 +63,7 @@ class TenantConfig(Config, kw_only=True):
 
 
 class TenancyConfig(Config, kw_only=True):
-    """The tenants of a node. By default there is one, and jobs are served in order of arrival."""
+    """The tenants of a node. By default there is one. Within a tenant, the earliest deadline is served first."""
 
     tenants: tuple[TenantConfig, ...] = (TenantConfig(name=DEFAULT_TENANT),)
     """Tenants of the node. Requests that name none belong to the first."""
