@@ -98,7 +98,7 @@ class Row:
     def memory_bytes(self) -> int:
         """The resident memory of the first server with its child processes; that of the application if there is none."""
         process = psutil.Process((self._servers or [self._application])[0].pid)
-        return sum(each.memory_info().rss for each in (process, *process.children(recursive=True)))
+        return sum(each.memory_full_info().pss for each in (process, *process.children(recursive=True)))
 
 
 def _signal_group(process: subprocess.Popen[bytes], number: int) -> None:

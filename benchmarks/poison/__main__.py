@@ -26,17 +26,20 @@ CAPACITY_PER_S = len(TIERS) / RUN_S
 POISON_PERIOD_S = 10
 
 
-async def send(session: aiohttp.ClientSession, url: str, value: int, after_s: float) -> int:
-    """The HTTP status of a request; 0 if the device has no connection left for it."""
+async def send(session: aiohttp.ClientSession, url: str, value: int, after_s: float) -> str:
+    """The tier that has computed a request, or else its HTTP status."""
     await asyncio.sleep(after_s)
     body = {"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 2], "data": [value, 1]}]}
     try:
         async with session.post(url, json=body) as reply:
-            if reply.ok and (await reply.json())["outputs"][0]["data"] != [2 * value, 2]:
-                sys.exit(f"error: a wrong response to {value}")
-            return reply.status
+            if not reply.ok:
+                return str(reply.status)
+            response = await reply.json()
     except aiohttp.ClientError:
-        return 0
+        return "disconnected"
+    if response["outputs"][0]["data"] != [2 * value, 2]:
+        sys.exit(f"error: a wrong response to {value}")
+    return str(response["parameters"]["computed_on"])
 
 
 async def play(url: str, load: float, duration_s: int, kinds: list[str]) -> float:
@@ -48,9 +51,9 @@ async def play(url: str, load: float, duration_s: int, kinds: list[str]) -> floa
         normal = [asyncio.create_task(send(session, url, index, index / rate_per_s)) for index in range(round(rate_per_s * duration_s))]
         ended, _ = await asyncio.wait(normal, timeout=duration_s if load > 1 else None)
         statuses = Counter(task.result() for task in ended)
-        print(f"load {load:g}: statuses {dict(statuses)}", *zip(times, await poison, strict=True))
+        print(f"load {load:g}: {dict(statuses)}", *zip(times, await poison, strict=True))
         await asyncio.gather(*normal)
-    return statuses[200] / CAPACITY_PER_S / duration_s
+    return sum(statuses[tier] for tier in TIERS) / CAPACITY_PER_S / duration_s
 
 
 def main() -> None:

@@ -77,6 +77,18 @@ def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_
     assert sorted(connection.is_trusted for connection in connections) == [False] * 2 + [True] * 6
 
 
+def test_overload_ends_a_stalled_upload_and_then_the_newest_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 4)
+    connections: set[http_connection.HttpConnection] = set()
+    opened = [http_connection.HttpConnection(Mock(), None, connections) for _ in range(6)]
+    for connection, body in zip(opened, [b"ab", b"a", b"ab", b"ab", b"ab", b"ab"], strict=True):
+        connection.connection_made(Mock(get_extra_info=lambda _: ("127.0.0.1", 1)))
+        connection.is_trusted = True
+        connection.task = Mock()
+        connection.data_received(b"POST / HTTP/1.1\r\nContent-Length: 2\r\n\r\n" + body)
+    assert sorted(map(opened.index, connections)) == [0, 2, 3, 5]
+
+
 def test_a_strangers_body_is_thrown_away() -> None:
     """The refusal comes before the body."""
     api = Mock()
