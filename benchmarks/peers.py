@@ -96,7 +96,7 @@ class Row:
         return several["per_s"], one["median_s"]
 
     def memory_bytes(self) -> int:
-        """The resident memory of the first server with its child processes; that of the application if there is none."""
+        """The memory (PSS) of the first server with its child processes; that of the application if there is none."""
         process = psutil.Process((self._servers or [self._application])[0].pid)
         return sum(each.memory_full_info().pss for each in (process, *process.children(recursive=True)))
 

@@ -4,7 +4,7 @@
     it crashes with one job                         that job fails as `bad_input`, which no node retries
     it crashes with several, or is killed           they are retried, each alone on the node
     it is killed again with such a job alone        that job fails as `overload`: another machine may have more memory
-    it ignores a cancellation or a Poll             the process is killed, and all are retried; a second hang is `bad_input`
+    it ignores a cancellation or a Poll             it is killed, and all are retried; a job's second hang is `bad_input`
     its successor dies while it loads the models    the machine is at fault, so jobs fail as `internal` until one starts
 
 Batches and cancelled jobs are retried by the scheduler, and the others here.

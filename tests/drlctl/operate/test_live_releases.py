@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from PIL import Image
 
 from drlctl.agents.learned.bundle import Bundle
@@ -243,7 +244,8 @@ def test_a_move_is_a_release_that_survives_a_restart_and_can_be_rolled_back(
 @pytest.mark.live
 def test_a_device_decides_and_reports_with_the_power_that_it_has_measured(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hungry = ComputePower(busy_watts=1e9, idle_watts=0)
-    monkeypatch.setattr("drlctl.runtime.node.workers.release_loader.measure_power", lambda compute: compute() and hungry)
+    call = WorkerSupervisor.call
+    monkeypatch.setattr(WorkerSupervisor, "call", lambda *arguments: replace(call(*arguments), power=hungry))
     with (
         daemon(site) as controller,
         joined(site, "device", controller.address, measures_power=True) as device,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import heapq
-import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -23,7 +22,6 @@ from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Failure, Result
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.server import ServerMachine
-from drlctl.runtime.node.workers.compute_worker import ComputeWorker
 from drlctl.runtime.node.workers.thread_choice import TRY_EVERY, ThreadChoice
 from drlctl.runtime.protocol.events import Run
 from drlctl.runtime.protocol.identity import HostedModels
@@ -32,7 +30,6 @@ from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime.node.test_process import serving
-from tests.runtime.node.workers.test_compute_worker import job
 from tests.runtime.protocol_helpers import LOGITS, computed, image, make_identity, runs, sent, server_of, tick, tiny_manifest, work
 
 LIMIT_S = 60.0
@@ -127,21 +124,6 @@ def test_hundreds_of_requests_with_time_left_are_all_answered(digits_model: Path
     reference = Engine(digits_model)
     for answer, example in zip(answers, examples, strict=True):
         np.testing.assert_allclose(*answer.tensors.values(), *reference.run("fp32", 0, 7, 2, [example]), rtol=1e-4, atol=1e-4)
-
-
-def test_workers_compute_at_the_same_time(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each run waits for the other one."""
-    shared = Engine(digits_model)
-    both = threading.Barrier(2, timeout=LIMIT_S)
-    run = shared.run
-    monkeypatch.setattr(shared, "run", lambda *arguments: (both.wait(), run(*arguments))[1])
-    woken = threading.Semaphore(0)
-    worker = ComputeWorker({"digits-cnn": shared}, woken.release, num_workers=2)
-    for index in range(2):
-        worker.submit(replace(job(digits_model), worker=index, is_alone=False))
-    assert [woken.acquire(timeout=LIMIT_S) for _ in range(2)] == [True, True]
-    worker.close()
-    assert sorted((one.worker, one.error) for one in worker.done) == [(0, ""), (1, "")]
 
 
 def test_threads_and_chains_of_stages_compute_the_same(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:

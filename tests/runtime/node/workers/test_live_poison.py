@@ -147,6 +147,14 @@ def test_innocent_requests_survive_in_a_batch_and_on_another_core(model: Path, c
         assert collect(session, [number]) == {number: "ok"}
 
 
+def test_another_core_computes_beside_a_hung_job(model: Path, context: Context) -> None:
+    with run_device(model, context, make_topology(cores=2)) as (nodes, session):
+        before = list_processes(nodes)
+        send(session, "hang")
+        assert ask(session) == "ok"
+        assert list_processes(nodes) == before
+
+
 def test_a_hung_worker_is_replaced(model: Path, context: Context) -> None:
     with run_device(model, context, make_topology()) as (_, session):
         send(session, "hang")
