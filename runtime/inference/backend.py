@@ -4,6 +4,8 @@ The node keeps its own session of the model. That gives the reference answers, a
 
     not in use --- a check passes ------------------------> in use
     in use ------- a request or a check fails, or is late --> not in use
+    any state ---- a result is wrong ----------------------> quarantined
+    quarantined -- PROBATION_CHECKS pass, or the owner deletes the quarantine's file --> not in use
 
 A check sends the probe, which is an input with known outputs, and the input of the latest request.
 Each new connection also begins with the probe, because it may lead to a server that has started with other weights.
@@ -19,20 +21,23 @@ import math
 import time
 import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http import HTTPStatus
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT
+from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.backend_client import BackendConnection, BackendError
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
 from drlctl.runtime.inference.providers import BACKEND, BackendConfig
 from drlctl.runtime.inference.sessions import Feed, ProviderSession
+from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +49,10 @@ MAX_WORKERS, LEAST_GAIN = 32, 1.2
 """The node doubles its simultaneous requests, up to `MAX_WORKERS`, while that raises the throughput by the factor `LEAST_GAIN`."""
 MEASURING_S, MEASURING_PERIOD_S = 0.5, 600.0
 """How long the node tries each number of simultaneous requests, and the time after which an idle node measures again."""
+PROBATION_CHECKS = 300
+"""Clean checks that end a quarantine. They take 10 minutes or more, and find one wrong replica among 100 with a probability over 99.9 %."""
+REPLY_BYTES, BYTES_PER_VALUE = 1 << 20, 64
+"""A reply may have REPLY_BYTES, and BYTES_PER_VALUE for each value of the probe's outputs. Larger inputs get more in proportion."""
 ROUNDING = 1e-6
 """The relative error of a few operations in float32."""
 BAD_REQUEST = (400, 413, 415, 422, 500)
@@ -85,6 +94,10 @@ class BackendSession:
         self.concurrency = Concurrency()
         self.fallback = f"the server at {self._url} waits for a request whose answer can be compared"
         """Why the server is not in use; empty while it is."""
+        self._mark = Path(config.quarantine_dir, f"quarantine-{manifest.version}")
+        """A file with which a quarantine outlasts the process."""
+        self._is_marked = self._mark.exists()
+        self._checks_left = PROBATION_CHECKS * self._is_marked
         self.check()
 
     @property
@@ -106,7 +119,7 @@ class BackendSession:
             error = exc
             if not exc.status:  # the input cannot be the cause
                 self._fall_back(exc)
-        if outputs is None:
+        if outputs is None or self._checks_left:  # another thread may just have caught the server
             outputs = self._local.run(feed, frees_memory=frees_memory)
         if error is not None and _are_finite(outputs):  # the input works locally, so the server is at fault
             self._fall_back(error)
@@ -121,22 +134,30 @@ class BackendSession:
         self._probe = self._probe or latest  # the first input with useful outputs becomes the probe
         if self._probe is None:
             return
+        if self._is_marked and not self._mark.exists():
+            self._is_marked = False
+            self._checks_left = 0
         was_unused = bool(self.fallback)
         try:
             if was_unused:
                 self._negotiate(self._probe)
             for probe in filter(None, (self._probe, latest)):
-                if (outputs := self._ask(probe.feed, self._check_limit_s)) is not None:
-                    self._compare(outputs, probe)
+                self._verify(probe)
+            if self._checks_left:
+                self._checks_left -= 1
+                if not self._checks_left:
+                    with suppress(OSError):
+                        self._mark.unlink()
+                raise BackendError(f"it gave wrong results, and must pass {PROBATION_CHECKS} checks; to skip them, delete {self._mark}")
             # Measuring loads the server. So one that is in use is measured only if no request with useful outputs has come.
             if was_unused or (latest is None and time.monotonic() - self._measured_at_s > MEASURING_PERIOD_S):
-                self.concurrency = self._measure_concurrency(self._probe.feed)
+                self.concurrency = self._measure_concurrency(self._probe)
                 self._measured_at_s = time.monotonic()
         except BackendError as exc:
             self._fall_back(exc)
             return
-        if was_unused:
-            log.warning("the server at %s computes the model, %d at a time", self._url, self.concurrency.num_workers)
+        if was_unused and not self._checks_left:
+            log_state("a backend computes the model", {"url": self._url, "at_a_time": self.concurrency.num_workers})
             self.fallback = ""
 
     def _compute_reference(self, feed: Feed | None) -> _Probe | None:
@@ -157,17 +178,26 @@ class BackendSession:
         _close_all(self._idle)
         self._is_binary = all(tensor.dtype != TEXT for tensor in (*self._manifest.own_inputs, *self._manifest.own_outputs))
         try:
-            self._ask(probe.feed, self._check_limit_s)
+            self._verify(probe)
         except BackendError as exc:
             if exc.status not in BAD_REQUEST:
                 raise
             self._is_binary = False
 
+    def _verify(self, probe: _Probe) -> None:
+        if outputs := self._ask(probe.feed, self._check_limit_s):
+            self._compare(outputs, probe)
+
     def _compare(self, outputs: list[np.ndarray], probe: _Probe) -> None:
-        """Raise BackendError if the outputs are wrong. That input becomes the probe, which the server must pass to be used again."""
+        """If the outputs are wrong, quarantine the server and raise BackendError. That input becomes the probe."""
         difference = measure_deviation(outputs, probe.outputs)
         if difference.relative > TOLERANCE and (probe is self._probe or self._is_stable(probe)):
             self._probe = probe
+            self._checks_left = PROBATION_CHECKS
+            with suppress(OSError):
+                if self._config.quarantine_dir:
+                    self._mark.touch()
+                    self._is_marked = True
             raise BackendError(f"its answers differ by {difference.absolute:.1g}; serve the released model there, in float32")
 
     def _is_stable(self, probe: _Probe) -> bool:
@@ -186,9 +216,11 @@ class BackendSession:
 
     def _find_limit_s(self, feed: Feed) -> float:
         """The time after which the server's answer is late. An input that is larger than the probe gets more time in proportion."""
-        assert self._probe is not None
-        size_factor = sum(tensor.size for tensor in feed.values()) / max(1, sum(tensor.size for tensor in self._probe.feed.values()))
-        return min(LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s) * max(1.0, size_factor)
+        return min(LATE_FACTOR * max(self._durations_s.copy()) + STALL_S, self._check_limit_s) * self._measure_scale(feed)
+
+    def _measure_scale(self, feed: Feed) -> float:
+        assert self._probe
+        return max(1.0, _count_values(feed.values()) / _count_values(self._probe.feed.values()))
 
     def _ask(self, feed: Feed, limit_s: float) -> list[np.ndarray] | None:
         """The server's outputs; None for an input that it need not take, such as a larger batch. Raises BackendError."""
@@ -233,7 +265,9 @@ class BackendSession:
         """Send one request. `keeps_connection`: afterwards, put the connection among the idle ones, where any thread may take it."""
         began_at_s = time.perf_counter()
         inputs = dict(zip(self._manifest.input_names, feed.values(), strict=True))
-        outputs = connection.infer(inputs, limit_s, is_binary=self._is_binary)
+        assert self._probe
+        max_bytes = (REPLY_BYTES + BYTES_PER_VALUE * _count_values(self._probe.outputs)) * self._measure_scale(feed)
+        outputs = connection.infer(inputs, limit_s, int(min(max_bytes, MAX_TENSOR_BYTES)), is_binary=self._is_binary)
         self._durations_s.append(time.perf_counter() - began_at_s)
         if keeps_connection and connection.is_open:
             self._idle.append(connection)
@@ -242,29 +276,33 @@ class BackendSession:
             return [outputs[name] for name in names]
         return list(outputs.values())  # the server has other names, so their order must do
 
-    def _measure_concurrency(self, feed: Feed) -> Concurrency:
+    def _measure_concurrency(self, probe: _Probe) -> Concurrency:
         best = Concurrency()
-        alone_s = self._time_requests(feed, 1)
+        alone_s = self._time_requests(probe, 1)
         with suppress(BackendError):  # the server may limit its clients
             while best.num_workers < MAX_WORKERS:
-                slowdown = self._time_requests(feed, 2 * best.num_workers) / alone_s
+                slowdown = self._time_requests(probe, 2 * best.num_workers) / alone_s
                 if 2 * best.slowdown / slowdown < LEAST_GAIN:  # the throughput with twice the workers, over the present one
                     break
                 best = Concurrency(2 * best.num_workers, max(1.0, slowdown))
         return best
 
-    def _time_requests(self, feed: Feed, num_workers: int) -> float:
+    def _time_requests(self, probe: _Probe, num_workers: int) -> float:
         """The median seconds of a request, without each worker's first, which may open a connection."""
 
         def repeat(_: int) -> float:
             ended_at_s: list[float] = []
             while len(ended_at_s) < 4 or ended_at_s[-1] - ended_at_s[0] < MEASURING_S:
-                self._ask(feed, self._check_limit_s)
+                self._verify(probe)
                 ended_at_s.append(time.perf_counter())
             return float(np.median(np.diff(ended_at_s)))
 
         with ThreadPoolExecutor(num_workers) as pool:
             return sum(pool.map(repeat, range(num_workers))) / num_workers
+
+
+def _count_values(tensors: Iterable[np.ndarray]) -> int:
+    return sum(map(np.size, tensors)) or 1
 
 
 def _are_finite(tensors: Sequence[np.ndarray]) -> bool:

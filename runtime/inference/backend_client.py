@@ -23,7 +23,6 @@ from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYP
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.inference.sessions import RunCancelled, raise_if_cancelled, wait_unless_cancelled
-from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 JSON_LENGTH = "Inference-Header-Content-Length"
 
@@ -57,8 +56,8 @@ class BackendConnection:
         self._http: http.client.HTTPConnection | None = None
         self._headers: dict[str, str] = {}
 
-    def infer(self, inputs: Mapping[str, np.ndarray], limit_s: float, *, is_binary: bool) -> dict[str, np.ndarray]:
-        """The outputs by their names. Raises BackendError, at the latest after `limit_s`, and RunCancelled.
+    def infer(self, inputs: Mapping[str, np.ndarray], limit_s: float, max_bytes: int, *, is_binary: bool) -> dict[str, np.ndarray]:
+        """The outputs by their names. Raises BackendError, at the latest after `limit_s`, and RunCancelled. `max_bytes` bounds the reply.
 
         It uses a thread, because a socket's timeout covers neither a name server nor a peer that sends byte by byte.
         """
@@ -66,7 +65,7 @@ class BackendConnection:
 
         def exchange() -> None:
             try:
-                outputs.set_result(self._post(*_encode_request(inputs, is_binary), limit_s))
+                outputs.set_result(self._post(*_encode_request(inputs, is_binary), limit_s, max_bytes))
             except Exception as exc:  # noqa: BLE001  # the caller's thread raises it
                 self.close()
                 outputs.set_exception(exc)
@@ -88,7 +87,7 @@ class BackendConnection:
         except OSError as exc:
             raise BackendError(f"it cannot be reached: {exc}") from exc
         except Exception as exc:  # HTTP, JSON and numpy have errors of many kinds
-            raise BackendError(f"its answer does not follow the Open Inference Protocol: {exc!r:.150}") from exc
+            raise BackendError(f"its answer does not follow the Open Inference Protocol: {self._quote(exc)}") from exc
 
     @property
     def is_open(self) -> bool:
@@ -100,6 +99,10 @@ class BackendConnection:
         if self._http is not None:
             self._http.close()
 
+    def _quote(self, said: object) -> str:
+        """The server's words for an error message. A server may echo its token in any encoding, so then they are left out."""
+        return "see the server's log" if self._config.token_file else f"{said!r:.200}"
+
     def _connect(self, limit_s: float) -> http.client.HTTPConnection:
         """Make a connection. The token and the certificates are read each time, because they get renewed."""
         if self._config.token_file:
@@ -109,15 +112,19 @@ class BackendConnection:
         context = ssl.create_default_context(cafile=self._config.ca_file or None)
         return http.client.HTTPSConnection(self._url.netloc, timeout=limit_s, context=context)
 
-    def _post(self, body: bytes, headers: dict[str, str], limit_s: float) -> dict[str, np.ndarray]:
+    def _post(self, body: bytes, headers: dict[str, str], limit_s: float, max_bytes: int) -> dict[str, np.ndarray]:
         self._http = self._http or self._connect(limit_s)
         if self._http.sock is not None:
             self._http.sock.settimeout(limit_s)
         self._http.request("POST", f"{self._url.path}/infer", body, self._headers | headers)
         with self._http.getresponse() as response:
             if response.status != http.HTTPStatus.OK:
-                raise BackendError(f"it answers {response.status}: {response.read(200).decode(errors='replace')!r}", response.status)
-            answer = response.read(MAX_TENSOR_BYTES)
+                raise BackendError(
+                    f"it answers {response.status}: {self._quote(response.read(200).decode(errors='replace'))}", response.status
+                )
+            answer = response.read(max_bytes)
+            if response.read(1):
+                raise BackendError(f"its answer has more than {max_bytes} bytes", response.status)
         return _decode_answer(memoryview(answer), int(response.getheader(JSON_LENGTH, len(answer))))
 
 

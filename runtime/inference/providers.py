@@ -25,6 +25,8 @@ class BackendConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Model -> the URL of a server, or of one of its models. "" stands for all other models."""
     token_file: str = ""
     ca_file: str = ""
+    quarantine_dir: str = ""
+    """The folder in which a node notes the models that a server has computed wrongly; empty: it forgets them when it ends."""
 
     def find_url(self, model: str) -> str:
         """The URL of a model on its server; empty if it has none."""

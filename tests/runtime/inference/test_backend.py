@@ -65,7 +65,8 @@ class Handler(BaseHTTPRequestHandler):
             raise ConnectionError
         reply = self.answer(body)
         if isinstance(reply, int):
-            self.send_error(reply)
+            self.error_message_format = "%(explain)s"
+            self.send_error(reply, explain=self.headers["Authorization"])
             return
         self.send_response(200)
         self.send_header("Content-Length", str(len(reply)))
@@ -107,6 +108,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def _measure_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backend, "MEASURING_S", 0.0)
     monkeypatch.setattr(backend, "STALL_S", 3.0)
+    monkeypatch.setattr(backend, "PROBATION_CHECKS", 5)
 
 
 @pytest.fixture
@@ -140,6 +142,7 @@ FAULTS = {
     "error": lambda y: 500,
     "redirect": lambda y: 307,
     "a page": lambda y: b"<html>",
+    "endless": lambda y: encode(y) + b" " * 2 * backend.REPLY_BYTES,
     "no outputs": lambda y: b'{"outputs": []}',
     "NaN": lambda y: encode(y, data=[None] * 3),
     "shape": lambda y: encode(y.ravel()),
@@ -159,7 +162,10 @@ def test_the_node_computes_while_the_server_fails(engine: Engine, server: Server
     engine.check()
     assert (engine.list_providers(), engine.concurrency) == ({"fp32": ("cpu",)}, None)
     server.reply = encode
-    engine.check()
+    is_wrong_result = fault in ("no outputs", "NaN", "shape", "fewer columns", "type")
+    for _ in range(1 + backend.PROBATION_CHECKS * is_wrong_result):
+        assert engine.fallback
+        engine.check()
     assert is_remote(engine)
     assert not engine.fallback
 
@@ -207,6 +213,27 @@ def test_a_server_that_is_wrong_for_one_input_stays_out_until_it_gets_that_right
         assert not is_remote(engine)
     assert "its answers differ" in engine.fallback
     server.reply = encode
+    for _ in range(backend.PROBATION_CHECKS + 1):
+        assert not is_remote(engine)
+        engine.check()
+    assert is_remote(engine)
+
+
+def test_lucky_checks_do_not_readmit_a_server_with_a_stale_replica(engine: Engine, server: Server) -> None:
+    for factor in [2, 1, 1, 1] * 3:
+        server.reply = lambda y, factor=factor: encode(factor * y)
+        engine.check()
+        assert not is_remote(engine)
+
+
+def test_a_quarantine_outlasts_a_restart_until_the_owner_ends_it(model: Path, server: Server, tmp_path: Path) -> None:
+    config = BackendConfig(urls={"": f"http://127.0.0.1:{server.server_port}"}, quarantine_dir=str(tmp_path))
+    for server.reply in (lambda y: encode(2 * y), encode):
+        engine = Engine(model, backend=config)
+        run(engine, X)
+        engine.check()
+        assert not is_remote(engine)
+    Path(engine.fallback.partition("delete ")[2]).unlink()
     engine.check()
     assert is_remote(engine)
 
@@ -243,6 +270,7 @@ def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tm
             run(engine, X)
             engine.check()
             assert reason in engine.fallback
+            assert "Bearer old" not in engine.fallback
         token.write_text("new\n")
         engine.check()
         assert is_remote(engine)
