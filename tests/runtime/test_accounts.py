@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -74,12 +75,16 @@ def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(joul
     assert per_joule * joules == pytest.approx(0.99 * (1 + per_miss))
 
 
-def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:
+@pytest.mark.parametrize("clock_s", [0.0, 4e9])
+def test_accounts_outlast_restarts_with_any_clock_and_other_limits(tmp_path: Path, clock_s: float) -> None:
     ledger = Ledger()
     ledger.advance(Goals(traffic_bytes=1e9), 5.0)
     ledger.charge_traffic(9e7)
     ledger.correct_traffic(50_000_000)
     save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(ledger))
+    with mock.patch("time.time", return_value=clock_s):
+        save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(load_ledger(tmp_path / "ledger.json")))
+    (tmp_path / "ledger.json").write_text("")
     again = load_ledger(tmp_path / "ledger.json")
     again.advance(Goals(traffic_bytes=5e8), 0.0)
     again.correct_traffic(1000)
@@ -93,9 +98,9 @@ def test_accounts_outlast_a_restart_and_other_limits(tmp_path: Path) -> None:
         "",
         "{",
         '{"balance": {"period_s": 0}}',
-        '{"balance": {"misses": {"slots": []}}, "saved_at_s": 1e12}',
+        '{"balance": {"misses": {"slots": []}}}',
         '{"balance": {"miss_debt": 1e6}}',
-        '{"balance": {"slot_left": 0}, "saved_at_s": 1e12}',
+        '{"balance": {"slot_left": 0}}',
         '{"balance": {"energy": {"unknown_share": 1e9}}}',
     ],
 )

@@ -2,18 +2,19 @@
 
 An account belongs to a goal. It holds a debt, which grows with each miss, byte or joule, and is paid off at the rate that the goal
 allows. The debt sets the goal's price (runtime/accounts.py).
+
+Only the monotonic clock advances the accounts. A wall clock that jumps ahead looks just like a long power cut, so neither earns any budget.
 """
 
 from __future__ import annotations
 
 import logging
-import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from drlctl.runtime import accounts
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.files import encode_json, read_with_spare, write_with_spare
 from drlctl.runtime.inference.tally import Tally
 from drlctl.runtime.messages.goals import Goals
 
@@ -28,8 +29,6 @@ class Ledger:
     """The accounts of all goals."""
     tallies: dict[str, dict[str, Tally]] = field(default_factory=dict)
     """Results of the audits, by model version and by lossy choice."""
-    saved_at_s: float = 0.0
-    """Wall-clock time at which the ledger was saved."""
 
     def __post_init__(self) -> None:
         self.has_news = False
@@ -41,6 +40,8 @@ class Ledger:
         """Whether the goals need accounts."""
         self._charged_bytes = 0.0
         """The bytes charged since the process began."""
+        self._percents: list[float] = []
+        """The whole percents of each budget that its newest slot has spent."""
 
     def advance(self, goals: Goals, at_s: float) -> None:
         """Pay off the debts up to this time, and then take over `goals` if they are new."""
@@ -61,18 +62,19 @@ class Ledger:
     def correct_traffic(self, total_bytes: int) -> None:
         """Replace the estimates by what the sockets have counted since the process began."""
         self.charge_traffic(total_bytes - self._charged_bytes)
+        # Each percent is saved at once, or a device that keeps losing power could spend without end.
+        percents = [100 * each.spent.slots[0] // each.limit for each in (self.balance.traffic, self.balance.energy) if each.limit]
+        self.has_news |= percents != self._percents
+        self._percents = percents
 
 
 def load_ledger(path: Path) -> Ledger:
-    """Load the ledger of the last run, and advance its accounts by the time since then. A missing or damaged file gives a new ledger."""
-    if not path.exists():
-        return Ledger()
+    """Load the ledger of the last run. If both of its copies are missing or damaged, it begins anew."""
     try:
-        ledger = read_json(path, Ledger, "a ledger")
-        if not accounts.is_sound(ledger.balance):
+        ledger = read_with_spare(path, Ledger, "a ledger", InvalidInput, "") or Ledger()
+        if not accounts.is_sound(ledger.balance) or ledger.balance.period_s <= 0:
             raise InvalidInput(f"{path} has impossible values")
-        accounts.advance(ledger.balance, max(0.0, time.time() - ledger.saved_at_s))
-    except (InvalidInput, ArithmeticError) as exc:
+    except InvalidInput as exc:
         log.warning("the accounts of the goals begin anew: %s", exc)
         return Ledger()
     return ledger
@@ -81,6 +83,6 @@ def load_ledger(path: Path) -> Ledger:
 def save_ledger(path: Path, data: dict[str, object]) -> None:
     """Write the fields of a ledger.  A device that cannot write goes on serving."""
     try:
-        write_json(path, data | {"saved_at_s": time.time()})
+        write_with_spare(path, encode_json(data))
     except OSError as exc:
         log.warning("the accounts of the goals are not kept for the next start: %s", exc)
