@@ -13,7 +13,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
@@ -121,20 +121,9 @@ def check_options(options: RequestOptions) -> RequestOptions:
 
 
 def prepare_request(
-    data: Data, options: RequestOptions, model: ServedModel, others: Iterable[ServedModel], began_at_s: float
+    data: Data, options: RequestOptions, model: ServedModel, began_at_s: float, *, is_second_choice: bool = False
 ) -> PreparedRequest:
-    """The request for these data and checked options.  Raises InvalidInput if they fit neither `model` nor its versions in `others`."""
-    try:
-        return _prepare(data, options, model, began_at_s)
-    except InvalidInput:
-        for other in others:
-            if other.manifest.model == model.manifest.model and other.manifest.version != model.manifest.version:
-                with suppress(InvalidInput):
-                    return _prepare(data, options, other, began_at_s)
-        raise
-
-
-def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s: float) -> PreparedRequest:
+    """The request for these data and checked options.  Raises InvalidInput if they do not fit the model."""
     manifest = model.manifest
     decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
     sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
@@ -157,6 +146,7 @@ def _prepare(data: Data, options: RequestOptions, model: ServedModel, began_at_s
             with_output=True,
             wants_objects="all" if options.get("duplicates") else wants_objects,
             label=options.get("label", ""),
+            is_second_choice=is_second_choice,
         )
     except ValueError as exc:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
@@ -215,12 +205,17 @@ class Submitter:
         Raises InvalidInput if they fit none, and UnknownModel if the options name another version.
         """
         manifest = model.manifest
-        if wanted := options.get("version"):
-            check_version(manifest, wanted)
-            return _prepare(data, options, model, began_at_s)
+        wanted = options.get("version", "")
         try:
-            return prepare_request(data, options, model, reversed(self._versions.values()), began_at_s)
+            check_version(manifest, wanted)
+            return prepare_request(data, options, model, began_at_s)
         except InvalidInput:
+            for other in reversed(self._versions.values()):
+                if not wanted and other.manifest.model == manifest.model and other.manifest.version != manifest.version:
+                    with suppress(InvalidInput):
+                        return prepare_request(data, options, other, began_at_s, is_second_choice=True)
+            if self._connection:  # the device refuses an empty request, and so counts this failure for its health
+                self._connection.send(Submit(request_id=0, model="", deadline_s=DEADLINE_S), (), began_at_s)
             if self._may_ask_again:  # the data may fit a new version, which a later request can then use
                 self._ask_in_thread(options.get("model", ""))
             raise

@@ -134,11 +134,16 @@ def _print_frames(client: Client, source: str, options: RequestOptions, count: i
 
     configure()
     totals = Counter[str]()
+    num_late = 0
     with contextlib.suppress(KeyboardInterrupt), contextlib.closing(answer_frames(client, source, options, is_live)) as lines:
         for line in itertools.islice(lines, count):
             print_line(line)
             totals["failed" if line["status"] not in ANSWERED else "computed" if line["reused"] == "no" else "reused"] += 1
-    note(f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused, {totals['failed']} without an answer")
+            num_late += line["status"] == "late"
+    note(
+        f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused, {totals['failed']} without an answer;"
+        f" {num_late} delivered late"
+    )
     raise typer.Exit(1 if totals["failed"] else 0)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -171,6 +172,11 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
     if known is None:
         raise InvalidInput(
             f"{folder} has no machine.json, so this machine has not joined a site: give the token that `drlctl token new` prints"
+        )
+    name = known.membership.name
+    if given.name not in ("", name, re.sub(r"-\d+$", "", name)):  # the controller numbers equal names
+        raise InvalidInput(
+            f"{folder} has joined as {name}, but --name is {given.name}; on a copy of a card, delete that folder and join with a new token"
         )
     options = known.options.override(kept.options).override(given.options)
     if not options.names_code:

@@ -34,8 +34,6 @@ class LoadedRelease:
     def __init__(self, stored: StoredRelease, policies: dict[str, ModelPolicy]) -> None:
         self.release, self.file = stored
         self.scenario = parse_description(self.release.description)
-        self.limits = self.scenario.workload.max_similarity, self.scenario.allowance, self.scenario.fit.data.private
-        """The owner's limits: on what leaves a device, on changed answers, and on the privacy of training data."""
         self.policies = policies
         self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
 
@@ -121,6 +119,8 @@ class Candidate:
         if self.trial is None or model not in self._tested:
             return
         self._counted_at_s[device] = at_s
+        if origin.is_unfit:  # its client would get an error once the candidate is in use
+            ended = replace(ended, status="bad_input")
         # The candidate's policy was asked for this request, or else that of the present release.
         if self.loaded.find_policy(origin):
             comparer = self.loaded.comparers[model]

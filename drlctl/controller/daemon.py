@@ -219,7 +219,9 @@ class Daemon:
             one.name for one in self._registry.members.machines if one.tier == "cloud" and at_s - self._started_at_s > SILENT_S
         )
         silent_clouds = clouds - holdings.list_heard(at_s - CLOUD_SILENT_S)
-        self._registry.follow(SiteFacts(loaded.file.sha256, loaded.scenario.topology.has_direct_route, silent_clouds))
+        self._registry.follow(
+            SiteFacts(loaded.file.sha256 + self._supervisor.limits.decode(), loaded.scenario.topology.has_direct_route, silent_clouds)
+        )
         for change in self._registry.take_changes():
             self._send(router, *change)
         self._supervisor.forget(set(self._registry.members.removed))
@@ -298,19 +300,20 @@ class Daemon:
             self._relay.connect(router, holder.name, peer)
 
     def _answer_report(self, router: Router, sender: Sender, report: DeviceReport | NodeReport) -> None:
-        """Reply to a report with the rollout.  A node without any release always gets it, because `_send_rollout` gets no key for it."""
+        """Reply to a report with the rollout."""
         self._registry.confirm(sender.device_id, report.condition.membership)
-        self._send_rollout(
-            router, sender.device_id if report.release.present else "", sender.connection, self._supervisor.make_rollout(sender)
-        )
+        rollout = self._supervisor.make_rollout(sender)
+        self._send_rollout(router, sender.device_id, sender.connection, rollout, has_release=report.release.present > 0)
         self._roll_out(router)
 
-    def _send_rollout(self, router: Router, key: str, connection: bytes, rollout: Rollout) -> None:
-        """Send a rollout.  A machine that is ahead gets an empty one, and so keeps its release.
+    def _send_rollout(self, router: Router, key: str, connection: bytes, rollout: Rollout, *, has_release: bool = True) -> None:
+        """Send a rollout.  A machine that is ahead keeps its limits, and its release if it has one.
 
         A machine is ahead if it knows a change of the site that the controller has lost, as after restoring a backup.
         """
-        self._send(router, connection, Rollout() if self._registry.is_ahead(key) else rollout)
+        if self._registry.is_ahead(key):
+            rollout = Rollout(present=None if has_release else rollout.present)
+        self._send(router, connection, rollout)
 
     def _read(self, sender: Sender, report: DeviceReport) -> None:
         try:

@@ -41,6 +41,7 @@ class ReleaseKeeper:
         self._saved: RolloutState | None = None
         self._error = ""
         supervisor.restore(source.state)
+        supervisor.limits = source.read_limits()
         if (resumed := _load(_Job(source.load_resumed, f"release {source.state.view.candidate}"))) is not None:
             self._offer(*resumed)
 
@@ -58,6 +59,7 @@ class ReleaseKeeper:
             order = None
         if order is not None and order.id > self._seen_id:
             self._seen_id = order.id
+            self._supervisor.limits = self._source.read_limits()
             self._thread.submit(_Job(partial(self._source.ordered, order.number, order.mode), f"release {order.number}", order.id))
 
     def take_loaded(self) -> None:

@@ -18,6 +18,7 @@ from drlctl.controller.trial import TrialState
 from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring
+from drlctl.site.description import read_limits
 from drlctl.site.folder import occupy
 from drlctl.site.releases import ReleaseFolder, RolloutMode, RolloutState
 
@@ -69,7 +70,7 @@ class ReleaseSource:
                 raise
             log.warning("release %d is not used: %s", state.view.present, exc)
         # No release is in use yet, or it is damaged.  Start with the one that was ordered last, or else with the newest.
-        number = order.number if order is not None else self.folder.numbers()[-1]
+        number = self.folder.find_ordered() or self.folder.numbers()[-1]
         return RolloutState(order_id=order.id if order is not None else 0, earlier=state.earlier), self.load(number)
 
     def load_resumed(self) -> Proposal | None:
@@ -88,6 +89,15 @@ class ReleaseSource:
         """A release of the folder, with its policies.  Raises InvalidRelease, InvalidBundle or InvalidProfile."""
         stored = self.folder.read(number, Keyring(self._keys).read_signers())
         return LoadedRelease(stored, {model: self.folder.policy(stored.release, model) for model in stored.release.policies})
+
+    def read_limits(self) -> bytes:
+        """The limits of the last order, for Rollouts.  They need only the release's signed document.  Empty if that is unreadable."""
+        try:
+            stored = self.folder.read(self.folder.find_ordered() or self.first.release.number, Keyring(self._keys).read_signers())
+            return msgspec.json.encode(read_limits(stored.release.description))
+        except DrlctlError as exc:
+            log.warning("the nodes keep their limits: %s", exc)
+            return b""
 
     def ordered(self, number: int, mode: RolloutMode) -> Proposal:
         """The release of an order.  Raises like `load`."""

@@ -82,6 +82,8 @@ class Supervisor:
         self._recorder = recorder
         self.loaded = loaded
         """The release in use."""
+        self.limits = b""
+        """The owner's limits, as a Rollout has them.  Only orders change them, so no withdrawal or automatic rollback does."""
         self._candidate: Candidate | None = None
         self._earlier: tuple[int, ...] = ()
         """The numbers of the releases that were in use before, the oldest first."""
@@ -95,15 +97,15 @@ class Supervisor:
         """When the controller last reached each of its limits."""
         self._advanced_at_s = -math.inf
         self._previous: LoadedRelease | None = None
-        """The release to return to if nodes crash with the one in use; None at first, after a rollback, or if the owner's limits differ.
-
-        These are the limits on what leaves a device, on changed answers, and on the privacy of training data."""
+        """The release to return to if nodes crash with the one in use; None at first, and after a rollback."""
         self._has_failed = False
         """Whether the last order has ended with a release that was damaged, or that nodes could not run."""
         self._now_s = self._used_at_s = self._offered_at_s = time.monotonic()
         """The times of the last tick, of the last change of the release in use, and of the last `offer`."""
         self._told: dict[tuple[str, str], str] = {}
         """Machine and topic of each problem in the log -> its sentence."""
+        self._started = {"controller"}
+        """The machines that have reported without a problem."""
         self.outer_problems: Sequence[Problem] = ()
         """The problems of the site's members and connections, which the daemon sets."""
 
@@ -185,11 +187,13 @@ class Supervisor:
         ]
 
     def tell_problems(self, at_s: float) -> None:
-        """Put the beginning and the end of each problem into the log and on the page."""
+        """Put the beginning and the end of each problem into the log and on the page.  The stages of a start are no warnings."""
         before = self._told
         self._told = {(problem.machine, problem.topic): problem.text for problem in self.find_problems(at_s)}
+        self._started |= self.holdings.list_heard() - {machine for machine, _ in self._told}
         for machine, topic in self._told.keys() - before.keys():
-            self._tell("a problem begins", "problem", self._told[machine, topic], "warning", machine)
+            is_starting = machine not in self._started and topic in ("down", "release", "link")
+            self._tell("a problem begins", "problem", self._told[machine, topic], "info" if is_starting else "warning", machine)
         for machine, topic in before.keys() - self._told.keys():
             self._tell("a problem ends", "problem", f"{machine}, {topic}", "info", machine)
 
@@ -199,12 +203,12 @@ class Supervisor:
         """The releases for a node; without `sender`, for a device that takes part in trials."""
         present = self.loaded.make_ref()
         if (candidate := self._candidate) is None:
-            return Rollout(present=present)
+            return Rollout(present=present, limits=self.limits)
         turn = candidate.trial.turn if candidate.trial is not None else None
         if sender is not None and candidate.trial is not None:
             device = self.devices.get(sender.device_id)
             turn = candidate.trial.get_turn(device.name) if device is not None else None
-        return Rollout(present=present, candidate=candidate.loaded.make_ref(), turn=turn)
+        return Rollout(present=present, candidate=candidate.loaded.make_ref(), turn=turn, limits=self.limits)
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
         """Take in a device's report."""
@@ -277,7 +281,7 @@ class Supervisor:
             self._begin(candidate)
         else:
             refusing = [device for device in self.devices.values() if device.report.release.error.startswith(REFUSAL)]
-            if refusing and 2 * len(refusing) >= len(self.devices) and refusing[0].report.release.present == self.loaded.release.number:
+            if refusing and 2 * len(refusing) >= len(self.devices) and self.loaded.release.number in refusing[0].report.release.held:
                 self._fail(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}")
 
     def _count_requests(self, device: ReportingDevice) -> None:
@@ -398,8 +402,7 @@ class Supervisor:
             self._earlier = tuple(itertools.takewhile(lambda number: number != candidate.number, self._earlier))
         else:
             self._earlier = (*self._earlier, self.loaded.release.number)[-NUM_KEPT:]
-        keeps_limits = candidate.loaded.limits == self.loaded.limits  # else a node's report could undo the owner's new limits
-        self._previous = self.loaded if keeps_limits and candidate.mode != "back" else None
+        self._previous = self.loaded if candidate.mode != "back" else None
         self._used_at_s = self._now_s
         self.loaded = candidate.loaded
 

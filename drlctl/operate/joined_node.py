@@ -34,11 +34,10 @@ from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
-from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.training.access import TrainingAccess, list_allowed_names
 from drlctl.runtime.transport.sockets import is_local, parse_port
-from drlctl.site.description import parse_description
+from drlctl.site.description import parse_description, read_limits
 from drlctl.site.folder import occupy
 from drlctl.site.follower import Follower, RunningMember
 from drlctl.site.machine import Machine
@@ -75,7 +74,7 @@ def make_node_config(folder: Path, machine: Machine, description: str = "") -> N
         upstream=machine.above[0] if membership.tier == "edge" and membership.above else "",
         announce=scenario.site.discovery and membership.tier == "edge",
         topology=_select_topology(scenario.topology, membership.tier, options.providers),
-        backend=options.backend or BackendConfig(),
+        backend=replace(options.backend or BackendConfig(), quarantine_dir=str(folder)),
         controller=machine.controller,
         store_dir=str(folder / "files"),
         allowed_policies=options.allowed_policies or (),
@@ -159,13 +158,7 @@ class SiteConfigurator:
             resolve_endpoint(config.traces_url)
         return config == self.config
 
-    @staticmethod
-    def read_limits(description: str) -> RequestLimits:
-        """The limits in a description.  Raises InvalidConfig."""
-        scenario = parse_description(description)
-        workload = scenario.workload
-        timeout_s = max(workload.timeout_s, workload.deadline_s)
-        return RequestLimits(workload.deadline_s, workload.max_similarity, scenario.allowance, scenario.goals, timeout_s)
+    read_limits = staticmethod(read_limits)
 
     def follow_membership(self) -> None:
         """Start again if an edge gets its first cloud or loses its last one, or if the listed servers of a device change."""

@@ -95,6 +95,10 @@ def publish(
         if description is None:
             text = _adopt_training(text, policies)
         models = _merge_models(base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed)
+        signatures = {one.model: _describe_signature(folder, one) for one in base.models if one not in models}
+        for model in models:
+            if (old := signatures.get(model.model)) and old != (new := _describe_signature(folder, model)):
+                tell(f"warning: the signature of {model.model} changes from {old} to {new}; update the clients that use tensors")
         if before and description is not None:
             _check_models(description, [one.model for one in models])
         models = tuple(_ensure_privacy(folder, model, base, parse_description(text), tell) for model in models)
@@ -191,6 +195,16 @@ def _merge_models(kept: Sequence[ReleasedModel], added: Sequence[ReleasedModel],
     if not models:
         raise InvalidRelease("a release needs a model, and this one would have none")
     return tuple(models.values())
+
+
+def _describe_signature(folder: ReleaseFolder, model: ReleasedModel) -> str:
+    """The names, types and shapes of a model's inputs and outputs; empty for a damaged model, which a release may replace."""
+    try:
+        manifest = folder.manifest(model)
+    except DrlctlError:
+        return ""
+    sides = (manifest.own_inputs or manifest.input_types, manifest.output_types)
+    return " -> ".join(", ".join(f"{tensor.name}: {tensor}" for tensor in side) for side in sides)
 
 
 def _check_models(description: Scenario, models: Sequence[str]) -> None:

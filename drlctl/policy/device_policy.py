@@ -75,11 +75,11 @@ class RunningPolicy:
         if allowance == self._allowance:
             return
         self._allowance = allowance
-        catalogue = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
-        if catalogue.decisions != self.fallback.cost_model.decisions:
-            self.fallback = DriftWatch(catalogue, self._max_drift)
-            if isinstance(self._chooser, Chooser):
-                with suppress(InvalidInput):  # the rule needs a withdrawn choice, so the fallback decides
+        with suppress(InvalidInput):  # the policy needs a choice that is no longer allowed, so the device replaces its decisions
+            catalogue = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
+            if catalogue.decisions != self.fallback.cost_model.decisions:
+                self.fallback = DriftWatch(catalogue, self._max_drift)
+                if isinstance(self._chooser, Chooser):
                     self._chooser = Chooser(self._policy.chooser, _keep_allowed(self._policy.cost_model, manifest, allowance), catalogue)
 
     def decide(self, observation: Observation) -> OwnDecision:

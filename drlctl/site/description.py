@@ -19,6 +19,7 @@ import tomli_w
 from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
 from drlctl.runtime.config import list_named_files, parse_setting
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.site.releases import ReleaseFolder
 
 Tables = dict[str, Any]
@@ -49,7 +50,10 @@ CODE_AND_FOLDER_KEYS = ("fit.network*", "fit.facts*", "fit.folder")
 
 
 def read_description(site: Path) -> str:
-    """The description of the release that is being rolled out, or else of the one in use.  Raises InvalidRelease."""
+    """The description of the release that is being rolled out, or else of the one in use.  Raises InvalidRelease.
+
+    If a release with new limits has failed, the nodes keep those limits.  So its description stays, and the next release inherits them.
+    """
     folder = ReleaseFolder(site)
     number = folder.coming()[0] or folder.find_present()
     if not number:
@@ -57,7 +61,27 @@ def read_description(site: Path) -> str:
         if copy.exists():
             return copy.read_text(encoding="utf-8")
         return ""
-    return folder.read(number).release.description
+    text = folder.read(number).release.description
+    for ordered, _ in folder.read_intact([folder.find_ordered()]):
+        if read_limits(ordered.description) != read_limits(text):
+            return name_models(ordered.description, parse_description(text).models)
+    return text
+
+
+def read_limits(description: str) -> RequestLimits:
+    """The owner's limits in a description.  Raises InvalidConfig."""
+    scenario = parse_description(description)
+    workload = scenario.workload
+    tenants = scenario.topology.device.tenancy.tenants
+    return RequestLimits(
+        workload.deadline_s,
+        workload.max_similarity,
+        scenario.allowance,
+        scenario.goals,
+        max(workload.timeout_s, workload.deadline_s),
+        {"": tenants[0].max_similarity} | {tenant.name: tenant.max_similarity for tenant in tenants},
+        scenario.fit.data.private,
+    )
 
 
 def read_site_scenario(site: Path) -> Scenario:

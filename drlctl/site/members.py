@@ -91,7 +91,7 @@ class Members(msgspec.Struct, kw_only=True):
     removed: list[str] = []
     """Keys that never join again."""
     release: str = ""
-    """The hash of the release in use, so that each new one is a change."""
+    """The hash of the release in use and the owner's limits, so that each new one is a change."""
     changes: list[int] = []
     """The numbers of the last changes.  They rise in random steps, so a restored site repeats none of those that it has lost.
 

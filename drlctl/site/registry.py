@@ -56,7 +56,7 @@ class SiteFacts(NamedTuple):
     """The facts from the running controller that change memberships, as the owner's commands do."""
 
     release: str = ""
-    """The hash of the release in use."""
+    """The hash of the release in use, and the owner's limits."""
     has_direct_route: bool = False
     """Whether that release lets devices send requests straight to the cloud."""
     silent_clouds: frozenset[str] = frozenset()

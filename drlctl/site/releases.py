@@ -161,8 +161,12 @@ class ReleaseFolder:
 
     def find_present(self) -> int:
         """The number of the release in use, or of the one with which the controller will start; 0 for none."""
+        return self.state().view.present or self.find_ordered()
+
+    def find_ordered(self) -> int:
+        """The number of the release that the owner has ordered last, even if it has failed; 0 for none."""
         order = self.read_last_order()
-        return self.state().view.present or (order.number if order is not None else 0)
+        return order.number if order else 0
 
     def coming(self) -> tuple[int, RolloutMode]:
         """The number of the release that is ordered or is the candidate, and its mode; 0 for none."""
@@ -231,9 +235,8 @@ class ReleaseFolder:
 
     def _remove_old(self) -> None:
         state = self.state()
-        order = self.read_last_order()
         numbers = self.numbers()
-        kept = {*numbers[-NUM_KEPT:], *state.earlier, state.view.present, state.view.candidate, order.number if order else 0}
+        kept = {*numbers[-NUM_KEPT:], *state.earlier, state.view.present, state.view.candidate, self.find_ordered()}
         needed: set[str] = set()
         for release, file in self.read_intact(sorted(kept)):
             models = [one for model in release.models for one in (model.manifest, *list_stored_files(self.manifest(model)))]

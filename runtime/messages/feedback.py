@@ -77,6 +77,8 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     """In a trial, a new release and the present one take turns.  This is the number of the request's turn; None outside a trial."""
     age_s: Amount = 0.0
     """Time from the observation to the report."""
+    is_unfit: bool = False
+    """Whether the release in use took the request in the candidate's turn, because its input does not fit the candidate."""
 
 
 class Drift(msgspec.Struct, frozen=True, kw_only=True):

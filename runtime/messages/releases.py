@@ -52,6 +52,8 @@ class Rollout(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults
     """A release that is being fetched or tested."""
     turn: TrialTurn | None = None
     """None unless the device takes part in the candidate's trial."""
+    limits: bytes = b""
+    """The limits of the owner's last order, as JSON of RequestLimits (runtime/protocol/policy.py). Empty: the node keeps its limits."""
 
 
 class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

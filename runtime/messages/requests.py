@@ -104,6 +104,8 @@ class Submit(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """For one picture and a detector: the output is float32 [N, 6], the objects of `find_objects`, in place of the network's tensors."""
     grace_s: NotNegative = 0.0
     """Time from the deadline to the timeout. 0 makes the deadline hard. Otherwise it is an SLO, and a later response has status `late`."""
+    is_second_choice: bool = False
+    """Whether the input did not fit the version that the device had asked for, so that `version` is another one."""
 
     def __post_init__(self) -> None:
         # The fast comparison runs for every message. The slower call only names the wrong field.

@@ -13,6 +13,7 @@ from drlctl.runtime.host.limits import count_usable_cores, describe_processor
 from drlctl.runtime.inference.batch_cost import find_fixed_fractions
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.node.build import Equipment
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease
@@ -51,7 +52,7 @@ def build_equipment(config: NodeConfig, provision: Provision, fallback: Fallback
     fractions = {one.key: one.fixed_fractions for one in released}
     release = None
     if first is not None:
-        release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to, first.limits)
+        release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to, first.limits, first.error[:MAX_ERROR_CHARS])
     return Equipment(
         models=models,
         fixed_fractions=fractions

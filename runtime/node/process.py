@@ -516,6 +516,8 @@ class NodeLoop:
                 self._inspector.submit(instruction)
             case events.LoadRelease() | events.KeepRelease():
                 self._releases.submit(instruction)
+            case events.KeepLimits():  # here, because the loader's thread may be in a long download
+                self._releases.record.keep_limits(instruction.limits)
             case events.CancelLoad():
                 self._releases.cancel()
             case events.DropModel(key=key):
@@ -527,6 +529,7 @@ class NodeLoop:
             case events.Note(text=text, details=details, level=level):
                 log_state(text, details, level)
             case _:  # a TrainingTask
+                self._trainer.has_private_data = self.machine.node.limits.has_private_data
                 self._trainer.submit(instruction)
 
     def _send(self, send: events.Send) -> None:

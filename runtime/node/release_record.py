@@ -1,4 +1,4 @@
-"""A node's record on its disk: the release with which it starts, and the releases that have killed it.
+"""A node's record on its disk: the owner's limits, the release with which it starts, and the releases that have killed it.
 
 A process that the kernel kills cannot write anything. So the node counts a death before it loads a new release. It removes that
 count when it has run with the release for a while (the probation), or when it shuts down cleanly.
@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import logging
 import math
+import os
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from drlctl.runtime.errors import InvalidRelease
-from drlctl.runtime.files import encode_json, read_with_spare, write_with_spare
+from drlctl.runtime.files import encode_json, read_with_spare, write_if_changed, write_with_spare
 from drlctl.runtime.messages import ReleaseRef
 from drlctl.runtime.messages.releases import KILLS
 
@@ -38,21 +40,36 @@ class ReleaseRecord:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._content = _Content()
+        self.content = _Content()
         self._on_probation = ""
         """The hash of the release on probation; empty for none. One of its deaths is only counted in advance."""
         self._passes_at_s = math.inf
         """When the probation ends; infinite until `end_loading`."""
         self.is_saved = True
+        self._limits_path = path.with_suffix(".limits")
+        self.limits = b""
+        """The limits of the last Rollout; empty if they are unknown. They have no spare copy, which could be out of date."""
+        with suppress(OSError):
+            if os.access(path.parent, os.W_OK):  # a read-only disk may have missed stricter ones
+                self.limits = self._limits_path.read_bytes()
         try:
-            self._content = read_with_spare(path, _Content, "a record of releases", InvalidRelease, "") or self._content
+            self.content = read_with_spare(path, _Content, "a record of releases", InvalidRelease, "") or self.content
         except InvalidRelease as exc:
             log.warning("the node asks its controller for the release: %s", exc)
 
     @property
     def last(self) -> ReleaseRef | None:
         """The release with which the node starts."""
-        return next((ref for ref in self._content.used if not self._kills(ref)), None)
+        return next((ref for ref in self.content.used if not self._kills(ref)), None)
+
+    def keep_limits(self, limits: bytes) -> None:
+        """Save the owner's limits. If the disk is full, delete the old ones, so that the next start fails closed."""
+        self.limits = limits or self.limits
+        try:
+            write_if_changed(self._limits_path, self.limits)
+        except OSError:
+            with suppress(OSError):
+                self._limits_path.unlink()
 
     def check(self, ref: ReleaseRef) -> None:
         """Raise InvalidRelease if the release has killed the node too often."""
@@ -61,10 +78,10 @@ class ReleaseRecord:
 
     def begin_probation(self, ref: ReleaseRef) -> None:
         """Count a death before the node loads or uses a release. The first release is exempt, as the node cannot serve without it."""
-        deaths = self._content.deaths
+        deaths = self.content.deaths
         if ref.sha256 == self._on_probation:  # its death is counted already, so only the clock starts again
             self._passes_at_s = math.inf
-        elif self.last is not None and (ref not in self._content.used or ref.sha256 in deaths):  # it has not passed a probation
+        elif self.last is not None and (ref not in self.content.used or ref.sha256 in deaths):  # it has not passed a probation
             self._end_probation()
             deaths[ref.sha256] = deaths.get(ref.sha256, 0) + 1
             self._on_probation = ref.sha256
@@ -82,29 +99,29 @@ class ReleaseRecord:
         """End a probation that the node has survived, and write what the disk has refused before."""
         if at_s >= self._passes_at_s:
             if self._on_probation:  # the machine may have been mended, so a rollback may try the others again
-                self._content.deaths.clear()
+                self.content.deaths.clear()
             self._end_probation()
         self._save()
 
     def _end_probation(self) -> None:
-        self._content.deaths.pop(self._on_probation, None)
+        self.content.deaths.pop(self._on_probation, None)
         self._on_probation = ""
         self._passes_at_s = math.inf
 
     def keep(self, ref: ReleaseRef) -> None:
         """Record that the node uses this release, so that it starts with it next time. The release before it stays as a reserve."""
-        self._content.used = list(dict.fromkeys([ref, self.last or ref, *self._content.used]))[:2]
+        self.content.used = list(dict.fromkeys([ref, self.last or ref, *self.content.used]))[:2]
         self._save()
 
     def stop(self) -> None:
         """Take back the counted death at a clean shutdown. The probation continues at the next start, which may have new settings."""
         if self._on_probation:
-            self._content.deaths[self._on_probation] -= 1
+            self.content.deaths[self._on_probation] -= 1
             self._save()
 
     def _save(self) -> None:
         try:
-            write_with_spare(self._path, encode_json(self._content))
+            write_with_spare(self._path, encode_json(self.content))
         except OSError as exc:
             if self.is_saved:
                 log.warning("the release is not kept for the next start: %s", exc)
@@ -114,4 +131,4 @@ class ReleaseRecord:
 
     def _kills(self, ref: ReleaseRef) -> bool:
         """Whether the release is refused. The one on probation is not, because this process still runs with it."""
-        return ref.sha256 != self._on_probation and self._content.deaths.get(ref.sha256, 0) >= MAX_DEATHS
+        return ref.sha256 != self._on_probation and self.content.deaths.get(ref.sha256, 0) >= MAX_DEATHS

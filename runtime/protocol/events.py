@@ -171,9 +171,11 @@ class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
     moved_to: str | None = None
     """Address of the edge that devices should use instead of this one; None if its service has not moved."""
     limits: RequestLimits = DEFAULT_LIMITS
+    """The limits of a node that starts with this release."""
     needs_restart: bool = False
     """Whether the release gives the node another configuration."""
     error: str = ""
+    """Why the release has failed. A starting device gets the `models` and `policies` that have loaded nonetheless."""
 
 
 class Stop(msgspec.Struct, frozen=True, kw_only=True):
@@ -311,6 +313,12 @@ class CancelLoad(msgspec.Struct, frozen=True, kw_only=True):
     """Ask the last LoadRelease to stop early."""
 
 
+class KeepLimits(msgspec.Struct, frozen=True):
+    """Keep the limits of a Rollout for the node's next start."""
+
+    limits: bytes
+
+
 class KeepRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Keep a release for the node's next start."""
 
@@ -366,6 +374,7 @@ Instruction = (
     | Inspect
     | LoadRelease
     | CancelLoad
+    | KeepLimits
     | KeepRelease
     | DropModel
     | Connect

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+import msgspec
+
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
@@ -19,8 +21,8 @@ from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry
 from drlctl.runtime.messages.goals import NO_GOALS, Goals
 
 
-class RequestLimits(NamedTuple):
-    """The owner's limits for all requests of a device. A release changes them while the device runs."""
+class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The owner's limits for all requests of a device. On a site, each Rollout has them, so they do not depend on a release's fate."""
 
     deadline_s: float = 0.0
     """Latency SLO of requests without a deadline of their own; 0 leaves it to the clients."""
@@ -31,9 +33,21 @@ class RequestLimits(NamedTuple):
     goals: Goals = NO_GOALS
     timeout_s: float = 0.0
     """Time after which those requests fail that have `deadline_s` as their SLO."""
+    tenant_similarities: dict[str, float] = {}
+    """The privacy limit of each tenant. That of "" applies to all other requests."""
+    has_private_data: bool = False
+    """Whether training examples must stay on the node."""
 
 
 DEFAULT_LIMITS = RequestLimits()
+
+
+def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
+    """The limits in a JSON document. If it is unreadable, fail closed: the `known` ones apply, exactly and with no offloading."""
+    try:
+        return msgspec.json.decode(data, type=RequestLimits)
+    except ValueError:
+        return msgspec.structs.replace(known, max_similarity=0.0, allowance=Allowance(0.0), has_private_data=True)
 
 
 class Fallback(Protocol):

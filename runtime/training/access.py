@@ -52,14 +52,15 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         if TRAIN_ON.fullmatch(self.train_on) is None:
             raise InvalidConfig(f"a node trains on cpu, cpu:CORES, cuda, cuda:NUMBER or mps, got {self.train_on!r}")
 
-    def resolve(self, job: FitJob, role: Role = "client") -> FitJob:
+    def resolve(self, job: FitJob, role: Role = "client", *, is_private: bool = False) -> FitJob:
         """The job with this node's paths in place of the names in it. Imports nothing.
 
         Raises NotAllowed for the first name that the operator has not allowed, and for a job that would copy private examples.
+        `is_private`: treat them as private even without `private`.
         """
         if job.data.is_own:
             return self._resolve_own(job, role)
-        if self.private and job.architecture == "centralised":
+        if (self.private or is_private) and job.architecture == "centralised":
             raise NotAllowed("`centralised` copies examples to the server, and this node's scenario has fit.data.private: use `federated`")
         self._check_network(job.network)
         return msgspec.structs.replace(

@@ -91,6 +91,8 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         super().__init__("trainer", self._try, wake)
         self._busy_s = busy_s
         self._access = access
+        self.has_private_data = False
+        """The owner's present limit, which may be newer than `access`."""
         self._leaving = threading.Event()
         """Set from the moment at which a Forget is queued until it is carried out."""
         self._cancelled_round = -1
@@ -153,7 +155,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         return cast(TrainingResult, done)
 
     def _prepare(self, task: Prepare) -> Prepared:
-        job = self._access.resolve(task.job, task.role)  # before any import, for every role
+        job = self._access.resolve(task.job, task.role, is_private=self.has_private_data)  # before any import, for every role
         task = msgspec.structs.replace(task, job=job)
         self._folder = task.folder
         if task.role == "relay":  # it only forwards messages, so it needs no trainer

@@ -23,7 +23,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from drlctl.client.answers import DeadlineMissed, InputRefused, Overloaded
+from drlctl.client.answers import DeadlineMissed, InputRefused, Overloaded, RequestFailed
 from drlctl.client.client import MAX_REPEATS
 from drlctl.client.request_inputs import Data, is_quick_to_convert
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
@@ -84,15 +84,17 @@ class InferenceApi:
         path = request.path.removesuffix("/")
         match = _MODEL_PATH.fullmatch(path)
         body = bytearray()
+        device = None
         try:
             if match is None or match["action"] != "infer" or request.method != "POST" or (device := self.device) is None:
                 return self._describe(request.method, path, match)
             await self._receive(request, body)
             return await _infer(device, match, request, body)
-        except _Refusal as exc:
-            return make_api_error(exc.status, str(exc))
-        except DrlctlError as exc:
-            return make_api_error(next(status for kind, status in _STATUSES if isinstance(exc, kind)), str(exc))
+        except (_Refusal, DrlctlError) as exc:
+            status = exc.status if isinstance(exc, _Refusal) else next(status for kind, status in _STATUSES if isinstance(exc, kind))
+            if device and not isinstance(exc, RequestFailed):  # the device has not seen this failure, but its health must
+                device.counters["failed_bad_input" if status < 500 else "failed_overload"] += 1
+            return make_api_error(status, str(exc))
         finally:
             self._held_bytes -= len(body)
 
@@ -172,24 +174,35 @@ def _find_model(device: LocalDevice, path: re.Match[str]) -> ServedModel:
 
 async def _infer(device: LocalDevice, path: re.Match[str], request: HttpRequest, body: bytearray) -> HttpResponse:
     """Answer an inference request.  Unless its path names a version, any may answer."""
-    model = _find_model(device, path)
-    options = _read_query(request.query, path["name"])
-    asked, data = await _parse_body(request, body, model.manifest)
-    if asked is not None:
-        options = options | {"tensors": True}
-        if asked.parameters:
-            options |= _read_options(asked.parameters, path["name"], is_query=False)
-    for _ in range(1 + MAX_REPEATS):
-        others = [] if path["version"] else device.list_rollout_versions(path["name"])
-        prepare = partial(prepare_request, data, options, model, others, request.received_at_s)
-        prepared = prepare() if is_quick_to_convert(data, model.manifest) else await asyncio.to_thread(prepare)
+    for _ in range(1 + MAX_REPEATS):  # a release may replace the version while a thread prepares the input
+        asked, prepared = await _prepare(device, path, request, body)
         outcome, outputs = await device.submit(prepared.submit, pack(prepared.input.tensors), request.received_at_s)
         if outcome.status != "bad_input" or not outcome.next_version or path["version"]:
             break
-        model = _find_model(device, path)  # a release has replaced the version while a thread prepared the input
     if sum(map(len, outputs.frames)) <= QUICK_OUTPUT_BYTES:
         return _build_response(prepared, outcome, outputs, asked)
     return await asyncio.to_thread(_build_response, prepared, outcome, outputs, asked)
+
+
+async def _prepare(
+    device: LocalDevice, path: re.Match[str], request: HttpRequest, body: bytearray
+) -> tuple[InferenceRequest | None, PreparedRequest]:
+    """The JSON of a request, and the request for the version whose turn it is, or else for another one that takes the input."""
+    others = [] if path["version"] else device.list_rollout_versions(path["name"])
+    options = _read_query(request.query, path["name"])
+    error = ""
+    for model in (_find_model(device, path), *others):
+        try:
+            asked, data = await _parse_body(request, body, model.manifest)
+            if asked is not None:
+                options = options | {"tensors": True}
+                if asked.parameters:
+                    options |= _read_options(asked.parameters, path["name"], is_query=False)
+            prepare = partial(prepare_request, data, options, model, request.received_at_s, is_second_choice=bool(error))
+            return asked, prepare() if is_quick_to_convert(data, model.manifest) else await asyncio.to_thread(prepare)
+        except InvalidInput as exc:
+            error = error or str(exc)
+    raise InvalidInput(error)
 
 
 async def _parse_body(request: HttpRequest, body: bytearray, manifest: Manifest) -> tuple[InferenceRequest | None, Data]:

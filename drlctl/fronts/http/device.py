@@ -17,6 +17,7 @@ class LocalDevice:
         assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
         self.submit = node.submit
         self._node = node.machine.node
+        self.counters = self._node.counters
         self._assigner = node.machine.assigner
         self._is_emulated = self._node.identity.slowdown > 1 or self._node.identity.has_emulated_link
 

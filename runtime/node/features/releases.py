@@ -5,6 +5,7 @@
 
 A release is a numbered set of models, policies and settings. A candidate is a release that a trial compares with the one in use.
 The controller sends a `Rollout`, which names the release that the node should use (`present`), and perhaps a candidate.
+The owner's limits come in the Rollout itself. They apply first, whatever becomes of the releases.
 The release in use serves until the next one is ready, so a change loses no request. A release that cannot be loaded changes nothing.
 If a release changes the node's configuration, the node starts again, and only then reports that it uses the release.
 """
@@ -26,6 +27,7 @@ from drlctl.runtime.protocol.events import (
     ConnectionChanged,
     DropModel,
     Instruction,
+    KeepLimits,
     KeepRelease,
     LoadRelease,
     ModelCopied,
@@ -35,7 +37,7 @@ from drlctl.runtime.protocol.events import (
     Tick,
 )
 from drlctl.runtime.protocol.identity import HostedModel
-from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits, decode_limits
 
 RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
 """First and longest pause before a release that failed to load is tried again. The pause doubles. The disk may have room by then."""
@@ -57,6 +59,9 @@ class HeldRelease:
     moved_to: str | None = None
     """The address to which this edge sends its devices."""
     limits: RequestLimits = DEFAULT_LIMITS
+    """The limits of a node that starts with it."""
+    error: str = ""
+    """Why the device has started with only a part of it. It is then loaded again."""
 
 
 @dataclass(slots=True)
@@ -88,7 +93,7 @@ class Releases(Extension):
         self.loading: ReleaseRef | None = None
         """The release that is being loaded. Only one is loaded at a time, whatever the controller sends."""
         self._node = node
-        self._wanted = {present.ref: _Wanted(present)} if present.ref is not None else {}
+        self._wanted = {present.ref: _Wanted(None if present.error else present, error=present.error)} if present.ref is not None else {}
         self._is_cancelled = False
         """Whether the node has asked to cancel the load of `loading`."""
         self._former: HeldRelease | None = None
@@ -114,14 +119,14 @@ class Releases(Extension):
         """What the node runs, for its controller and its status."""
         return ReleaseView(
             present=self.present.ref.number if self.present.ref is not None else 0,
-            held=tuple(release.ref.number for release in self.held if release.ref is not None),
+            held=tuple(release.ref.number for release in self.held if release.ref and not release.error),
             error=next((each.error for each in self._wanted.values() if each.error), ""),
         )
 
     @property
     def _is_settled(self) -> bool:
         """Whether there is nothing to load, swap or drop."""
-        has_others = self.rollout.candidate or self._former or self._node.models.other_versions
+        has_others = self.rollout.candidate or self._former or self.present.error or self._node.models.other_versions
         return self.rollout.present == self.present.ref and not has_others
 
     # ------------------------------------------------------------ events
@@ -151,20 +156,24 @@ class Releases(Extension):
         self.is_connected = True
         if was_connected and rollout == self.rollout:
             return []
+        out: list[Instruction] = []
+        if rollout.limits and (rollout.limits != self.rollout.limits or not was_connected):
+            self._node.limits = decode_limits(rollout.limits, self._node.limits)
+            out.append(KeepLimits(rollout.limits))
         # Only a device in a trial has a `turn`. If that trial is over, clients may still name the versions of its candidate.
         if self.rollout.turn is not None and (tried := self.candidate) is not None and tried.ref != rollout.candidate:
             self._retire(tried, at_s)
         self.rollout = rollout
         # A release that the rollout still names keeps its state, and one that the node holds is ready at once.
-        known = {release.ref: _Wanted(release) for release in self.held} | self._wanted
+        known = {release.ref: _Wanted(release) for release in self.held if not release.error} | self._wanted
         self._wanted = {ref: known.get(ref) or _Wanted() for ref in (rollout.present, rollout.candidate) if ref is not None}
         if not was_connected:  # a new connection ends the pauses between attempts
             for wanted in self._wanted.values():
                 wanted.load_at_s = at_s
-        if self.loading is None or self.loading in self._wanted or self._is_cancelled:
-            return self.advance(at_s)
-        self._is_cancelled = True  # the rollout no longer names the release that is being loaded
-        return [CancelLoad(), *self.advance(at_s)]
+        if self.loading and self.loading not in self._wanted and not self._is_cancelled:
+            self._is_cancelled = True  # the rollout no longer names the release that is being loaded
+            out.append(CancelLoad())
+        return out + self.advance(at_s)
 
     def on_loaded(self, event: ReleaseLoaded, models: Mapping[str, HostedModel]) -> list[Instruction]:
         """Handle the end of a load: the release is ready with `models`, or it has failed and is tried again later."""
@@ -177,7 +186,7 @@ class Releases(Extension):
         error = event.error[:MAX_ERROR_CHARS]
         note = Note(text="a release cannot be used", details={"release": event.ref.number, "reason": error}, level="warning")
         notes = [note] if error and error != wanted.error else []
-        wanted.held = None if error else HeldRelease(event.ref, models, event.policies, event.moved_to, event.limits)
+        wanted.held = None if error else HeldRelease(event.ref, models, event.policies, event.moved_to)
         wanted.needs_restart = event.needs_restart
         wanted.error = error
         wanted.load_at_s = event.at_s + wanted.pause_s
@@ -197,7 +206,7 @@ class Releases(Extension):
     def _swap(self, at_s: float) -> list[Instruction]:
         """Replace the release in use by the rollout's, if that is another one and is ready."""
         ref = self.rollout.present
-        if ref is None or ref == self.present.ref or (release := self._wanted[ref].held) is None:
+        if ref is None or (release := self._wanted[ref].held) is None or release is self.present:
             return []
         if self._wanted[ref].needs_restart:
             self._wanted[ref] = _Wanted(load_at_s=math.inf)  # the process that starts next loads it
@@ -206,7 +215,6 @@ class Releases(Extension):
         if release.models != self.present.models:
             self._node.models.use(release.models.values())
         self.present = release
-        self._node.limits = release.limits
         self._node.is_on_site = True
         versions = ",".join(f"{name}@{hosted.version}" for name, hosted in release.models.items())
         return [KeepRelease(ref=ref), Note(text="the node uses a release", details={"release": ref.number, "models": versions})]

@@ -214,6 +214,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         if request is not None and request.observation is not None:
             digest = request.policy.digest if request.policy is not None else ""
             record.origin = DecisionOrigin(observation=request.observation, reason=request.reason, digest=digest, turn=request.turn)
+            turn = self._releases.rollout.turn
+            if request.submit.is_second_choice and turn and turn.is_candidates and request.hosted in self._node.models.in_use.values():
+                record.origin = replace(record.origin, turn=turn.number, is_unfit=True)
             record.arrived_at_s = request.arrived_at_s
             record.is_decided_once = len(request.attempts) <= 1 and outcome.first_decision is None and not request.is_late
         self._records.append(record)

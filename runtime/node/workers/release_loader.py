@@ -8,6 +8,8 @@ Loading has these steps, and ends with a ReleaseLoaded:
     3. If the release brings a new model or code, begin its probation (runtime/node/release_record.py).
     4. Load the models, and on a device the policies.
 
+A running node takes a release only as a whole. A starting device has nothing else to serve, so one model is enough for it.
+
 A probation counts a crash on the disk in advance. The node takes that back when it has survived for a while after `end_loading`.
 """
 
@@ -16,7 +18,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from hashlib import sha256
 from typing import Protocol
@@ -44,7 +47,7 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.provision import Provision, StoppableSession
 from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.protocol.events import KeepRelease, LoadRelease, ReleaseLoaded, Tick
-from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits, decode_limits
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import HANDSHAKE_MS, Context
 
@@ -126,6 +129,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         self._unkept: ReleaseRef | None = None
         """The release in use, while some of its files wait for room on the disk; else None."""
         self._cancelled = threading.Event()
+        self._skipped: list[Exception] = []
+        """The errors of the parts that the last load has left out."""
         self._hashes: dict[ReleaseRef, list[str]] = {}
         """The hashes of the files of each release that was loaded. Empty until the node has its first release."""
         place, key = split_address(config.controller)
@@ -167,7 +172,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         configured = self._configurator.number if self._configurator is not None else 0
         # The last release is of no use if the node has been configured from another one.
         if (ref := self.record.last) is not None and configured in (0, ref.number):
-            if not (loaded := self._attempt(ref, None)).error:
+            if (loaded := self._attempt(ref, None)).models or not loaded.error:
                 self.has_resumed = True
                 self._keep(ref)
                 return loaded
@@ -185,10 +190,14 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 except DrlctlError as exc:
                     reason = str(exc)
                 else:
-                    if not (loaded := self._attempt(ref, session)).error:
+                    if (loaded := self._attempt(ref, session)).models or not loaded.error:
                         self._keep(ref)
                         return loaded
                     reason = error = loaded.error[:MAX_ERROR_CHARS]
+                # As a last resort, a device takes any release on its disk, even one whose probation it did not survive.
+                for ref in reversed(self.record.content.used):
+                    if self._config.tier == "device" and (loaded := self._attempt(ref, None)).models:
+                        return loaded
                 num_attempts += 1
                 if self._config.exit_with_parent and num_attempts == NUM_CHILD_ATTEMPTS:
                     raise InvalidRelease(reason)
@@ -203,7 +212,8 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         )
         while (received := session.receive(CONNECT_S)) is not None:
             match received[0]:
-                case Rollout(present=ReleaseRef() as ref):
+                case Rollout(present=ReleaseRef() as ref, limits=limits):
+                    self.record.keep_limits(limits)
                     return ref
                 case Refused(message=text):
                     raise NotAllowed(text)
@@ -253,19 +263,30 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             self.record.end_loading(time.perf_counter())
 
     def _load(self, ref: ReleaseRef, session: Session | None) -> ReleaseLoaded:
-        self.record.check(ref)
+        self._skipped = []
+        if session:
+            self.record.check(ref)
         data = fetch_small(session, StoredFile(path="release", sha256=ref.sha256, num_bytes=ref.num_bytes), self._store)
         release = read_release(data)
         keys = self._config.signers_dir
         if keys is not None and not is_signed_by(data, Keyring(keys).read_signers()):
             raise InvalidRelease("no trusted key has signed the release; expected that of the site's controller")
-        needs_restart = self._configurator is not None and not self._configurator.fits(release.description)
-        if needs_restart and not self._hashes:  # the node is still starting
-            raise OtherConfiguration(release)
+        limits = DEFAULT_LIMITS
+        needs_restart = False
+        if self._configurator:
+            limits = self._configurator.read_limits(release.description)
+            with self._optional():
+                needs_restart = not self._configurator.fits(release.description)
+            # Releases on the disk configure a starting node only once, or two that fail would take turns for ever.
+            if needs_restart and not self._hashes and (session or not self._configurator.number):
+                raise OtherConfiguration(release)
         models = release.models
         hashes = [ref.sha256, *(file.sha256 for file in release.policy_files), *(model.manifest.sha256 for model in models)]
         self._store.hold("loaded", hashes)  # the store evicts no file that is held
-        manifests = [self._fetch_manifest(model, session) for model in models]
+        manifests = []
+        for model in models:
+            with self._optional():
+                manifests.append(self._fetch_manifest(model, session))
         hashes += [file.sha256 for manifest in manifests for file in list_stored_files(manifest)]
         self._store.hold("loaded", hashes)  # again, with the files that the manifests name
         if session is not None:  # before the probation, so that a power cut during a long download does not count against the release
@@ -275,27 +296,25 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if has_new_model or any(policy.chooser for policy in release.policies.values()):
             self._risky.add(ref)
             self.record.begin_probation(ref)
-        prepared = [self._provision.prepare(session, manifest) for manifest in manifests]
+        prepared = []
+        for manifest in manifests:
+            with self._optional():
+                prepared.append(self._provision.prepare(session, manifest))
+        if models and not prepared:
+            raise self._skipped[-1]
         if self._config.measures_power and not self._hashes:  # only with the first release
             self._measure_power(prepared[0][1])
-        if self._configurator is None:
-            limits = DEFAULT_LIMITS
-        else:
-            limits = self._configurator.read_limits(release.description)
         policies = self._load_policies(release, manifests, ref.max_drift, limits.allowance, session)
         self._provision.engines.update((model.key, engine) for model, engine in prepared)
         self._hashes[ref] = hashes
         ring = self._context.keyring
-        if ring is None:
-            moved_to = None
-        else:
-            moved_to = release.find_move_address(self._config.name, ring.own.public)
         return ReleaseLoaded(
             ref=ref,
             models=tuple(model for model, _ in prepared),
             policies=policies,
-            moved_to=moved_to,
-            limits=limits,
+            moved_to=release.find_move_address(self._config.name, ring.own.public) if ring else None,
+            limits=decode_limits(self.record.limits, limits),
+            error="; ".join(map(str, self._skipped)),
             needs_restart=needs_restart,
             at_s=0.0,
         )
@@ -314,9 +333,21 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         policies = {}
         for manifest in manifests:
             if self._policies is not None and (released := release.policies.get(manifest.model)) is not None:
-                files = [fetch_small(session, file, self._store) for file in released.files]
-                policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift, allowance, self.power)
+                with self._optional():
+                    files = [fetch_small(session, file, self._store) for file in released.files]
+                    policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift, allowance, self.power)
         return policies
+
+    @contextmanager
+    def _optional(self) -> Iterator[None]:
+        """Load a part of a release that a starting device can do without."""
+        try:
+            yield
+        except Exception as exc:
+            if self._hashes or self._config.tier != "device":
+                raise
+            log.warning("a part of the release cannot be loaded: %s", exc)
+            self._skipped.append(exc)
 
     def _fetch_manifest(self, model: ReleasedModel, session: Session | None) -> Manifest:
         manifest = parse_manifest(fetch_file(session, model.manifest, self._store), f"the manifest of {model.model!r}")

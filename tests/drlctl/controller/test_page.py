@@ -37,12 +37,13 @@ def browser() -> Iterator[Any]:
 def test_a_point_has_the_figures_of_its_step() -> None:
     ended, now_s = supervised()[1].run(0.25)[0], [100.0]
     history = History(lambda: now_s[0])
-    for status, latency_s, cost, correct in (("ok", 1.0, 1.0, True), ("ok", 21.0, 2.0, False), ("deadline", 99.0, 6.0, None)):
+    for status, latency_s, cost, correct in (("ok", 1.0, 1.0, True), ("late", 21.0, 2.0, False), ("deadline", 99.0, 6.0, None)):
         history.add("d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None)
+    assert [request.ended.status for request in history.missed.list_entries()] == ["late", "deadline"]
     assert history.list_points() == []
     now_s[0] = 102.0
     assert history.list_points() == [
-        Point(at_s=100, num_requests=3, num_missed=1, num_labelled=2, num_wrong=1, p50_s=11.0, p95_s=20.0, cost=3.0, is_drifting=False)
+        Point(at_s=100, num_requests=3, num_missed=2, num_labelled=2, num_wrong=1, p50_s=11.0, p95_s=20.0, cost=3.0, is_drifting=False)
     ]
 
 

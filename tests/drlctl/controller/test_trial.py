@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 from msgspec.structs import replace
 
+from drlctl.controller.candidate import Candidate
 from drlctl.controller.holdings import GATHER_S
 from drlctl.policy.choosers import Chooser
 from tests.drlctl.world import digest_of, released, rule_bundle, supervised, true_model
@@ -54,3 +57,16 @@ def test_new_weights_are_not_judged_by_the_old_ones() -> None:
     world.hidden_joules = lambda origin: 5.0 if origin.digest == digest_of(candidate) else 0.0
     world.run(60)
     assert supervisor.loaded is candidate
+
+
+def test_a_late_response_costs_a_miss_and_an_unfit_input_is_a_failure() -> None:
+    supervisor, world = supervised()
+    world.run(0.25)
+    request = supervisor.history.latest[0]
+    candidate = Candidate(released(rule_bundle(), chooser="greedy"), supervisor.loaded, "trial")
+    candidate.trial = Mock()
+    for status, is_unfit in (("ok", False), ("late", False), ("ok", True)):
+        candidate.count("door", replace(request.ended, status=status), replace(request.origin, is_unfit=is_unfit), 0.0)
+    on_time, late, unfit = calls = candidate.trial.add.call_args_list
+    assert [call.kwargs["has_failed"] for call in calls] == [False, False, True]
+    assert on_time.args[3] < late.args[3] < unfit.args[3]

@@ -21,7 +21,7 @@ from drlctl.client.client import AsyncClient, Client
 from drlctl.fronts.http import api
 from drlctl.fronts.http.front import HttpFront
 from drlctl.monitoring.http_status import PagesConfig
-from drlctl.runtime.errors import PeerLost
+from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.messages import Cancel, Submit
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.protocol.events import Event, Received
@@ -30,6 +30,7 @@ from tests.drlctl.fronts.conftest import device_config, serving_http
 from tests.drlctl.fronts.pictures import LIMIT_S, as_png, tomato
 from tests.drlctl.fronts.test_http import GOOD, NUMBERS, PICTURES, ask
 from tests.drlctl.monitoring.test_http_status import Healthy
+from tests.drlctl.processes import until
 from tests.runtime.node.test_process import serving
 
 pytestmark = pytest.mark.timed
@@ -147,3 +148,13 @@ def test_only_quick_inputs_are_converted_in_the_loop(
     with serving_http(device_config(models)) as (place, _):
         assert [ask(place, NUMBERS, GOOD)[0], ask(place, path, body)[0]] == [200, 200]
     assert in_loop == [True, False]
+
+
+def test_health_counts_each_refusal_that_a_client_sees_once(models: dict[str, Path]) -> None:
+    with serving_http(device_config(models)) as (place, node), Client(node.address) as client:
+        too_short = {"inputs": [{"name": "x", "shape": [1, 2], "datatype": "FP32", "data": [1, 2]}]}
+        requests = [(NUMBERS, too_short), ("/v2/models/gone/infer", GOOD), (f"{NUMBERS}?deadline_s=1e-9", GOOD), ("/v2/models/gone", None)]
+        assert all(ask(place, *request)[0] >= 400 for request in requests)
+        with pytest.raises(InvalidInput):
+            client.infer(ROW[:, :2], model="net")
+        until(lambda: "failed 4 of its last 4 requests: the model" in node.machine.node.condition.faults.get("requests", ""))

@@ -23,9 +23,12 @@ from drlctl.fronts.summary import report_findings
 from drlctl.fronts.video import answer_frames
 from drlctl.runtime import video
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.video import follow_frames, hide_password, read_frames
 from tests.drlctl.conftest import RunHere
+from tests.drlctl.fronts.conftest import device_config
 from tests.drlctl.fronts.pictures import LIMIT_S, tomato
+from tests.runtime.node.test_process import serving
 from tests.runtime.protocol_helpers import tiny_manifest
 
 av = pytest.importorskip("av", reason="needs the extra `video`")
@@ -154,3 +157,12 @@ def test_the_video_study_takes_a_file(tmp_path: Path) -> None:
     assert len(encode_frames(str(write_video(tmp_path / "a.mkv", frames)), 16)[width, height]) == 16
     with pytest.raises(InvalidDataset, match="got 3 frames"):
         encode_frames(str(write_video(tmp_path / "c.mkv", frames[:3])), 16)
+
+
+@pytest.mark.timed
+def test_late_frames_are_delivered_and_counted(models: dict[str, Path], run_here: RunHere, tmp_path: Path) -> None:
+    file = write_video(tmp_path / "late.mkv", [tomato()] * 2)
+    with serving(replace(device_config(models), limits=RequestLimits(deadline_s=1e-6, timeout_s=LIMIT_S))) as node:
+        done = run_here("infer", str(file), "--address", node.address, cwd=tmp_path)
+    assert [(line["status"], len(line["objects"])) for line in map(json.loads, done.stdout.splitlines())] == [("late", 1)] * 2
+    assert (done.returncode, "0 without an answer; 2 delivered late" in done.stderr) == (0, True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import Counter
 
@@ -14,7 +15,7 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.starts import RESTARTS_S, Starts
 from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import STUCK_S
-from drlctl.monitoring.health import judge_node
+from drlctl.monitoring.health import blame, judge_node
 from drlctl.operate.status import build_status
 from drlctl.runtime.messages import NodeReport, ReleaseView, Tier
 from drlctl.runtime.messages.goals import GoalView
@@ -90,14 +91,10 @@ def test_a_stuck_release_names_the_node() -> None:
     assert "it waits for edge" in supervisor.find_problems(STUCK_S + 1)[0].text
 
 
-@pytest.mark.parametrize(
-    ("killed", "has_new_limits", "goes_back"), [("edge", False, True), ("a b", False, True), ("a", False, False), ("edge", True, False)]
-)
-def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, has_new_limits: bool, goes_back: bool) -> None:
+@pytest.mark.parametrize(("killed", "goes_back"), [("edge", True), ("a b", True), ("a", False)])
+def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, goes_back: bool) -> None:
     supervisor = started(old := version("old"))
     supervisor.offer(new := version("new"), "direct")
-    if has_new_limits:
-        new.limits = (0.5, *old.limits[1:])
     hear(supervisor, 0.0, edge=new, a=new, b=new, c=new)
     view = ReleaseView(present=number_of(old), error=KILLS.format(number_of(new)))
     for name in killed.split():
@@ -108,3 +105,13 @@ def test_a_release_in_use_that_kills_nodes_is_rolled_back(killed: str, has_new_l
     supervisor.tick(1.0)
     assert supervisor.loaded is (old if goes_back else new)
     assert view.error in supervisor.find_problems(1.0)[0].text
+
+
+def test_a_silent_machine_is_a_warning_only_after_it_has_started(caplog: pytest.LogCaptureFixture) -> None:
+    supervisor = started(present := version("a"))
+    caplog.set_level(logging.INFO, "drlctl.state")
+    for is_down in (True, False, True):
+        supervisor.outer_problems = [blame("down", "door", "does not report")] * is_down
+        supervisor.tell_problems(0.0)
+        hear(supervisor, 0.0, door=present)
+    assert [record.levelname for record in caplog.records if record.msg == "a problem begins"] == ["INFO", "WARNING"]

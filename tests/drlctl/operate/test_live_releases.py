@@ -8,6 +8,7 @@ import json
 import urllib.request
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -29,7 +30,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedMove
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.energy.model import ComputePower
-from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease
+from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease, PeerLost
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DevicesQuery, DevicesReport, ReleaseRef, RolloutView
 from drlctl.runtime.models.added.spec import add_spec
@@ -40,12 +41,14 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.node.provision import Provision
+from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.protocol.events import LoadRelease
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
+from drlctl.site.description import read_site_scenario
 from drlctl.site.members import edit_members
-from drlctl.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState
+from drlctl.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, order_rollback
 from tests.drlctl.bundles import generalist_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, until
@@ -346,3 +349,65 @@ def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Pa
         until(lambda: ask("digits-cnn") == ("policy", True), 60.0)
         controller.close()
         assert [ask(model) for model in choosers] == [("policy", False), ("policy", True)]
+
+
+def test_a_release_warns_of_another_signature_and_its_limits_outlast_its_failure(site: Path, versions: tuple[Built, Built]) -> None:
+    told: list[str] = []
+    new = versions[1]
+    _, order = publish(site, [new.folder], [ModelPolicy(new.bundle)], "direct", settings=["workload.max_similarity=0"], tell=told.append)
+    assert "signature of net changes from x: float32[1, 3, 16, 16] -> y: float32[1, 3] to x: float32[1, 3, 24, 24]" in told[0]
+    ReleaseFolder(site).save(RolloutState(order_id=order.id, view=RolloutView(present=1), has_failed=True))
+    assert read_site_scenario(site).workload.max_similarity == 0
+    order_rollback(site)
+    assert read_site_scenario(site).workload.max_similarity == 1
+
+
+@pytest.mark.live
+def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(site: Path, versions: tuple[Built, Built]) -> None:
+    store = site.parent / "device"
+
+    def check_start(number: int, answer: str) -> None:
+        with joined(site, "device", controller.address) as device, Client(device.address, keys=site / "keys") as client:
+            assert client.infer(red_picture(), deadline_s=30.0).answer == answer
+            assert (device.machine.node.get_feature(Releases).view.present, device.machine.node.limits.max_similarity) == (number, 0)
+
+    with daemon(site) as controller:
+        with joined(site, "device", controller.address):
+            new = versions[1]
+            release, _ = publish(site, [new.folder], [ModelPolicy(new.bundle)], "direct", settings=["workload.max_similarity=0"])
+            until(lambda: ReleaseRecord(next(store.glob("*.json"))).last.number == 2, 60.0)
+        policy_file = store / release.policy_files[0].sha256
+        policy_file.unlink()
+        with joined(site, "device", controller.address) as device:
+            until(lambda: device.machine.node.get_feature(Releases).present.policies, 60.0)
+    policy_file.unlink()
+    check_start(2, "x")
+    (store / release.models[0].manifest.sha256).unlink()
+    with mock.patch.object(ReleaseLoader, "_ask_for_release", side_effect=PeerLost):
+        check_start(1, "c")
+
+
+@pytest.mark.long
+@pytest.mark.live
+@pytest.mark.parametrize("is_http", [False, True])
+def test_the_trial_withdraws_a_model_that_does_not_take_the_clients_tensors(
+    site: Path, versions: tuple[Built, Built], is_http: bool
+) -> None:
+    body = json.dumps({"inputs": [{"name": "x", "shape": [1, 3, 16, 16], "datatype": "FP32", "data": [0] * 768}]}).encode()
+    with (
+        daemon(site) as controller,
+        contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), NodeHealth())) as front,
+        joined(site, "device", controller.address, front=front) as device,
+        Client(device.address, keys=site / "keys") as client,
+    ):
+        _, order = publish(site, [versions[1].folder], [ModelPolicy(versions[1].bundle)], "trial")
+
+        def ask() -> RolloutEnd | None:
+            if is_http:
+                urllib.request.urlopen(f"{front.address}/v2/models/net/infer", body).close()
+            else:
+                client.infer(np.zeros((1, 3, 16, 16), np.float32))
+            return find_rollout_end(order, ReleaseFolder(site).state(), is_patient=False)
+
+        until(ask, 60.0)
+        assert "rolled back: its requests fail" in ask().reason

@@ -1,21 +1,30 @@
-"""Joins, removals, releases, restores, partitions, restarts and failing disks in random orders.  `make soak` tries thousands."""
+"""Joins, removals, releases, restores, partitions, power cuts, clock jumps and failing disks in random orders.
+
+`make soak` tries thousands.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import random
 import shutil
 import tempfile
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from drlctl.controller.supervisor import STUCK_S
+from drlctl.runtime import accounts
+from drlctl.runtime.files import write_if_changed
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.messages import Membership, Tier
+from drlctl.runtime.node.device.ledger import Ledger, load_ledger
 from drlctl.runtime.node.release_record import ReleaseRecord
+from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 from drlctl.site.follower import RunningMember
 from drlctl.site.machine import save_machine
@@ -28,6 +37,24 @@ pytestmark = pytest.mark.slow
 NUM_EVENTS = 20
 TRUSTS = {"device": {"edge"}, "edge": {"device"}, "cloud": {"edge"}}
 """As in docs/reference/security.md."""
+DESCRIPTIONS = (
+    "",
+    "workload.max_similarity = 0.0",
+    "workload.max_similarity = 0.5\ngoals.traffic_bytes = 1e9",
+    "goals.changed_answers = 0.01\ngoals.traffic_bytes = 1e8",
+    "goals.changed_answers = 0.0\nfit.data.private = true",
+)
+
+
+def measure_freedom(limits: RequestLimits) -> tuple[float, ...]:
+    """What may leave a device, how many answers may change, the traffic of its requests, and whether training may copy examples."""
+    traffic_bytes = (limits.goals.traffic_bytes or math.inf) if limits.max_similarity else 0.0
+    return (
+        limits.max_similarity,
+        1 if limits.allowance.share is None else limits.allowance.share,
+        traffic_bytes,
+        not limits.has_private_data,
+    )
 
 
 class Story:
@@ -57,8 +84,10 @@ class Story:
 
     def happen(self) -> None:
         accidents = [self.toggle_link, self.toggle_power, self.toggle_disk, self.toggle_controller, self.restart, self.damage]
+        accidents += [self.cut_power_twice, self.jump_clock]
         acts = [self.join, self.join, self.remove, self.release, self.release, self.back_up, self.restore]
         self.draw.choice(accidents if self.site.folder in self.site.full_disks else accidents + acts)()
+        self.check_limits()
         self.wait(*self.draw.choice([(), (1,), (1, 1, 1), (1, 4, 70)]))
 
     def choose(self) -> VirtualMachine:
@@ -84,7 +113,9 @@ class Story:
                 self.wait(1)
 
     def release(self) -> None:
-        self.order = self.site.release(self.choose().name if self.draw.random() < 0.3 else "")
+        self.order = self.site.release(self.choose().name if self.draw.random() < 0.3 else "", self.draw.choice(DESCRIPTIONS))
+        if self.draw.random() < 0.2:
+            self.site.unloadable.add(self.order)
 
     def back_up(self) -> None:
         self.backup = (
@@ -124,9 +155,19 @@ class Story:
     def restart(self) -> None:
         self.choose().start()
 
+    def cut_power_twice(self) -> None:
+        machine = self.choose()
+        machine.start()
+        machine.start()
+
+    def jump_clock(self) -> None:
+        machine = self.choose()
+        machine.clock_error_s = self.draw.choice([-1.7e9, 0.0, 1e9])
+        machine.start()
+
     def damage(self) -> None:
         folder = self.draw.choice([self.site, *self.site.machines.values()]).folder
-        self.draw.choice(sorted(folder.rglob("*.json"))).write_bytes(b"")
+        self.draw.choice(sorted([*folder.rglob("*.json"), *folder.glob("*.limits")])).write_bytes(b"")
 
     # ------------------------------------------------------------ what must hold
 
@@ -136,6 +177,12 @@ class Story:
     def expect_peers(self, machine: VirtualMachine) -> set[str]:
         return {name for name, tier in self.members.items() if tier in TRUSTS[machine.tier]} - {machine.name}
 
+    def check_limits(self) -> None:
+        for machine in self.site.machines.values():
+            pairs = zip(measure_freedom(machine.limits), measure_freedom(machine.received), strict=True)
+            assert all(taken <= given for taken, given in pairs), "a machine is laxer than the last limit that it received"
+            assert machine.ledger.balance.traffic.spent.total >= machine.saved_bytes, "a machine has forgotten traffic"
+
     def wait(self, *steps_s: float) -> None:
         """Meanwhile no machine trusts a removed peer again, or goes back to an earlier release unless health has said so."""
         ages = {release: age for age, release in enumerate(["", *self.site.victims])}
@@ -143,6 +190,7 @@ class Story:
             before = [(one, one.instance, one.peers, one.release) for one in self.site.machines.values()]
             in_use = self.site.release_in_use
             self.site.pass_time(step_s)
+            self.check_limits()
             if self.site.folder in self.site.full_disks and self.site.release_in_use != in_use:
                 assert self.is_named("controller", "disk")
                 self.unsaved.add(self.site.release_in_use)
@@ -168,6 +216,7 @@ class Story:
         for machine in self.list_members():
             is_named = self.is_named(machine.name, "down", "backup")
             assert is_named or machine.peers == self.expect_peers(machine), "a connected machine has the wrong peers"
+            assert is_named or machine.limits == self.site.limits[self.order], "a connected machine has the wrong limits"
             is_named |= self.is_named(machine.name, "release") or self.is_named("controller", "release")
             assert is_named or machine.release == self.order, "a machine has the wrong release"
             instance = machine.instance
@@ -226,7 +275,21 @@ def follow_only_if_saved(member: RunningMember, membership: Membership) -> None:
         FOLLOW(member, membership)
 
 
+def keep_limits_if_possible(record: ReleaseRecord, limits: bytes) -> None:
+    with contextlib.suppress(OSError):
+        write_if_changed(record._limits_path, limits)
+
+
+def load_ledger_by_wall_clock(path: Path) -> Ledger:
+    ledger = load_ledger(path)
+    accounts.advance(ledger.balance, max(0.0, time.time() - path.parent.stat().st_mtime))
+    return ledger
+
+
 FAULTS = {
+    "limits belong to a release": (("tests.drlctl.site.virtual_site.decode_limits", lambda _, released: released), "laxer", 0),
+    "a full disk keeps old limits": ((ReleaseRecord, "keep_limits", keep_limits_if_possible), "laxer", 0),
+    "accounts trust the clock": (("tests.drlctl.site.virtual_site.load_ledger", load_ledger_by_wall_clock), "forgotten traffic", 0),
     "a list of members must fit into a header": (("drlctl.site.machine.MAX_LIST_BYTES", MAX_HEADER_BYTES), "wrong peers", 0),
     "a membership needs the disk": ((RunningMember, "follow", follow_only_if_saved), "wrong peers", 30),
     "machines follow a restored controller": ((Members, "has_lost", lambda *_: False), "has undone", 0),

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from drlctl.commands.join import _enrol
 from drlctl.operate.founding import find_edge_address, issue_token, prepare_node, prepare_site
 from drlctl.operate.joined_node import configure_pages, make_node_config
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
@@ -26,8 +27,9 @@ from drlctl.runtime.messages import (
     Tier,
 )
 from drlctl.runtime.messages.site import MemberKind
+from drlctl.site.first_boot import FirstBoot
 from drlctl.site.follower import RunningMember
-from drlctl.site.machine import Machine, NodeOptions, check_host, choose_machine_name, ensure_own_key, make_wildcard_address
+from drlctl.site.machine import Machine, NodeOptions, check_host, choose_machine_name, ensure_own_key, make_wildcard_address, save_machine
 from drlctl.site.members import REMEMBERED_S, edit_members, read_members
 from drlctl.site.registry import REMOVED, Registry, SiteFacts
 from drlctl.site.tokens import Token, decode_token, encode_token, to_sign
@@ -349,3 +351,13 @@ def test_a_cloud_takes_part_in_a_job_only_if_the_job_or_several_edges_need_it(si
     assert list(select_machines(site.folder, (), needs_cloud=True).clouds) == ["first"]
     add("edge", "yard")
     assert list(select_machines(site.folder, (), needs_cloud=False).clouds) == ["first"]
+
+
+def test_a_copied_card_does_not_start_under_another_name(site: Site, tmp_path: Path) -> None:
+    site.join(site.token(), "door")
+    membership = site.join(site.token(), "door")
+    key = TOKEN.controller.hex()
+    save_machine(tmp_path, Machine(controller_key=key, controller_host="hub", controller_port=1, membership=membership))
+    assert _enrol(tmp_path, FirstBoot(name="door"), needs_node=False).membership.name == "door-2"
+    with pytest.raises(InvalidInput, match="has joined as door-2, but --name is yard"):
+        _enrol(tmp_path, FirstBoot(name="yard"), needs_node=False)

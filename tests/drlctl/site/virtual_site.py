@@ -7,17 +7,20 @@ import itertools
 import math
 import random
 import shutil
+import time
 from collections import deque
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
+import msgspec
 import pytest
 
 from drlctl.controller.daemon import Daemon
 from drlctl.operate.founding import issue_token, prepare_site
-from drlctl.runtime import files
+from drlctl.runtime import accounts, files
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import Release, ReleasedModel
 from drlctl.runtime.errors import InvalidRelease, MalformedMessage, NotAllowed
@@ -26,11 +29,13 @@ from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, read_allowed
 from drlctl.runtime.messages import DeviceReport, JoinQuery, Message, NodeReport, StatusQuery, Tier
 from drlctl.runtime.messages.health import Condition, Problem
+from drlctl.runtime.node.device.ledger import load_ledger, save_ledger
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.release_record import ReleaseRecord
-from drlctl.runtime.protocol.events import Instruction, KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.protocol.events import Instruction, KeepLimits, KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, RequestLimits, decode_limits
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
-from drlctl.site.description import parse_description
+from drlctl.site.description import parse_description, read_limits
 from drlctl.site.follower import RunningMember, make_query
 from drlctl.site.machine import Machine, NodeOptions, exchange, read_machine, save_machine
 from drlctl.site.releases import ReleaseFolder, read_site_key
@@ -53,6 +58,10 @@ class VirtualSite:
         """The frames on their way from the controller, for each open connection."""
         self.victims: dict[str, str] = {}
         """The hash of each release, the oldest first -> the machine that it kills."""
+        self.unloadable: set[str] = set()
+        """The hashes of the releases that fail to load on devices."""
+        self.limits: dict[str, RequestLimits] = {}
+        """The limits in each release, by its hash."""
         self.ids = itertools.count()
         self.daemon: Daemon | None = None
         self.router: Any = SimpleNamespace(send=self._send, sender_host="", displaced_at_s=-math.inf)
@@ -62,6 +71,7 @@ class VirtualSite:
         patch.setattr("shutil.disk_usage", lambda folder: SimpleNamespace(free=0 if folder in self.full_disks else math.inf))
         patch.setattr("os.fsync", lambda _: None)
         patch.setattr("drlctl.controller.candidate.parse_description", parse_once)
+        patch.setattr("drlctl.site.description.parse_description", parse_once)
         patch.setattr(files, "write_atomically", self._write)
         patch.setattr(JobThread, "submit", lambda thread, job: thread.done.append(thread._perform(job)))
         patch.setattr(ReleaseFolder, "check_files", lambda *_: None)
@@ -133,14 +143,15 @@ class VirtualSite:
         machine.start()
         return True
 
-    def release(self, victim: str = "") -> str:
+    def release(self, victim: str = "", description: str = "") -> str:
         """Order a new version of the model, and return the hash of its release."""
         manifest = StoredFile(path="manifest", sha256="0" * 64, num_bytes=1)
         model = ReleasedModel(model="net", version=str(next(self.ids)), manifest=manifest)
         folder = ReleaseFolder(self.folder)
-        stored = folder.add(Release(number=1, models=(model,), policies={}), self.key)
+        stored = folder.add(Release(number=1, models=(model,), policies={}, description=description), self.key)
         folder.order(stored.release.number, "direct")
         self.victims[stored.file.sha256] = victim
+        self.limits[stored.file.sha256] = read_limits(description)
         return stored.file.sha256
 
     def pass_time(self, seconds: float) -> None:
@@ -177,6 +188,32 @@ class VirtualMachine:
         self.folder = site.folder.with_name(name)
         self.has_power = self.has_link = True
         self._follower = self._node = b""
+        self.received = DEFAULT_LIMITS
+        """The last limits that have reached it, in any of its lives."""
+        self.clock_error_s = 0.0
+        self.saved_bytes = 0.0
+        """The traffic that it has spent until the last time when it could write to its disk."""
+
+    @property
+    def limits(self) -> RequestLimits:
+        return self._releases._node.limits
+
+    def _use_own_clock(self) -> Any:
+        return mock.patch("time.time", return_value=time.time() + self.clock_error_s)
+
+    def _spend(self) -> None:
+        """Use all traffic that the budget allows."""
+        self.ledger.advance(self.limits.goals, self.site.now_s)
+        traffic = self.ledger.balance.traffic
+        if traffic.limit and not accounts.is_used_up(traffic):
+            self._sent_bytes += int(traffic.limit / 50)
+            self.ledger.correct_traffic(self._sent_bytes)
+        if self.folder not in self.site.full_disks:
+            self.saved_bytes = traffic.spent.total
+            if self.ledger.has_news:
+                self.ledger.has_news = False
+                with self._use_own_clock():
+                    save_ledger(self.folder / "ledger.json", msgspec.to_builtins(self.ledger))
 
     @property
     def peers(self) -> set[str]:
@@ -193,7 +230,12 @@ class VirtualMachine:
         self.instance = str(next(self.site.ids))
         self._member = RunningMember(self.folder, read_machine(self.folder))
         self._record = ReleaseRecord(self.folder / "release.json")
-        self._releases = Releases(make_node().node, HeldRelease(self._record.last, {}))
+        last = self._record.last
+        limits = decode_limits(self._record.limits, self.site.limits[last.sha256] if last else DEFAULT_LIMITS)
+        self._releases = Releases(make_node().node, HeldRelease(last, {}, limits=limits))
+        self._sent_bytes = 0
+        with self._use_own_clock():
+            self.ledger = load_ledger(self.folder / "ledger.json")
         if self._record.last is not None:
             self._record.begin_probation(self._record.last)
             self._record.end_loading(self.site.now_s)
@@ -217,7 +259,11 @@ class VirtualMachine:
                 site.tell(self.key, self._follower, make_query(self._member.machine))
         self._follow_membership()
         while site.inboxes.get(self._node):
-            self._perform(self._releases.on_rollout(from_frames(site.inboxes[self._node].popleft())[0], site.now_s))
+            rollout = from_frames(site.inboxes[self._node].popleft())[0]
+            if rollout.limits:
+                self.received = msgspec.json.decode(rollout.limits, type=RequestLimits)
+            self._perform(self._releases.on_rollout(rollout, site.now_s))
+        self._spend()
         self._perform(self._releases.advance(site.now_s))
         if self._node in site.inboxes:
             site.tell(self.key, self._node, self._make_report())
@@ -246,11 +292,15 @@ class VirtualMachine:
         for instruction in instructions:
             if isinstance(instruction, KeepRelease):
                 self._record.keep(instruction.ref)
+            elif isinstance(instruction, KeepLimits):
+                self._record.keep_limits(instruction.limits)
             elif isinstance(instruction, LoadRelease):
                 self._load(instruction)
 
     def _load(self, job: LoadRelease) -> None:
         error = "the disk is full" if self.folder in self.site.full_disks else ""
+        if self.tier == "device" and job.ref.sha256 in self.site.unloadable:
+            error = "an operator is not supported"
         try:
             self._record.check(job.ref)
         except InvalidRelease as exc:

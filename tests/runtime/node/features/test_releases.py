@@ -19,6 +19,7 @@ from drlctl.runtime.messages import (
     TrialTurn,
     Work,
 )
+from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.features.releases import HANDOVER_S, LINGER_S, Releases
@@ -35,6 +36,7 @@ from drlctl.runtime.protocol.events import (
 )
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.policy import RequestLimits
 from tests.runtime.node.device.test_policies import ON_DEVICE, ON_EDGE, FixedPolicy, tell
 from tests.runtime.protocol_helpers import (
     CONTROLLER,
@@ -185,3 +187,33 @@ def test_a_download_that_nobody_wants_any_more_makes_way() -> None:
     assert of_kind(CancelLoad, tell(edge, Rollout(present=SECOND)))
     out = edge.handle(ReleaseLoaded(ref=THIRD, error="stopped", at_s=1.0))
     assert (of_kind(LoadRelease, out), edge.node.get_feature(Releases).view.error) == ([LoadRelease(ref=SECOND)], "")
+
+
+@pytest.mark.parametrize(
+    ("limits", "is_sent"),
+    [(b"{}", True), (b'{"max_similarity": 0}', False), (b'{"tenant_similarities": {"": 0}}', False), (b"unreadable", False)],
+)
+def test_limits_apply_before_their_release_is_loaded(limits: bytes, is_sent: bool) -> None:
+    device = device_with_both(ON_EDGE)
+    tell(device, Rollout(present=FIRST, candidate=THIRD, limits=limits))
+    assert bool(sent(ask(device, 1, ""), "up")) == is_sent
+
+
+@pytest.mark.parametrize(("deadline_s", "num_misses"), [(0.001, 0), (0.99, 1), (2.0, 1)])
+def test_an_impossible_deadline_does_not_count_against_the_slo(deadline_s: float, num_misses: int) -> None:
+    device = make_device(limits=RequestLimits(deadline_s=1.0, goals=Goals(in_time=0.99)))
+    out = device.handle(received(Submit(request_id=1, model="tiny", deadline_s=deadline_s), [image()], at_s=1.0))
+    (outcome,) = sent(out + second(device, 5.0), "down")
+    assert outcome.status in ("deadline", "overload")
+    assert device.ledger.balance.misses.total == num_misses
+
+
+@pytest.mark.parametrize(("version", "is_unfit"), [(OLD.version, True), (NEW.version, False)])
+def test_an_input_that_fits_only_the_present_version_is_reported_against_the_candidate(version: str, is_unfit: bool) -> None:
+    device = device_with_both()
+    tell(device, CANDIDATES_TURN)
+    submit = Submit(request_id=1, model="tiny", deadline_s=60.0, version=version, is_second_choice=True)
+    device.handle(received(submit, [image()], at_s=1.0))
+    device.handle(computed(1, 1.0, 1.0, [LOGITS]))
+    (report,) = sent(second(device, 2.0), "controller")
+    assert (report.ended[0].status, report.origins[0].turn, report.origins[0].is_unfit) == ("ok", 3, is_unfit)
