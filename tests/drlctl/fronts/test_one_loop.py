@@ -140,9 +140,9 @@ def test_only_quick_inputs_are_converted_in_the_loop(
     convert = getattr(api, step)
     in_loop = []
 
-    def note_thread(*arguments: Any) -> Any:
+    def note_thread(*arguments: Any, **options: Any) -> Any:
         in_loop.append(threading.current_thread().name == "node")
-        return convert(*arguments)
+        return convert(*arguments, **options)
 
     monkeypatch.setattr(api, step, note_thread)
     with serving_http(device_config(models)) as (place, _):
@@ -158,3 +158,19 @@ def test_health_counts_each_refusal_that_a_client_sees_once(models: dict[str, Pa
         with pytest.raises(InvalidInput):
             client.infer(ROW[:, :2], model="net")
         until(lambda: "failed 4 of its last 4 requests: the model" in node.machine.node.condition.faults.get("requests", ""))
+
+
+@pytest.mark.parametrize(
+    ("path", "datatype", "is_in_loop"), [(PICTURES, b"BYTES", True), (NUMBERS, b"BYTES", False), (NUMBERS, rb"BYT\u0045S", False)]
+)
+def test_a_binary_file_is_read_in_the_loop_but_binary_texts_are_not(
+    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, path: str, datatype: bytes, is_in_loop: bool
+) -> None:
+    def name_thread(*_: object) -> None:
+        raise InvalidInput(threading.current_thread().name)
+
+    monkeypatch.setattr(api, "read_request", name_thread)
+    text = b'{"inputs": [{"datatype": "%b"}]}' % datatype
+    with serving_http(device_config(models)) as (place, _), contextlib.closing(http.client.HTTPConnection(place)) as connection:
+        connection.request("POST", path, text + bytes(api.QUICK_JSON_BYTES), {api.JSON_LENGTH: str(len(text))})
+        assert json.load(connection.getresponse())["error"] == ("node" if is_in_loop else "json_0")
