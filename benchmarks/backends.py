@@ -121,6 +121,8 @@ def main() -> None:
         with start(*serving, change_weights(given.model, Path(folder, "other.onnx")), PORT):
             play("other weights", *requests)
         with start(*serving, given.model, PORT):
+            for mark in Path(folder).rglob("quarantine-*"):  # the owner readmits the server
+                mark.unlink()
             play("right weights", *requests)
 
 

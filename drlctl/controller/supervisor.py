@@ -161,7 +161,7 @@ class Supervisor:
                 Problem(
                     "release",
                     "controller",
-                    f"{self._last_verdict}; mend that and run `drlctl release`, or accept it with `drlctl rollback`",
+                    f"{self._last_verdict}; mend that and run `drlctl release`, or drop it, with any new limits, by `drlctl rollback`",
                 )
             )
         nodes = self.holdings.reports

@@ -287,13 +287,13 @@ def load_ledger_by_wall_clock(path: Path) -> Ledger:
 
 
 FAULTS = {
-    "limits belong to a release": (("tests.drlctl.site.virtual_site.decode_limits", lambda _, released: released), "laxer", 0),
-    "a full disk keeps old limits": ((ReleaseRecord, "keep_limits", keep_limits_if_possible), "laxer", 0),
-    "accounts trust the clock": (("tests.drlctl.site.virtual_site.load_ledger", load_ledger_by_wall_clock), "forgotten traffic", 0),
-    "a list of members must fit into a header": (("drlctl.site.machine.MAX_LIST_BYTES", MAX_HEADER_BYTES), "wrong peers", 0),
-    "a membership needs the disk": ((RunningMember, "follow", follow_only_if_saved), "wrong peers", 30),
-    "machines follow a restored controller": ((Members, "has_lost", lambda *_: False), "has undone", 0),
-    "a node tries a release for ever": ((ReleaseRecord, "check", lambda *_: None), "keeps killing", 47),
+    "limits belong to a release": (("tests.drlctl.site.virtual_site.decode_limits", lambda _, released: released), "laxer", 1),
+    "a full disk keeps old limits": ((ReleaseRecord, "keep_limits", keep_limits_if_possible), "laxer", 6),
+    "accounts trust the clock": (("tests.drlctl.site.virtual_site.load_ledger", load_ledger_by_wall_clock), "forgotten traffic", 2),
+    "a list of members must fit into a header": (("drlctl.site.machine.MAX_LIST_BYTES", MAX_HEADER_BYTES), "wrong peers", 1),
+    "a membership needs the disk": ((RunningMember, "follow", follow_only_if_saved), "wrong peers", 4),
+    "machines follow a restored controller": ((Members, "has_lost", lambda *_: False), "has undone", 12),
+    "a node tries a release for ever": ((ReleaseRecord, "check", lambda *_: None), "keeps killing", 44),
 }
 """The change, its finding, and a seed that finds it.  The search begins there, and goes on if the stories change."""
 
