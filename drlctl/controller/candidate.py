@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from typing import Literal
 
 from msgspec.structs import replace
 
@@ -89,13 +88,6 @@ class Candidate:
             objective.compute_cost(one.objective, Outcome(request_id=0, status="deadline", deadline_s=one.deadline_s)) for one in models
         ]
         self.trial = Trial(max(miss_costs), state)
-
-    @property
-    def phase(self) -> Literal["fetching", "trial"]:
-        """Whether the nodes are still fetching the release, or its trial runs."""
-        if self.trial is None:
-            return "fetching"
-        return "trial"
 
     @property
     def counted_at_s(self) -> float:

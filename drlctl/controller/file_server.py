@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
 
 import numpy as np
 
@@ -17,18 +16,8 @@ MAX_READS = 2 * MAX_ASKED_CHUNKS
 """Most queries of one key that wait.  Further ones are dropped, so that other nodes need not wait behind them.  Nodes repeat them."""
 
 
-class _Question(NamedTuple):
-    asker: str
-    connection: bytes
-    query: ChunkQuery
-
-
-class FileAnswer(NamedTuple):
-    """A message for a node, and its tensors."""
-
-    connection: bytes
-    message: Chunk | NotHere
-    tensors: list[np.ndarray]
+FileAnswer = tuple[bytes, Chunk | NotHere, list[np.ndarray]]
+"""A node's connection, a message for it, and its tensors."""
 
 
 class FileServer:
@@ -36,14 +25,14 @@ class FileServer:
 
     def __init__(self, store: ArtifactStore, wake: Callable[[], None]) -> None:
         self._store = store
-        self._thread = JobThread[_Question, tuple[str, FileAnswer]]("files", lambda job: (job.asker, self._read(job)), wake)
+        self._thread = JobThread("files", self._read, wake)
         self._num_reads = Counter[str]()
 
     def ask(self, asker: str, connection: bytes, query: ChunkQuery) -> None:
         """Begin to read.  `asker` is the same for all connections of a key."""
         if self._num_reads[asker] < MAX_READS:
             self._num_reads[asker] += 1
-            self._thread.submit(_Question(asker, connection, query))
+            self._thread.submit((asker, connection, query))
 
     def answers(self) -> Iterator[FileAnswer]:
         """Remove and yield the answers that are ready."""
@@ -56,10 +45,11 @@ class FileServer:
         """Stop the thread."""
         self._thread.close()
 
-    def _read(self, job: _Question) -> FileAnswer:
-        query = job.query
+    def _read(self, job: tuple[str, bytes, ChunkQuery]) -> tuple[str, FileAnswer]:
+        asker, connection, query = job
         part = self._store.read_part(query.sha256, query.offset, query.max_bytes)
         if part is None:
-            return FileAnswer(job.connection, NotHere(sha256=query.sha256), [])
-        chunk = Chunk(sha256=query.sha256, offset=query.offset, num_bytes=part.num_bytes)
-        return FileAnswer(job.connection, chunk, [np.frombuffer(part.data, np.uint8)])
+            return asker, (connection, NotHere(sha256=query.sha256), [])
+        data, num_bytes = part
+        chunk = Chunk(sha256=query.sha256, offset=query.offset, num_bytes=num_bytes)
+        return asker, (connection, chunk, [np.frombuffer(data, np.uint8)])

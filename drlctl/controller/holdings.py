@@ -48,10 +48,8 @@ class Holdings:
         """The process starts of each node, by its id.  They are kept when a silent node is forgotten."""
         self.ahead: Collection[str] = ()
         """The names of the nodes that do not follow a restored controller.  No release waits for them."""
-        self._started_at_s: float | None = None
-        self._awaited_since_s: float | None = None
-        self._most_ready_since_s: float | None = None
-        """Since when all servers and more than half of the devices hold the candidate; None while they do not."""
+        self._started_at_s = self._awaited_since_s = self._most_ready_since_s = math.inf
+        """Since when the controller runs, the candidate is awaited, and all servers and most devices hold it; infinite until then."""
 
     def read(self, node_id: str, connection: bytes, report: NodeReport, at_s: float, forget_at_s: float) -> bool:
         """Take in a report; False if there is no room for its node.
@@ -66,7 +64,7 @@ class Holdings:
 
     def tick(self, at_s: float) -> None:
         """Forget silent nodes."""
-        self._started_at_s = at_s if self._started_at_s is None else self._started_at_s
+        self._started_at_s = min(self._started_at_s, at_s)
         self._nodes = {key: heard for key, heard in self._nodes.items() if at_s <= heard.forget_at_s}
 
     def forget(self, node_ids: Collection[str]) -> None:
@@ -128,22 +126,18 @@ class Holdings:
 
     def begin_waiting(self) -> None:
         """Restart the waiting times for a new candidate."""
-        self._awaited_since_s = None
-        self._most_ready_since_s = None
+        self._awaited_since_s = self._most_ready_since_s = math.inf
 
     def are_ready(self, number: int, at_s: float, *, is_rollback: bool) -> bool:
         """Whether enough nodes hold this release for its trial or its use to begin.
 
         All servers and more than half of the devices must hold it.  The other devices get PATIENCE_S.  A rollback waits only BACK_S.
         """
-        self._awaited_since_s = at_s if self._awaited_since_s is None else self._awaited_since_s
-        if self._started_at_s is None or at_s - self._started_at_s < GATHER_S:
+        self._awaited_since_s = min(self._awaited_since_s, at_s)
+        if at_s - self._started_at_s < GATHER_S:
             return False
         late = self.list_lacking(number)
         if not late or (is_rollback and at_s - self._awaited_since_s >= BACK_S):
             return True
-        if self._are_essential(late):
-            self._most_ready_since_s = None
-        elif self._most_ready_since_s is None:
-            self._most_ready_since_s = at_s
-        return self._most_ready_since_s is not None and at_s - self._most_ready_since_s >= PATIENCE_S
+        self._most_ready_since_s = math.inf if self._are_essential(late) else min(self._most_ready_since_s, at_s)
+        return at_s - self._most_ready_since_s >= PATIENCE_S

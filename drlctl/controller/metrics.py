@@ -33,14 +33,15 @@ CANDIDATE_RESULTS = ("accepted", "rolled_back", "refused")
 
 
 class _ByReason:
-    """A counter with the labels `by` and `reason`.  The `usual` pairs are there from the start."""
+    """A counter with the labels `by` and `reason`.  The usual pairs are there from the start."""
 
-    def __init__(self, counter: Counter, usual: Iterable[tuple[str, str]]) -> None:
+    def __init__(self, counter: Counter) -> None:
         self._counter = counter
-        self._usual = {pair: counter.labels(*pair) for pair in usual}
+        for pair in DECISIONS:
+            counter.labels(*pair)
 
     def count(self, by: str, reason: str) -> None:
-        (self._usual.get((by, reason)) or self._counter.labels(by, reason)).inc()
+        self._counter.labels(by, reason).inc()
 
     def read_totals(self) -> dict[str, int]:
         """`by/reason` -> its count, unless that is 0."""
@@ -56,7 +57,7 @@ class Metrics:
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
         decisions = "Decisions that devices have carried out and reported"
-        self.decisions = _ByReason(Counter("drlctl_decisions", decisions, ("by", "reason"), registry=self.registry), DECISIONS)
+        self.decisions = _ByReason(Counter("drlctl_decisions", decisions, ("by", "reason"), registry=self.registry))
         self.malformed = Counter("drlctl_malformed", "Messages that are damaged or not for a controller", registry=self.registry)
         self.undeliverable = Counter(
             "drlctl_undeliverable", "Answers to clients that were disconnected or too slow", registry=self.registry

@@ -16,13 +16,12 @@ from drlctl.controller.release_source import Proposal, ReleaseSource
 from drlctl.controller.supervisor import Supervisor
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
 from drlctl.runtime.host.job_thread import JobThread
-from drlctl.site.releases import RolloutState
 
 log = logging.getLogger(__name__)
 
 
 class _Job(NamedTuple):
-    load: Callable[[], Proposal | None]
+    load: Callable[[], Proposal]
     name: str
     """The release's name in messages."""
     order_id: int = 0
@@ -38,12 +37,11 @@ class ReleaseKeeper:
         self._thread = JobThread("releases", _load, wake)
         self._seen_id = self._taken_id = source.state.order_id
         """The ids of the last order that was read, and of the last one that was passed to the supervisor."""
-        self._saved: RolloutState | None = None
         self._error = ""
         supervisor.restore(source.state)
         supervisor.limits = source.read_limits()
-        if (resumed := _load(_Job(source.load_resumed, f"release {source.state.view.candidate}"))) is not None:
-            self._offer(*resumed)
+        if number := source.state.view.candidate:
+            self._offer(*_load(_Job(source.load_resumed, f"release {number}")))
 
     def close(self) -> None:
         """Save the state, and stop the thread."""
@@ -56,8 +54,8 @@ class ReleaseKeeper:
             order = self._source.folder.read_last_order()
         except InvalidRelease as exc:
             self._warn(str(exc))
-            order = None
-        if order is not None and order.id > self._seen_id:
+            return
+        if order.id > self._seen_id:
             self._seen_id = order.id
             self._supervisor.limits = self._source.read_limits()
             self._thread.submit(_Job(partial(self._source.ordered, order.number, order.mode), f"release {order.number}", order.id))
@@ -69,15 +67,10 @@ class ReleaseKeeper:
 
     def save(self) -> None:
         """Write the supervisor's state if it has changed.  On a full disk the rollout goes on, and a restart repeats a part of it."""
-        state = self._supervisor.state(self._taken_id)
-        if state == self._saved or not state.view.present:  # `present` is the number of the release in use, or 0
-            return
         try:
-            self._source.folder.save(state)
+            self._source.folder.save(self._supervisor.state(self._taken_id))
         except OSError as exc:
             self._warn(f"the state of the rollout is not saved in {self._source.folder.path}: {exc.strerror}")
-        else:
-            self._saved = state
 
     def _offer(self, job: _Job, proposal: Proposal | DrlctlError) -> None:
         self._taken_id = job.order_id or self._taken_id
@@ -94,13 +87,10 @@ class ReleaseKeeper:
             log.warning("%s", error)
 
 
-def _load(job: _Job) -> tuple[_Job, Proposal | DrlctlError] | None:
+def _load(job: _Job) -> tuple[_Job, Proposal | DrlctlError]:
     try:
-        proposal = job.load()
+        return job, job.load()
     except DrlctlError as exc:
         return job, exc
     except Exception as exc:  # noqa: BLE001  # serving goes on with any content of those folders
         return job, InvalidRelease(f"it cannot be used: {type(exc).__name__}: {exc}")
-    if proposal is None:
-        return None
-    return (job, proposal)

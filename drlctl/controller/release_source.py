@@ -61,22 +61,19 @@ class ReleaseSource:
         """The state and the release to start with.  If the release in use is damaged, a newly ordered one replaces it."""
         state = self.folder.state()
         order = self.folder.read_last_order()
-        is_ordered = order is not None and order.id > state.order_id  # no controller has taken it up yet
         try:
             if state.view.present:
                 return state, self.load(state.view.present)
         except DrlctlError as exc:
-            if not is_ordered:
+            if order.id <= state.order_id:  # no order is new
                 raise
             log.warning("release %d is not used: %s", state.view.present, exc)
         # No release is in use yet, or it is damaged.  Start with the one that was ordered last, or else with the newest.
-        number = self.folder.find_ordered() or self.folder.numbers()[-1]
-        return RolloutState(order_id=order.id if order is not None else 0, earlier=state.earlier), self.load(number)
+        number = order.number or self.folder.numbers()[-1]
+        return RolloutState(order_id=order.id, earlier=state.earlier), self.load(number)
 
-    def load_resumed(self) -> Proposal | None:
+    def load_resumed(self) -> Proposal:
         """The candidate from before the restart.  Raises like `load`."""
-        if not self.state.view.candidate:
-            return None
         try:
             trial = msgspec.json.decode(self.state.trial, type=TrialState | None)
         except msgspec.MsgspecError:  # another version of drlctl has written it, and the trial begins again
@@ -93,7 +90,7 @@ class ReleaseSource:
     def read_limits(self) -> bytes:
         """The limits of the last order, for Rollouts.  They need only the release's signed document.  Empty if that is unreadable."""
         try:
-            stored = self.folder.read(self.folder.find_ordered() or self.first.release.number, Keyring(self._keys).read_signers())
+            stored = self.folder.read(self.folder.read_last_order().number or self.first.release.number, Keyring(self._keys).read_signers())
             return msgspec.json.encode(read_limits(stored.release.description))
         except DrlctlError as exc:
             log.warning("the nodes keep their limits: %s", exc)

@@ -121,16 +121,18 @@ class Supervisor:
         candidate = self._candidate
         number = candidate.number if candidate is not None else 0
         nodes, num_more_behind = self.holdings.choose_shown(present.number, number)
-        return RolloutView(
+        view = RolloutView(
             present=present.number,
             label=present.label,
             candidate=number,
-            phase=candidate.phase if candidate is not None else "none",
-            news=self._describe_progress(candidate) if candidate is not None else self._last_verdict,
+            news=self._last_verdict,
             nodes=nodes,
             num_nodes=len(self.holdings.reports),
             num_more_behind=num_more_behind,
         )
+        if candidate:
+            return replace(view, phase="trial" if candidate.trial else "fetching", news=self._describe_progress(candidate))
+        return view
 
     def _describe_progress(self, candidate: Candidate) -> str:
         if candidate.trial is None:
@@ -201,14 +203,16 @@ class Supervisor:
 
     def make_rollout(self, sender: Sender | None = None) -> Rollout:
         """The releases for a node; without `sender`, for a device that takes part in trials."""
-        present = self.loaded.make_ref()
+        rollout = Rollout(present=self.loaded.make_ref(), limits=self.limits)
         if (candidate := self._candidate) is None:
-            return Rollout(present=present, limits=self.limits)
-        turn = candidate.trial.turn if candidate.trial is not None else None
-        if sender is not None and candidate.trial is not None:
-            device = self.devices.get(sender.device_id)
-            turn = candidate.trial.get_turn(device.name) if device is not None else None
-        return Rollout(present=present, candidate=candidate.loaded.make_ref(), turn=turn, limits=self.limits)
+            return rollout
+        turn = None
+        if trial := candidate.trial:
+            if sender is None:
+                turn = trial.turn
+            elif device := self.devices.get(sender.device_id):
+                turn = trial.get_turn(device.name)
+        return replace(rollout, candidate=candidate.loaded.make_ref(), turn=turn)
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
         """Take in a device's report."""

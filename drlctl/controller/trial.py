@@ -114,7 +114,7 @@ class Trial:
         voter.num_in_turn += turn == self.state.turn
         if voter.is_done:
             return
-        cost = _clip_cost(cost, self._highest_cost)
+        cost = max(0.0, min(self._highest_cost, cost))  # in this order, NaN counts as the highest
         tries_candidate = is_candidates(turn)
         (voter.unfinished.candidate if tries_candidate else voter.unfinished.present).add(cost, has_failed=has_failed)
         voter.num_decided += tries_candidate and is_decided
@@ -220,10 +220,3 @@ def is_candidates(turn: int) -> bool:
     # The checksum of so many zero bytes is pseudo-random, and the same for two rounds.
     chosen = zlib.crc32(bytes(round_number // 2 % 256)) % ROUND_TURNS
     return place == (chosen if round_number % 2 else ROUND_TURNS - 1 - chosen)
-
-
-def _clip_cost(cost: float, highest: float) -> float:
-    """The cost clipped to [0, `highest`].  NaN counts as the highest."""
-    if cost < highest:
-        return max(cost, 0.0)
-    return highest

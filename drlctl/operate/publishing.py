@@ -95,7 +95,7 @@ def publish(
         if description is None:
             text = _adopt_training(text, policies)
         models = _merge_models(base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed)
-        signatures = {one.model: _describe_signature(folder, one) for one in base.models if one not in models}
+        signatures = {one.model: _describe_signature(folder, one) for one in base.models}
         for model in models:
             if (old := signatures.get(model.model)) and old != (new := _describe_signature(folder, model)):
                 tell(f"warning: the signature of {model.model} changes from {old} to {new}; update the clients that use tensors")

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import operator
 import time
 from collections.abc import Iterator, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.monitoring.health import blame, group_problems, judge_node
 from drlctl.monitoring.route_map import build_route_map
@@ -31,10 +33,13 @@ class Silent(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether it runs, but refuses this key or this version of drlctl."""
 
 
+ProcessReport = StatusReport | ControllerReport | Silent
+
+
 class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The answers of all processes."""
 
-    processes: dict[str, StatusReport | ControllerReport | Silent]
+    processes: dict[str, ProcessReport]
     """Name -> the answer of that process.  A process that was given by its address and does not answer is named by the address."""
     problems: tuple[str, ...]
     """What does not work, the worst first."""
@@ -63,7 +68,7 @@ class Questions:
         """Ask all processes at the same time."""
         request_id = next(self._ids)
         until_s = time.monotonic() + limit_s
-        answers: dict[str, StatusReport | ControllerReport | Silent] = {}
+        answers: dict[str, ProcessReport] = {}
         unsent = set(self._dealers)
         while len(answers) < len(self._dealers) and time.monotonic() < until_s:
             unsent -= {name for name in unsent if self._dealers[name].send(to_frames(StatusQuery(request_id=request_id)))}
@@ -80,7 +85,7 @@ class Questions:
         for dealer in self._dealers.values():
             dealer.close()
 
-    def _read(self, name: str, request_id: int) -> StatusReport | ControllerReport | Silent | None:
+    def _read(self, name: str, request_id: int) -> ProcessReport | None:
         """The answer to this question, if it has arrived."""
         while (frames := self._dealers[name].recv()) is not None:
             try:
@@ -99,9 +104,9 @@ class Questions:
         return None
 
 
-def build_status(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> SystemStatus:
+def build_status(processes: Mapping[str, ProcessReport]) -> SystemStatus:
     """Combine the answers of these processes into a status.  A process that answers is listed under its own name."""
-    named: dict[str, StatusReport | ControllerReport | Silent] = {}
+    named: dict[str, ProcessReport] = {}
     for given, report in processes.items():
         if isinstance(report, StatusReport):
             name = report.name
@@ -119,7 +124,7 @@ def build_status(processes: Mapping[str, StatusReport | ControllerReport | Silen
     return SystemStatus(processes=named, goals=goals, routes=_choose_route_map(named), problems=problems)
 
 
-def _judge_process(name: str, report: StatusReport | ControllerReport | Silent) -> Iterator[Problem]:
+def _judge_process(name: str, report: ProcessReport) -> Iterator[Problem]:
     if isinstance(report, Silent) and report.is_refused:
         yield Problem("down", name, report.reason)
     elif isinstance(report, Silent):
@@ -130,7 +135,7 @@ def _judge_process(name: str, report: StatusReport | ControllerReport | Silent) 
         yield from judge_node(name, report)
 
 
-def _choose_route_map(processes: Mapping[str, StatusReport | ControllerReport | Silent]) -> RouteMap:
+def _choose_route_map(processes: Mapping[str, ProcessReport]) -> RouteMap:
     """The route map from the devices that were asked, or a controller's map if that has more devices."""
     routes = {name: report.routes for name, report in processes.items() if isinstance(report, StatusReport) and report.tier == "device"}
     asked = build_route_map(routes, {name: {route.edge: route.num_sent for route in own} for name, own in routes.items()})
@@ -145,7 +150,7 @@ def subtract_status(now: SystemStatus, before: SystemStatus) -> SystemStatus:
         name: _subtract_report(report, earlier.get(name)) if isinstance(report, StatusReport) else report
         for name, report in now.processes.items()
     }
-    return msgspec.structs.replace(now, processes=processes, routes=_choose_route_map(processes))
+    return replace(now, processes=processes, routes=_choose_route_map(processes))
 
 
 def _subtract_report(now: StatusReport, before: StatusReport | None) -> StatusReport:
@@ -155,23 +160,17 @@ def _subtract_report(now: StatusReport, before: StatusReport | None) -> StatusRe
     if now.counters.get("results", 0) < before.counters.get("results", 0):  # a node that restarts itself keeps its process id
         return now
     # A count with `num_requests=0` serves as the key of its kind of decision.
-    counted = {msgspec.structs.replace(one, num_requests=0): one.num_requests for one in before.decisions}
-    decisions = [
-        msgspec.structs.replace(one, num_requests=one.num_requests - counted.get(msgspec.structs.replace(one, num_requests=0), 0))
-        for one in now.decisions
-    ]
+    counted = {replace(one, num_requests=0): one.num_requests for one in before.decisions}
+    decisions = [replace(one, num_requests=one.num_requests - counted.get(replace(one, num_requests=0), 0)) for one in now.decisions]
+    latencies = now.latencies
+    if latencies and before.latencies:
+        numbers = tuple(map(operator.sub, latencies.numbers, before.latencies.numbers))
+        latencies = LatencyCounts(numbers=numbers, total_s=max(0.0, latencies.total_s - before.latencies.total_s))
     sent = {route.edge: route.num_sent for route in before.routes}
-    return msgspec.structs.replace(
+    return replace(
         now,
-        routes=tuple(msgspec.structs.replace(one, num_sent=max(0, one.num_sent - sent.get(one.edge, 0))) for one in now.routes),
+        routes=tuple(replace(one, num_sent=max(0, one.num_sent - sent.get(one.edge, 0))) for one in now.routes),
         counters={name: number - before.counters.get(name, 0) for name, number in now.counters.items()},
         decisions=tuple(one for one in decisions if one.num_requests),
-        latencies=_subtract_latencies(now.latencies, before.latencies)
-        if now.latencies is not None and before.latencies is not None
-        else now.latencies,
+        latencies=latencies,
     )
-
-
-def _subtract_latencies(now: LatencyCounts, before: LatencyCounts) -> LatencyCounts:
-    numbers = tuple(new - old for new, old in zip(now.numbers, before.numbers, strict=True))
-    return LatencyCounts(numbers=numbers, total_s=max(0.0, now.total_s - before.total_s))

@@ -62,7 +62,7 @@ def read_description(site: Path) -> str:
             return copy.read_text(encoding="utf-8")
         return ""
     text = folder.read(number).release.description
-    for ordered, _ in folder.read_intact([folder.find_ordered()]):
+    for ordered, _ in folder.read_intact([folder.read_last_order().number]):
         if read_limits(ordered.description) != read_limits(text):
             return name_models(ordered.description, parse_description(text).models)
     return text

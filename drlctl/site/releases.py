@@ -145,9 +145,10 @@ class ReleaseFolder:
             raise InvalidRelease(f"{self._files / file.sha256} ({file.path}) is missing or damaged; {RESTORE_FILE}")
         return data
 
-    def read_last_order(self) -> Order | None:
-        """The operator's last order; None if there was none.  Raises InvalidRelease."""
-        return read_with_spare(self.path / "order.json", Order, "an order", InvalidRelease, "remove it and order.spare")
+    def read_last_order(self) -> Order:
+        """The operator's last order, even if its release has failed.  Its id and number are 0 if there was none.  Raises InvalidRelease."""
+        order = read_with_spare(self.path / "order.json", Order, "an order", InvalidRelease, "remove it and order.spare")
+        return order or Order(id=0, number=0, mode="direct")
 
     def state(self) -> RolloutState:
         """The state of the rollout, as the controller last saved it.  Raises InvalidRelease."""
@@ -161,18 +162,13 @@ class ReleaseFolder:
 
     def find_present(self) -> int:
         """The number of the release in use, or of the one with which the controller will start; 0 for none."""
-        return self.state().view.present or self.find_ordered()
-
-    def find_ordered(self) -> int:
-        """The number of the release that the owner has ordered last, even if it has failed; 0 for none."""
-        order = self.read_last_order()
-        return order.number if order else 0
+        return self.state().view.present or self.read_last_order().number
 
     def coming(self) -> tuple[int, RolloutMode]:
         """The number of the release that is ordered or is the candidate, and its mode; 0 for none."""
         state = self.state()
         order = self.read_last_order()
-        if order is not None and order.id > state.order_id:
+        if order.id > state.order_id:
             return (order.number, order.mode)
         return (state.view.candidate, state.mode)
 
@@ -218,8 +214,7 @@ class ReleaseFolder:
 
     def order(self, number: int, mode: RolloutMode) -> Order:
         """Tell the controller to bring a release into use, within `hold_lock`."""
-        last = self.read_last_order()
-        order = Order(id=max(last.id if last is not None else 0, self.state().order_id) + 1, number=number, mode=mode)
+        order = Order(id=max(self.read_last_order().id, self.state().order_id) + 1, number=number, mode=mode)
         write_with_spare(self.path / "order.json", encode_json(order))
         return order
 
@@ -236,7 +231,7 @@ class ReleaseFolder:
     def _remove_old(self) -> None:
         state = self.state()
         numbers = self.numbers()
-        kept = {*numbers[-NUM_KEPT:], *state.earlier, state.view.present, state.view.candidate, self.find_ordered()}
+        kept = {*numbers[-NUM_KEPT:], *state.earlier, state.view.present, state.view.candidate, self.read_last_order().number}
         needed: set[str] = set()
         for release, file in self.read_intact(sorted(kept)):
             models = [one for model in release.models for one in (model.manifest, *list_stored_files(self.manifest(model)))]

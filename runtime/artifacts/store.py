@@ -19,9 +19,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
-
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile
+from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.errors import MissingFile, NotStored, WrongContent
 from drlctl.runtime.files import write_atomically
 
@@ -30,13 +28,6 @@ log = logging.getLogger(__name__)
 _NAME = re.compile(r"\.?[0-9a-f]{64}")
 LEFT_BEHIND_S = 86400.0
 """Temporary files older than this are left over from interrupted writes and downloads."""
-
-
-class FilePart(msgspec.Struct, frozen=True, kw_only=True):
-    """A part of a file, and the size of the whole file."""
-
-    data: bytes
-    num_bytes: int
 
 
 class ArtifactStore:
@@ -67,8 +58,8 @@ class ArtifactStore:
         self._touch(path)
         return data
 
-    def read_part(self, sha256: str, offset: int, num_bytes: int) -> FilePart | None:
-        """At most `num_bytes` bytes from `offset` on; None if the file is missing.
+    def read_part(self, sha256: str, offset: int, num_bytes: int) -> tuple[bytes, int] | None:
+        """At most `num_bytes` bytes from `offset` on, and the size of the whole file; None if it is missing.
 
         Only the first part verifies the file, because receivers verify it after the last part.
         """
@@ -76,11 +67,11 @@ class ArtifactStore:
             whole = self.read(sha256)
             if whole is None:
                 return None
-            return FilePart(data=whole[:num_bytes], num_bytes=len(whole))
+            return whole[:num_bytes], len(whole)
         try:
             with (self.directory / sha256).open("rb") as file:
                 file.seek(offset)
-                return FilePart(data=file.read(num_bytes), num_bytes=file.seek(0, os.SEEK_END))
+                return file.read(num_bytes), file.seek(0, os.SEEK_END)
         except OSError:
             return None
 
@@ -206,12 +197,6 @@ class StoredModel:
             what = f"file {file.path} of {self.manifest.model} (sha256 {file.sha256[:12]})"
             raise MissingFile(f"{what} is missing or corrupt", file.sha256)
         return data
-
-
-def hash_manifest_file(folder: Path) -> StoredFile:
-    """The manifest of a model folder as a StoredFile."""
-    data = (folder / MANIFEST_NAME).read_bytes()
-    return StoredFile(path=MANIFEST_NAME, sha256=hashlib.sha256(data).hexdigest(), num_bytes=len(data))
 
 
 def list_stored_files(manifest: Manifest) -> list[StoredFile]:

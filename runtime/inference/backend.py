@@ -224,7 +224,7 @@ class BackendSession:
 
     def _ask(self, feed: Feed, limit_s: float) -> list[np.ndarray] | None:
         """The server's outputs; None for an input that it need not take, such as a larger batch. Raises BackendError."""
-        assert self._probe is not None
+        assert self._probe
         has_probe_shapes = all(feed[name].shape == tensor.shape for name, tensor in self._probe.feed.items())
         if not self._is_binary and not _are_finite(list(feed.values())):  # JSON has neither NaN nor infinity
             return None

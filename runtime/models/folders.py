@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import glob
+import hashlib
 import os
 import secrets
 import shutil
@@ -13,7 +14,7 @@ from pathlib import Path
 
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest, read_stored, store
-from drlctl.runtime.artifacts.store import hash_manifest_file, list_stored_files
+from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.files import get_cache_dir, hold_lock, resolve_below
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN
@@ -103,7 +104,7 @@ def copy_folder(source: Path, parent: Path) -> Path:
         for name in (EXAMPLES_NAME, MANIFEST_NAME):
             shutil.copyfile(source / name, target / name)
 
-    folder = name_folder(parent, manifest.model, hash_manifest_file(source).sha256)
+    folder = name_folder(parent, manifest.model, hashlib.sha256((source / MANIFEST_NAME).read_bytes()).hexdigest())
     ensure_folder(folder, write)
     return folder
 

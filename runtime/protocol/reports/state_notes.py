@@ -63,10 +63,9 @@ class StateNotes:
             return []
         now = {name: count for name, count in counters.items() if name.startswith(("failed_", "refused_")) and name != "failed_late"}
         new = _count_growth(now, self._failures)
-        if not any(name.startswith("failed_") for name in new):  # a refused request may still have got its response
-            self._failures = now
-            return []
         self._failures = now
+        if not any(name.startswith("failed_") for name in new):  # a refused request may still have got its response
+            return []
         self._failures_at_s = at_s
         return [Note(text="requests failed", details=new, level="warning")]
 

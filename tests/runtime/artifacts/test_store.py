@@ -40,7 +40,7 @@ def test_what_is_kept_is_read_back_by_another_process(tmp_path: Path) -> None:
     later = make_store(tmp_path)
     assert later.read(sha256(b"weights")) == b"weights"
     parts = [later.read_part(sha256(b"weights"), offset, 3) for offset in (0, 3, 6)]
-    assert [(part.data, part.num_bytes) for part in parts if part is not None] == [(b"wei", 7), (b"ght", 7), (b"s", 7)]
+    assert parts == [(b"wei", 7), (b"ght", 7), (b"s", 7)]
     assert later.read(sha256(b"other")) is None
     assert later.read_part(sha256(b"other"), 4, 3) is None
 
