@@ -17,7 +17,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import FilePath, check_ranges
+from drlctl.runtime.config import Config, FilePath
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import Positive
 
@@ -34,21 +34,18 @@ _LINK_SALT = {"uplink": 1, "wan": 2}
 _DIRECTION_SALT = {"up": 1, "down": 2}
 
 
-class ConstantRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="constant"):
+class ConstantRate(Config, kw_only=True, tag_field="kind", tag="constant"):
     """A constant rate."""
 
     bytes_per_s: Positive = 12.5e6
     """Rate. 12.5e6 is 100 Mbit/s."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
     def describe(self) -> str:
         """The rate in words."""
         return f"constant {self.bytes_per_s * 8e-6:.3g} Mbit/s"
 
 
-class CellularRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="cellular"):
+class CellularRate(Config, kw_only=True, tag_field="kind", tag="cellular"):
     """A rate that varies like a 4G uplink: log-normal around a median, with sudden fades.
 
     log(rate / median) is a first-order autoregressive process with standard deviation `sigma` and correlation time `memory_s`. Fades
@@ -69,15 +66,12 @@ class CellularRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     fade_factor: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.2
     """Factor by which a fade multiplies the rate."""
 
-    def __post_init__(self) -> None:
-        check_ranges(self)
-
     def describe(self) -> str:
         """The rate in words."""
         return f"cellular, median {self.median_bytes_per_s * 8e-6:.3g} Mbit/s, log-deviation {self.sigma:g}, fades"
 
 
-class TraceRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="trace"):
+class TraceRate(Config, kw_only=True, tag_field="kind", tag="trace"):
     """Replay of measured traces from a JSON-lines file, possibly .gz, with `t` in seconds and `mbps` in Mbit/s per line.
 
     The seed selects one of the matching lines, and the start in it. Times must not decrease. Each rate holds until the next time.
@@ -94,9 +88,6 @@ class TraceRate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """Factor by which the rates are multiplied."""
     from_start: bool = False
     """Whether an episode begins at the start of its line."""
-
-    def __post_init__(self) -> None:
-        check_ranges(self)
 
     def describe(self) -> str:
         """The rate in words."""
@@ -126,8 +117,7 @@ def draw_trace(config: RateConfig, seed: int, link: str, direction: str) -> np.n
             rates = _draw_cellular(config, rng, num)
         case TraceRate():
             rates = _replay(config, rng)
-    floored: np.ndarray = np.maximum(rates, FLOOR_BYTES_PER_S)
-    return floored
+    return np.maximum(rates, FLOOR_BYTES_PER_S)
 
 
 def _derive_link_salt(link: str) -> int:
@@ -141,8 +131,7 @@ def _draw_cellular(config: CellularRate, rng: np.random.Generator, num: int) -> 
     noise = rng.standard_normal(num) * math.sqrt(1 - decay**2)
     log_rate = _sum_with_decay(np.concatenate([[rng.standard_normal()], noise]), decay)[1:]
     fading = _mark_fades(rng.random(num), GRID_S / config.fade_every_s, GRID_S / config.fade_s)
-    rates: np.ndarray = config.median_bytes_per_s * np.exp(config.sigma * log_rate) * np.where(fading, config.fade_factor, 1.0)
-    return rates
+    return config.median_bytes_per_s * np.exp(config.sigma * log_rate) * np.where(fading, config.fade_factor, 1.0)
 
 
 def _sum_with_decay(values: np.ndarray, decay: float) -> np.ndarray:
@@ -172,8 +161,7 @@ def _replay(config: TraceRate, rng: np.random.Generator) -> np.ndarray:
     start_s = 0.0 if config.from_start else rng.random() * times_s[-1]
     num = max(1, round(min(times_s[-1], LONGEST_TRACE_S) / GRID_S))
     grid_s = (start_s + np.arange(num) * GRID_S) % times_s[-1]
-    rates: np.ndarray = bytes_per_s[np.searchsorted(times_s, grid_s, side="right") - 1] * config.scale
-    return rates
+    return bytes_per_s[np.searchsorted(times_s, grid_s, side="right") - 1] * config.scale
 
 
 class _Label(msgspec.Struct, frozen=True):
