@@ -211,7 +211,7 @@ class Submitter:
             return prepare_request(data, options, model, began_at_s)
         except InvalidInput:
             for other in reversed(self._versions.values()):
-                if not wanted and other.manifest.model == manifest.model and other.manifest.version != manifest.version:
+                if not wanted and other.manifest.model == manifest.model and other is not model:
                     with suppress(InvalidInput):
                         return prepare_request(data, options, other, began_at_s, is_second_choice=True)
             if self._connection:  # the device refuses an empty request, and so counts this failure for its health

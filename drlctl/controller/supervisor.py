@@ -119,7 +119,7 @@ class Supervisor:
         """The releases, and who runs them."""
         present = self.loaded.release
         candidate = self._candidate
-        number = candidate.number if candidate is not None else 0
+        number = candidate.number if candidate else 0
         nodes, num_more_behind = self.holdings.choose_shown(present.number, number)
         view = RolloutView(
             present=present.number,

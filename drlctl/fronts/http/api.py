@@ -199,7 +199,7 @@ async def _prepare(
     for model in (_find_model(device, path), *others):
         try:
             asked, data = await _parse_body(request, body, model.manifest)
-            if asked is not None:
+            if asked:
                 options = options | {"tensors": True}
                 if asked.parameters:
                     options |= _read_options(asked.parameters, path["name"], is_query=False)
