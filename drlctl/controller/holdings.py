@@ -109,8 +109,7 @@ class Holdings:
 
     def find_killed(self, number: int) -> list[str]:
         """The names of the nodes that have crashed twice with this release.  Empty unless they include a server or half of the devices."""
-        error = KILLS.format(number)
-        killed = [report for report in self.reports if report.release.error == error]
+        killed = [report for report in self.reports if report.release.error == KILLS.format(number)]
         if self._are_essential(killed):
             return [report.name for report in killed]
         return []

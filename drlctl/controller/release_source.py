@@ -69,8 +69,7 @@ class ReleaseSource:
                 raise
             log.warning("release %d is not used: %s", state.view.present, exc)
         # No release is in use yet, or it is damaged.  Start with the one that was ordered last, or else with the newest.
-        number = order.number or self.folder.numbers()[-1]
-        return RolloutState(order_id=order.id, earlier=state.earlier), self.load(number)
+        return RolloutState(order_id=order.id, earlier=state.earlier), self.load(order.number or self.folder.numbers()[-1])
 
     def load_resumed(self) -> Proposal:
         """The candidate from before the restart.  Raises like `load`."""

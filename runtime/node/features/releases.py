@@ -200,7 +200,8 @@ class Releases(Extension):
             self._former = None
         if self.loading is None and self.is_connected:
             self.loading = next((ref for ref, wanted in self._wanted.items() if wanted.held is None and at_s >= wanted.load_at_s), None)
-            out += [LoadRelease(ref=self.loading)] if self.loading is not None else []
+            if self.loading:
+                out.append(LoadRelease(ref=self.loading))
         return out
 
     def _swap(self, at_s: float) -> list[Instruction]:

@@ -317,10 +317,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
     def view_goals(self, at_s: float) -> GoalViews:
         """The state of each of the device's goals."""
         views = [*accounts.view_goals(self._ledger.balance), *self._auditor.view_goal()]
-        if at_s - self._omitted_at_s < IDLE_PERIOD_S:
-            note = "reports have only a sample of the requests"
-        else:
-            note = ""
+        note = "reports have only a sample of the requests" if at_s - self._omitted_at_s < IDLE_PERIOD_S else ""
         return tuple(replace(view, note=view.note or note) if view.name == "traffic_bytes" else view for view in views)
 
     @property

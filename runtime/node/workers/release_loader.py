@@ -169,7 +169,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         """
         if not self._config.controller:
             return None
-        configured = self._configurator.number if self._configurator is not None else 0
+        configured = self._configurator.number if self._configurator else 0
         # The last release is of no use if the node has been configured from another one.
         if (ref := self.record.last) is not None and configured in (0, ref.number):
             if (loaded := self._attempt(ref, None)).models or not loaded.error:
@@ -340,11 +340,11 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     @contextmanager
     def _optional(self) -> Iterator[None]:
-        """Load a part of a release that a starting device can do without."""
+        """Load a part of a release that a starting device can do without. The first start under `drlctl up` or `init` needs all."""
         try:
             yield
         except Exception as exc:
-            if self._hashes or self._config.tier != "device":
+            if self._hashes or self._config.tier != "device" or (self._config.exit_with_parent and not self.record.content.used):
                 raise
             log.warning("a part of the release cannot be loaded: %s", exc)
             self._skipped.append(exc)

@@ -56,7 +56,7 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
         assert not computes(client, ON_EDGE)
 
         publish(edge / "site", settings=["workload.max_similarity="])
-        until(lambda: computes(client, ON_EDGE), LIMIT_S)
+        until(lambda: read_state() == (3, 3) and computes(client, ON_EDGE), LIMIT_S)
         order_rollback(edge / "site")
         until(lambda: read_state() == (2, 3), LIMIT_S)
         assert (edge / "log").read_text().count("the node starts again") == 1
