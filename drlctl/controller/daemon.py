@@ -109,13 +109,13 @@ class Daemon:
         self._recorder = Recorder(get_measured_dir(site))
         self._source = ReleaseSource(site)
         self._supervisor = Supervisor(self._source.first, self.metrics, self._recorder)
-        self._rollout = self._supervisor.make_rollout()
-        """The rollout that was last sent to the nodes."""
         self._other_versions = OtherVersions("the controller")
         self._shares = TimeShares()
         self._relay = Relay()
         self._waker = Waker()
         self._releases = ReleaseKeeper(self._source, self._supervisor, self._waker.wake)
+        self._rollout = self._supervisor.make_rollout()
+        """The rollout that was last sent to the nodes."""
         self._files = FileServer(self._source.folder.store, self._waker.wake)
         self._is_stopping = False
         self._started_at_s = self._ticked_at_s = self._checked_at_s = self._caught_up_at_s = time.monotonic()

@@ -55,7 +55,7 @@ def add_member(site: VirtualSite, kind: MemberKind) -> OwnKey:
 
 def gets_files(site: VirtualSite, key: OwnKey) -> bool:
     site.tell(key, site.connect(), ChunkQuery(sha256=site.release_in_use, offset=0))
-    return any(answer.tensors for answer in site.daemon._files.answers())
+    return any(tensors for *_, tensors in site.daemon._files.answers())
 
 
 def test_by_default_a_device_serves_only_its_host_and_a_server_has_keys_and_no_pages(tmp_path: Path) -> None:
