@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from typing import Literal
 
 from msgspec.structs import replace
 
@@ -34,8 +33,6 @@ class LoadedRelease:
     def __init__(self, stored: StoredRelease, policies: dict[str, ModelPolicy]) -> None:
         self.release, self.file = stored
         self.scenario = parse_description(self.release.description)
-        self.limits = self.scenario.workload.max_similarity, self.scenario.allowance, self.scenario.fit.data.private
-        """The owner's limits: on what leaves a device, on changed answers, and on the privacy of training data."""
         self.policies = policies
         self.comparers = {model: RequestComparer(policy.cost_model) for model, policy in policies.items()}
 
@@ -93,13 +90,6 @@ class Candidate:
         self.trial = Trial(max(miss_costs), state)
 
     @property
-    def phase(self) -> Literal["fetching", "trial"]:
-        """Whether the nodes are still fetching the release, or its trial runs."""
-        if self.trial is None:
-            return "fetching"
-        return "trial"
-
-    @property
     def counted_at_s(self) -> float:
         """When its trial last had a request or a new device."""
         return max(self._counted_at_s.copy().values(), default=-math.inf)
@@ -121,6 +111,8 @@ class Candidate:
         if self.trial is None or model not in self._tested:
             return
         self._counted_at_s[device] = at_s
+        if origin.is_unfit:  # its client would get an error once the candidate is in use
+            ended = replace(ended, status="bad_input")
         # The candidate's policy was asked for this request, or else that of the present release.
         if self.loaded.find_policy(origin):
             comparer = self.loaded.comparers[model]

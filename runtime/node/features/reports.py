@@ -214,6 +214,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         if request is not None and request.observation is not None:
             digest = request.policy.digest if request.policy is not None else ""
             record.origin = DecisionOrigin(observation=request.observation, reason=request.reason, digest=digest, turn=request.turn)
+            turn = self._releases.rollout.turn
+            if request.submit.is_second_choice and turn and turn.is_candidates and request.hosted in self._node.models.in_use.values():
+                record.origin = replace(record.origin, turn=turn.number, is_unfit=True)
             record.arrived_at_s = request.arrived_at_s
             record.is_decided_once = len(request.attempts) <= 1 and outcome.first_decision is None and not request.is_late
         self._records.append(record)
@@ -314,10 +317,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
     def view_goals(self, at_s: float) -> GoalViews:
         """The state of each of the device's goals."""
         views = [*accounts.view_goals(self._ledger.balance), *self._auditor.view_goal()]
-        if at_s - self._omitted_at_s < IDLE_PERIOD_S:
-            note = "reports have only a sample of the requests"
-        else:
-            note = ""
+        note = "reports have only a sample of the requests" if at_s - self._omitted_at_s < IDLE_PERIOD_S else ""
         return tuple(replace(view, note=view.note or note) if view.name == "traffic_bytes" else view for view in views)
 
     @property
