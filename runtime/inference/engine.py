@@ -214,9 +214,8 @@ class Engine:
         if self._providers[variant][0] != CPU or (self._backend_config and variant == self.manifest.full_variant):
             return self._get_session(variant, 0, stop, exit)
         kept = self._find_kept(variant, info.segments.get(name_segment(0, stop, exit)))
-        if not (kept and kept.exists()) and not info.is_worth_a_session(
-            0, stop, count_shareable(self._read_weights(variant, info).by_name)
-        ):
+        is_kept = kept is not None and kept.exists()
+        if not is_kept and not info.is_worth_a_session(0, stop, count_shareable(self._read_weights(variant, info).by_name)):
             return None
         whole = self._get_session(variant, 0, stop, exit)
         if info.is_worth_a_session(0, stop, whole.shared_bytes):  # the test above had only an estimate of the shared bytes

@@ -38,6 +38,10 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     has_private_data: bool = False
     """Whether training examples must stay on the node."""
 
+    def find_max_similarity(self, tenant: str) -> float:
+        """The privacy limit for a tenant's requests."""
+        return min(self.max_similarity, self.tenant_similarities.get(tenant, self.tenant_similarities.get("", 1.0)))
+
 
 DEFAULT_LIMITS = RequestLimits()
 

@@ -149,7 +149,7 @@ class Dispatcher:
         """Why an attempt cannot go to its server. A release may have changed the owner's limits while it waited."""
         if self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return Failed("overload", "the device has used up goals.traffic_bytes for now")
-        limit = self._node.limits.max_similarity
+        limit = self._node.limits.find_max_similarity(attempt.request.tenant)
         if limit < 1 and attempt.request.hosted.manifest.get_similarity(attempt.plan.decision) > limit:
             return Failed("overload", "max_similarity was lowered while the request waited")
         if not (peer.connection.takes_work or attempt.plan.has_own_answer):

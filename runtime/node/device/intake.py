@@ -106,8 +106,7 @@ class Intake:
         if with_budget and self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return 0.0
         of_tenant = self._similarities[self._node.identity.tenancy.choose_lane(submit.tenant)]
-        ordered = self._node.limits.tenant_similarities  # these may be newer than the node's configuration
-        return min(self._node.limits.max_similarity, submit.max_similarity, of_tenant, ordered.get(submit.tenant, ordered.get("", 1.0)))
+        return min(self._node.limits.find_max_similarity(submit.tenant), submit.max_similarity, of_tenant)
 
     def find_refusal(self) -> Failed | None:
         """Why the device takes no request now, however few it has; else None."""

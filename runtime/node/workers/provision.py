@@ -46,11 +46,8 @@ class Provision:
         is_hurried = session is None and config.tier != "device" and not config.topology.describe_emulation()
         for file in list_files(manifest, config.tier):
             # `fetch_file` also verifies a stored file. A hurried node skips the full model's weights, which the engine verifies on use.
-            if (
-                not is_hurried
-                or file != manifest.variants[manifest.full_variant].weights
-                or self.store.count_bytes(file.sha256) != file.num_bytes
-            ):
+            is_skipped = is_hurried and file == manifest.variants[manifest.full_variant].weights
+            if not is_skipped or self.store.count_bytes(file.sha256) != file.num_bytes:
                 fetch_file(session, file, self.store)
         key = f"{manifest.model}@{manifest.version}"
         if key in self.workers.models:

@@ -261,10 +261,11 @@ def test_in_an_outage_a_device_that_is_barely_fast_enough_answers() -> None:
     assert site.finish()[0].status == "ok"
 
 
-def test_a_new_privacy_limit_holds_for_requests_that_wait_for_a_credit() -> None:
+@pytest.mark.parametrize("limits", [RequestLimits(max_similarity=0.0), RequestLimits(tenant_similarities={"": 0.0})])
+def test_a_new_privacy_limit_holds_for_requests_that_wait_for_a_credit(limits: RequestLimits) -> None:
     site = ExactSite(ON_EDGE)
     site.request(number=4)
-    site.device.node.limits = RequestLimits(max_similarity=0.0)
+    site.device.node.limits = limits
     assert [(each.status, each.leakage) for each in site.finish()] == [("ok", 1.0)] * 2 + [("ok", 0.0)] * 2
 
 
