@@ -21,11 +21,11 @@ from typing import Annotated, Any, Literal, NamedTuple, overload
 
 import msgspec
 import numpy as np
-from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
+from PIL import ExifTags, GifImagePlugin, Image, ImageOps, UnidentifiedImageError
 
-from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture, OutOfMemory
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture
 from drlctl.runtime.files import get_cache_dir, list_visible
-from drlctl.runtime.host.limits import read_free_memory_bytes
+from drlctl.runtime.host.limits import check_free_memory
 from drlctl.runtime.plain_jpeg import decode_plain, read_plain_size
 
 Mode = Literal["L", "RGB"]
@@ -42,8 +42,6 @@ PIXEL_BYTES, COPIED_PIXEL_BYTES = 8, 16
 """Peak memory for decoding a pixel and converting its colours, and the same for WebP and AVIF, whose decoders keep further copies."""
 BOMB_BYTES, BOMB_RATIO = 256 << 20, 1000
 """A file is a decompression bomb if decoding it needs more than this memory, and also more than this multiple of its size."""
-SMALL_BYTES = 32 << 20
-"""Pictures that need less memory are decoded without a look at how much is free."""
 Buffer = bytes | memoryview
 """The content of a file."""
 
@@ -491,11 +489,18 @@ def _reduce_to_8_bits(image: Image.Image, kind: str | None) -> Image.Image:
     return Image.fromarray((np.asarray(image).astype(np.uint16) >> 8).astype(np.uint8))
 
 
+class _StillGif(GifImagePlugin.GifImageFile):
+    """Ignores disposal, for which Pillow allocates a whole frame while it reads the header."""
+
+    disposal_method: Any = property(lambda _: 0, lambda *_: None)
+
+
 @contextmanager
 def _open_picture(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Image.Image]:
     """Open a picture.  All errors, also those in the `with` block, become InvalidPicture."""
     name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", io.BytesIO(source))
-    with _convert_errors(name), Image.open(file, formats=FORMATS) as image:
+    is_gif = not isinstance(source, Path) and source[:3] == b"GIF"
+    with _convert_errors(name), _StillGif(file) if is_gif else Image.open(file, formats=FORMATS) as image:
         _check_pixels(image, max_pixels)
         if image.format == "PNG":
             # Pillow would decode all pixels to find EXIF data behind them, where the standard allows none and browsers ignore them.
@@ -527,10 +532,9 @@ def _check_pixels(image: Image.Image, max_pixels: int) -> None:
 def _check_memory(source: Path | Buffer, size: tuple[int, int], kind: str | None) -> None:
     """Refuse a request's picture before its pixels are allocated.  `kind`: Pillow's name of the file format."""
     needed_bytes = math.prod(size) * (COPIED_PIXEL_BYTES if kind in ("AVIF", "WEBP") else PIXEL_BYTES)
-    if needed_bytes < SMALL_BYTES or isinstance(source, Path):
+    if isinstance(source, Path):
         return
-    need = f"decoding {size[0]}x{size[1]} pixels needs {needed_bytes / 1e6:.0f} MB"
+    what = f"decoding {size[0]}x{size[1]} pixels"
     if needed_bytes > max(BOMB_BYTES, BOMB_RATIO * len(source)):
-        raise InvalidPicture(f"{need}, so it counts as a decompression bomb; send a smaller image")
-    if needed_bytes > (free_bytes := read_free_memory_bytes()) / 2:
-        raise OutOfMemory(f"{need}, over half of the {free_bytes / 1e6:.0f} MB that this machine has free; send a smaller image")
+        raise InvalidPicture(f"{what} needs {needed_bytes / 1e6:.0f} MB, so it counts as a decompression bomb; send a smaller image")
+    check_free_memory(what, needed_bytes)

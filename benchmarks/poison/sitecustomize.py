@@ -9,12 +9,13 @@ import ctypes
 import os
 import signal
 import time
+import traceback
 from typing import Any
 
 import numpy as np
 import onnxruntime
 
-MARKS = {"crash": -1001, "hang": -1002, "endless": -1003, "allocation": -1004, "kill": -1005, "deadlock": -1006}
+MARKS = {"crash": -1001, "hang": -1002, "endless": -1003, "allocation": -1004, "kill": -1005, "deadlock": -1006, "garbage": -1007}
 RUN_S = 0.1
 BROKEN = "POISON_BROKEN"
 """While the file that this variable names exists, every run crashes."""
@@ -34,6 +35,9 @@ def run(session: Any, outputs: Any, feed: dict[str, np.ndarray], options: Any = 
         bytearray(1 << 60)
     if "kill" in found:
         signal.raise_signal(signal.SIGKILL)  # as the kernel does when memory runs out
+    if "garbage" in found:
+        slot = next(frame for frame, _ in traceback.walk_stack(None) if "channel" in frame.f_locals)
+        slot.f_locals["channel"].send("no result")
     while "endless" in found and not options.terminate:
         time.sleep(0.01)
     return run_plainly(session, outputs, feed, options)

@@ -47,6 +47,7 @@ class Client:
 
     def __init__(self, address: str = "", keys: str | Path | None = None) -> None:
         self._submitter = Submitter(address, keys)
+        self.count_refusal = self._submitter.count_refusal
 
     def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
         """The manifest of one of the device's models, by default its first.  Raises InvalidInput and PeerLost.
@@ -88,7 +89,8 @@ class Client:
     def _begin(self, data: Data, options: RequestOptions, scope: ExitStack) -> Callable[[], Answer]:
         """Send a request, and return a function that waits for its answer."""
         submitter = self._submitter
-        first = submitter.prepare(data, options, submitter.model(options).result(), time.perf_counter())
+        with submitter.count_refusal():
+            first = submitter.prepare(data, options, submitter.model(options).result(), time.perf_counter())
         sending = _send(submitter, first, scope)
 
         def wait() -> Answer:
@@ -97,7 +99,8 @@ class Client:
             for _ in range(MAX_REPEATS):
                 if (newer := submitter.follow(options, reply[0])) is None or not _is_refused(reply):
                     break
-                request = submitter.prepare(data, options, newer.result(), first.began_at_s)
+                with submitter.count_refusal():
+                    request = submitter.prepare(data, options, newer.result(), first.began_at_s)
                 reply = _send(submitter, request, scope).result()
             return request.read(reply)
 
@@ -198,10 +201,11 @@ class AsyncClient:
 
     async def _begin(self, data: Data, options: RequestOptions, scope: ExitStack) -> Callable[[], Awaitable[Answer]]:
         """Send a request, and return a function that waits for its answer."""
-        model = await self._fetch_model(options)
-        preparing = partial(self._submitter.prepare, data, options, model, time.perf_counter())
-        is_quick = is_quick_to_convert(data, model.manifest, options.get("ink"))
-        first = preparing() if is_quick else await asyncio.to_thread(preparing)
+        with self._submitter.count_refusal():
+            model = await self._fetch_model(options)
+            preparing = partial(self._submitter.prepare, data, options, model, time.perf_counter())
+            is_quick = is_quick_to_convert(data, model.manifest, options.get("ink"))
+            first = preparing() if is_quick else await asyncio.to_thread(preparing)
         sending = _send(self._submitter, first, scope)
 
         async def wait() -> Answer:
@@ -210,9 +214,10 @@ class AsyncClient:
             for _ in range(MAX_REPEATS):
                 if (newer := self._submitter.follow(options, reply[0])) is None or not _is_refused(reply):
                     break
-                request = await asyncio.to_thread(
-                    self._submitter.prepare, data, options, await asyncio.wrap_future(newer), first.began_at_s
-                )
+                with self._submitter.count_refusal():
+                    request = await asyncio.to_thread(
+                        self._submitter.prepare, data, options, await asyncio.wrap_future(newer), first.began_at_s
+                    )
                 reply = await asyncio.wrap_future(_send(self._submitter, request, scope))
             return request.read(reply)
 

@@ -33,7 +33,9 @@ def load_drawing(source: Path | Buffer | Image.Image, spec: TensorSpec) -> np.nd
     if _border_is_bright(np.asarray(grey)):
         grey = ImageOps.invert(grey)
     height, width = spec.shape[2:]
-    fitted = ImageOps.pad(grey.crop(_find_ink_box(np.asarray(grey))), (width, height), Image.Resampling.BILINEAR, color=0)
+    faintest = INK_FRACTION * np.asarray(grey).max()
+    ink = grey.point(lambda level: int(level > faintest))
+    fitted = ImageOps.pad(grey.crop(ink.getbbox()), (width, height), Image.Resampling.BILINEAR, color=0)
     smooth = fitted.filter(ImageFilter.GaussianBlur(SMOOTH_FRACTION * min(width, height)))
     return np.asarray(smooth)[None, None].copy()
 
@@ -41,11 +43,3 @@ def load_drawing(source: Path | Buffer | Image.Image, spec: TensorSpec) -> np.nd
 def _border_is_bright(grey: np.ndarray) -> bool:
     border = np.concatenate([grey[0], grey[-1], grey[:, 0], grey[:, -1]])
     return bool(border.mean() > 127)
-
-
-def _find_ink_box(grey: np.ndarray) -> tuple[int, int, int, int]:
-    """(left, top, right, bottom) around the ink; the whole picture if there is none."""
-    rows, columns = np.nonzero(grey > INK_FRACTION * max(int(grey.max()), 1))
-    if len(rows) == 0:
-        return 0, 0, grey.shape[1], grey.shape[0]
-    return int(columns.min()), int(rows.min()), int(columns.max()) + 1, int(rows.max()) + 1

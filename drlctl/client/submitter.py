@@ -13,9 +13,9 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypedDict
 
@@ -214,10 +214,18 @@ class Submitter:
                 if not wanted and other.manifest.model == manifest.model and other is not model:
                     with suppress(InvalidInput):
                         return prepare_request(data, options, other, began_at_s, is_second_choice=True)
-            if self._connection:  # the device refuses an empty request, and so counts this failure for its health
-                self._connection.send(Submit(request_id=0, model="", deadline_s=DEADLINE_S), (), began_at_s)
             if self._may_ask_again:  # the data may fit a new version, which a later request can then use
                 self._ask_in_thread(options.get("model", ""))
+            raise
+
+    @contextmanager
+    def count_refusal(self) -> Iterator[None]:
+        """Count an InvalidInput in the device's health, by sending an empty request, which it refuses."""
+        try:
+            yield
+        except InvalidInput:
+            if self._connection and self._pid == os.getpid() and not self._is_closed:
+                self._connection.send(Submit(request_id=0, model="", deadline_s=DEADLINE_S), (), time.perf_counter())
             raise
 
     def follow(self, options: RequestOptions, outcome: Outcome) -> Future[ServedModel] | None:

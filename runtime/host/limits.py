@@ -18,7 +18,10 @@ from pathlib import Path
 
 import psutil
 
+from drlctl.runtime.errors import OutOfMemory
+
 SYSTEM = Path("/")
+SMALL_BYTES = 32 << 20
 OPEN_FILES = 8192
 """The limit of open files that a process asks for. The systemd units set the same one. macOS allows 10,240."""
 
@@ -71,6 +74,12 @@ def read_free_memory_bytes(system: Path = SYSTEM) -> int:
             used = re.findall(r"^(?:anon|total_rss) (\d+)", _read(group / "memory.stat"), re.MULTILINE)
             free.append(int(limit) - sum(map(int, used)))
     return min(free)
+
+
+def check_free_memory(what: str, needed_bytes: int) -> None:
+    """Raise OutOfMemory unless a large allocation leaves half of the free memory."""
+    if needed_bytes >= SMALL_BYTES and needed_bytes > (free_bytes := read_free_memory_bytes()) / 2:
+        raise OutOfMemory(f"{what} needs {needed_bytes / 1e6:.0f} MB, over half of the free {free_bytes / 1e6:.0f} MB; send a smaller file")
 
 
 def read_peak_memory_bytes() -> int:

@@ -43,6 +43,7 @@ class Pipeline:
         self.hooks = Hooks()
         self.on_send: Callable[[Attempt, Send], None] | None = None
         """Gets each Work that is sent. A device charges its energy and traffic with it."""
+        self.may_send: Callable[[Attempt], bool] = lambda _: True
         self.requests: dict[int, Request] = {}
         """By local id."""
         self.usage = TenantUsage(identity.tenancy, identity.max_input_bytes)
@@ -204,6 +205,9 @@ class Pipeline:
         if peer is None or not peer.connection.takes_work:
             self.end(attempt, Failed("peer_lost", f"the {self._identity.tier} reaches no upstream node"), at_s)
             return
+        if not self.may_send(attempt):
+            self.end(attempt, Failed("overload", "the owner's limits were tightened while the request waited"), at_s)
+            return
         up = peer.connection
         model = request.hosted.manifest.model
         if (other := up.find_other_version(model, request.hosted.version, with_cloud=attempt.plan.top == CLOUD)) is not None:
@@ -228,6 +232,8 @@ class Pipeline:
 
     def on_reply(self, peer: Peer, reply: Result | Failure, event: Received) -> None:
         """End the attempt to which a peer has replied."""
+        if event.payload.codec != IDENTITY:  # only worker processes run decoders
+            reply = Failure(request_id=reply.request_id, client=reply.client, status="internal", message="the outputs are encoded")
         attempt = peer.match_reply(reply, event.num_bytes, event.at_s)
         if attempt is None:
             self._counters["late_results"] += isinstance(reply, Result)

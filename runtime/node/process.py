@@ -486,7 +486,9 @@ class NodeLoop:
             case events.Run() | events.RunBatch() | events.Inspect():
                 self._workers.submit(instruction)
             case events.CancelRun(worker=worker):
-                self._workers.cancel(worker)
+                scheduler = self.machine.node.scheduler
+                if job := scheduler.running.get(worker):
+                    self._workers.cancel(worker, scheduler.pace.usual * job.expected_s)
             case events.LoadRelease() | events.KeepRelease() | events.DropModel():
                 self._releases.submit(instruction)
             case events.KeepLimits():  # here, because the loader's thread may be in a long download

@@ -229,8 +229,14 @@ def test_a_tiny_file_cannot_take_a_gigabyte() -> None:
 @pytest.mark.parametrize("kind", ["JPEG", "PNG"])
 def test_a_small_machine_reads_only_the_header_of_a_large_picture(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     content = encode(Image.new("RGB", (2500, 2000)), kind)
-    monkeypatch.setattr("drlctl.runtime.pictures.read_free_memory_bytes", lambda: 50e6)
+    monkeypatch.setattr("drlctl.runtime.host.limits.read_free_memory_bytes", lambda: 50e6)
     monkeypatch.setattr(Image.core, "new", lambda *_: pytest.fail("pixels were allocated"))
     assert read_header(content)[:2] == (2500, 2000)
     with pytest.raises(OutOfMemory, match="needs 40 MB"):
         read_picture(content, "RGB", Frame(32, 32))
+
+
+def test_the_header_of_a_gif_allocates_no_background(monkeypatch: pytest.MonkeyPatch) -> None:
+    content = encode(Image.new("P", (9, 8)), "GIF", disposal=2)
+    monkeypatch.setattr(Image.core, "fill", lambda *_: pytest.fail("pixels were allocated"))
+    assert read_header(content) == (9, 8, False)

@@ -91,16 +91,17 @@ class Detector:
 
     def detect(self, file_name: str, header: Header, content: Frame, deadline_at_s: float) -> bytes:
         """The objects in a frame.  `file_name`: the model file that the connection named in its handshake."""
-        if len(content) != math.prod(header.shape) * np.dtype(header.dtype).itemsize:
-            raise InvalidTensor(f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)} bytes")
-        tensor = np.frombuffer(content, header.dtype).reshape(header.shape)
-        try:
-            manifest = self._describe(self._choose_model(file_name))
-        except UnknownModel:
-            if self._received is None or not self._received.has(file_name):
-                raise
-            return to_rows(*self._received.detect(tensor, header.model_type))
-        picture = to_picture(tensor, manifest)
+        with self._client.count_refusal():
+            if len(content) != math.prod(header.shape) * np.dtype(header.dtype).itemsize:
+                raise InvalidTensor(f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)} bytes")
+            tensor = np.frombuffer(content, header.dtype).reshape(header.shape)
+            try:
+                manifest = self._describe(self._choose_model(file_name))
+            except UnknownModel:
+                if self._received is None or not self._received.has(file_name):
+                    raise
+                return to_rows(*self._received.detect(tensor, header.model_type))
+            picture = to_picture(tensor, manifest)
         return to_rows(self._find_objects(picture, manifest, header.model_type, deadline_at_s), *picture.shape[:2])
 
     def _find_objects(self, picture: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float) -> np.ndarray:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 import zlib
 from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -25,15 +26,16 @@ import msgspec
 
 from drlctl.client.answers import DeadlineMissed, InputRefused, Overloaded, RequestFailed
 from drlctl.client.client import MAX_REPEATS
-from drlctl.client.request_inputs import Data, is_quick_to_convert
+from drlctl.client.request_inputs import Data, is_quick_to_convert, takes_drawing
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
 from drlctl.fronts.http.device import LocalDevice
 from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, describe_model, encode_outputs, read_request, takes_files
 from drlctl.fronts.summary import report_computation, report_findings
-from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
+from drlctl.monitoring.http_connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerError, UnknownModel, describe_unknown_name, find_similar_name
+from drlctl.runtime.errors import DrlctlError, InvalidInput, OutOfMemory, PeerError, UnknownModel, describe_unknown_name, find_similar_name
+from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import ANSWERED, Outcome
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, pack, unpack
@@ -52,6 +54,10 @@ SMALL_BODY_BYTES = 1 << 20
 """Bodies up to this size always have room, so that a few large ones do not lock them out."""
 BODY_S = 60.0
 """Longest time for receiving a request's body."""
+STALLED_S = 5.0
+"""An older upload loses its memory to a body that needs it."""
+MAX_UNANSWERED = MAX_CONNECTIONS - 20
+"""The other connections remain for refusals and probes."""
 QUICK_JSON_BYTES = 1 << 14
 """JSON that is longer than this is parsed in a thread, one request after the other."""
 QUICK_OUTPUT_BYTES = 1 << 14
@@ -63,7 +69,7 @@ _TEXTS = re.compile(rb'"BYTES"|\\')
 _INDEX = "/v2/repository/index"
 _MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?:1|(?P<version>[^/]+)))?(?:/(?P<action>ready|config|infer))?")
 """Version 1 means any version, because clients of numbered repositories ask for it."""
-_STATUSES = ((DeadlineMissed, 504), (Overloaded, 503), (InvalidInput, 400), (PeerError, 503), (DrlctlError, 500))
+_STATUSES = ((DeadlineMissed, 504), (Overloaded, 503), (OutOfMemory, 503), (InvalidInput, 400), (PeerError, 503), (DrlctlError, 500))
 
 
 class _Refusal(Exception):
@@ -79,7 +85,9 @@ class InferenceApi:
 
     def __init__(self) -> None:
         self.device: LocalDevice | None = None
-        self._held_bytes = 0
+        self._held_bytes = self._num_unanswered = 0
+        self._room_bytes = read_free_memory_bytes() / 8  # a body is copied several times
+        self._uploads: dict[HttpConnection, tuple[float, bytearray]] = {}
 
     async def respond(self, request: HttpRequest) -> HttpResponse:
         """The response to a request below /v2.  Failures have the JSON `{"error": text}`."""
@@ -91,7 +99,13 @@ class InferenceApi:
             if match is None or match["action"] != "infer" or request.method != "POST" or (device := self.device) is None:
                 return self._describe(request.method, path, match)
             await self._receive(request, body)
-            return await _infer(device, match, request, body)
+            if self._num_unanswered >= MAX_UNANSWERED:
+                raise _Refusal(503, f"{MAX_UNANSWERED} requests are in flight")
+            self._num_unanswered += 1
+            try:
+                return await _infer(device, match, request, body)
+            finally:
+                self._num_unanswered -= 1
         except (_Refusal, DrlctlError) as exc:
             status = exc.status if isinstance(exc, _Refusal) else next(status for kind, status in _STATUSES if isinstance(exc, kind))
             if device and not isinstance(exc, RequestFailed):  # the device has not seen this failure, but its health must
@@ -131,6 +145,7 @@ class InferenceApi:
             body += request.unread
             return
         self._check_room(0, _read_length(request, "content-length") or 0)
+        self._uploads[request.connection] = time.perf_counter(), body
         try:
             async with asyncio.timeout(BODY_S):
                 async for part in _read_parts(request):
@@ -141,12 +156,25 @@ class InferenceApi:
             raise _Refusal(408, f"the body has not arrived within {BODY_S:g} s") from exc
         except zlib.error as exc:
             raise _Refusal(400, f"cannot decompress the body: {exc}") from exc
+        finally:
+            del self._uploads[request.connection]
 
     def _check_room(self, num_bytes: int, more_bytes: int) -> None:
         if num_bytes + more_bytes > MAX_BODY_BYTES:
             raise _Refusal(413, f"a body has at most {MAX_BODY_BYTES} bytes")
-        if num_bytes + more_bytes > SMALL_BODY_BYTES and self._held_bytes + more_bytes > MAX_HELD_BYTES:
-            raise _Refusal(503, f"unfinished requests hold {self._held_bytes / 1e6:.0f} MB, which is all that may wait")
+        room_bytes = min(MAX_HELD_BYTES, self._room_bytes)
+        while num_bytes + more_bytes > SMALL_BODY_BYTES and self._held_bytes + more_bytes > room_bytes:
+            if more_bytes > room_bytes or not self._end_stalled_upload():
+                raise _Refusal(503, f"the bodies of unfinished requests may take only {room_bytes / 1e6:.0f} MB")
+
+    def _end_stalled_upload(self) -> bool:
+        for connection, (began_at_s, body) in self._uploads.items():
+            if body and time.perf_counter() > began_at_s + STALLED_S:
+                connection.close(make_api_error(408, "the body arrives too slowly"))
+                self._held_bytes -= len(body)
+                body.clear()
+                return True
+        return False
 
 
 async def _read_parts(request: HttpRequest) -> AsyncIterator[bytes | bytearray]:
@@ -204,6 +232,8 @@ async def _prepare(
                 if asked.parameters:
                     options |= _read_options(asked.parameters, path["name"], is_query=False)
             prepare = partial(prepare_request, data, options, model, request.received_at_s, is_second_choice=bool(error))
+            if isinstance(data, bytes | bytearray) and (model.manifest.sampling_rate_hz or takes_drawing(model.manifest, None)):
+                return asked, await asyncio.wrap_future(_READER.submit(prepare))  # one at a time, as each may take half the memory
             return asked, prepare() if is_quick_to_convert(data, model.manifest) else await asyncio.to_thread(prepare)
         except InvalidInput as exc:
             error = error or str(exc)

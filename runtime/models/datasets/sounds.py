@@ -13,6 +13,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.files import list_visible
+from drlctl.runtime.host.limits import check_free_memory
 
 SUFFIX = ".wav"
 MIN_VARIANCE = 1e-7
@@ -34,6 +35,7 @@ def read_samples(file: Path | bytes, rate_hz: int) -> np.ndarray:
     found_hz, values = _read(file)
     if found_hz != rate_hz:
         raise InvalidDataset(f"{_describe_file(file)} must have {rate_hz} samples per second, got {found_hz}; convert it first")
+    check_free_memory("the sound", 16 * values.size)  # two copies in float64
     if values.dtype.kind in "iu":
         limits = np.iinfo(values.dtype)
         half = (limits.max + 1 - limits.min) / 2

@@ -61,6 +61,7 @@ class Dispatcher:
         self._failover = failover
         self._ledger = ledger
         self._offloaded_at_s = -math.inf
+        node.pipeline.may_send = self._is_within_limits
 
     # ------------------------------------------------------------ one request
 
@@ -146,15 +147,21 @@ class Dispatcher:
         self._pipeline.start(attempt, peer, at_s)
 
     def _find_obstacle(self, attempt: Attempt, peer: Peer) -> Failed | None:
-        """Why an attempt cannot go to its server. A release may have changed the owner's limits while it waited."""
+        """Why an attempt cannot go to its server."""
         if self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return Failed("overload", "the device has used up goals.traffic_bytes for now")
-        limit = self._node.limits.find_max_similarity(attempt.request.tenant)
-        if limit < 1 and attempt.request.hosted.manifest.get_similarity(attempt.plan.decision) > limit:
-            return Failed("overload", "max_similarity was lowered while the request waited")
         if not (peer.connection.takes_work or attempt.plan.has_own_answer):
             return UNREACHABLE
         return None
+
+    def _is_within_limits(self, attempt: Attempt) -> bool:
+        """The owner's limits may have changed since the decision. A client's own decision may be lossy."""
+        request = attempt.request
+        assert isinstance(request, DeviceRequest)
+        limit = self._node.limits.find_max_similarity(request.tenant)
+        if limit < 1 and request.hosted.manifest.get_similarity(attempt.plan.decision) > limit:
+            return False
+        return request.submit.decision is not None or request.hosted.allows(attempt.plan.decision)
 
     def _choose_hedge_at_s(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float) -> float:
         if peer is None or attempt.plan.top == DEVICE:

@@ -158,7 +158,11 @@ class Releases(Extension):
             return []
         out: list[Instruction] = []
         if rollout.limits and (rollout.limits != self.rollout.limits or not was_connected):
-            self._node.limits = decode_limits(rollout.limits, self._node.limits)
+            limits = decode_limits(rollout.limits, self._node.limits)
+            if limits.allowance != self._node.limits.allowance:
+                for hosted in self._node.models.held.values():
+                    hosted.allowance = replace(limits.allowance, withdrawn=hosted.allowance.withdrawn)
+            self._node.limits = limits
             out.append(KeepLimits(rollout.limits))
         # Only a device in a trial has a `turn`. If that trial is over, clients may still name the versions of its candidate.
         if self.rollout.turn is not None and (tried := self.candidate) is not None and tried.ref != rollout.candidate:

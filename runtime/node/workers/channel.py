@@ -25,6 +25,7 @@ from drlctl.runtime.protocol.events import Computed, ComputedBatch, DropModel, I
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 
 LENGTH_BYTES = 8
+READ_BYTES = 1 << 20
 
 
 class LoadModel(Struct, tag=True):
@@ -144,6 +145,6 @@ class Channel:
             if len(received) == end:
                 self._received = bytearray()
                 return self._decoder.decode(memoryview(received)[LENGTH_BYTES:])
-            if not (part := self.socket.recv(end - len(received))):
+            if not (part := self.socket.recv(min(end - len(received), READ_BYTES))):
                 raise ConnectionResetError
             received += part

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import InvalidConfig, SystemFailure, UnknownModel
+from drlctl.runtime.errors import InvalidConfig, MalformedMessage, SystemFailure, UnknownModel
 from drlctl.runtime.host.child import describe_exit
 from drlctl.runtime.host.durations import BusyTime
 from drlctl.runtime.host.limits import count_usable_cores
@@ -233,12 +233,12 @@ class WorkerSupervisor:
                 return True
         return False
 
-    def cancel(self, slot: int) -> None:
-        """Stop a slot's job, unless it has ended. It still gets a result."""
+    def cancel(self, slot: int, expected_s: float) -> None:
+        """Stop a slot's job, unless it has ended. It still gets a result. One operator may take all of its expected time."""
         for task in (*self._waiting, *self._running.values()):
             task.is_cancelled |= task.slot == slot
         if self._serving is not None and slot in self._running:
-            self._running[slot].kill_at_s = time.perf_counter() + self._grace_s
+            self._running[slot].kill_at_s = max(time.perf_counter(), self._running[slot].started_at_s + 2 * expected_s) + self._grace_s
             self._serving.control.send(Interrupt(slot, self._serving.slots[slot].num_sent))
         self._dispatch()
 
@@ -264,7 +264,7 @@ class WorkerSupervisor:
             message = channel.receive()
         except BlockingIOError:
             return
-        except ConnectionError:
+        except (ConnectionError, ValueError, MalformedMessage):
             self._replace([])
             return
         if slot is None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from pathlib import Path
 
 import numpy as np
@@ -11,6 +12,7 @@ from PIL import Image, ImageDraw
 from drlctl.client.pictures import load_drawing
 from drlctl.runtime.errors import InvalidPicture, InvalidTensor
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.pictures import PIXEL_BYTES
 
 SPEC = TensorSpec(shape=(1, 1, 64, 64), dtype="uint8")
 
@@ -98,3 +100,12 @@ def test_a_model_of_another_input_is_named(tmp_path: Path) -> None:
     spec = TensorSpec(shape=(1, 3, 32, 32), dtype="float32")
     with pytest.raises(InvalidTensor, match=r"float32\[1, 3, 32, 32\]"):
         load_drawing(save_stroke(tmp_path / "x.png", "white", "black"), spec)
+
+
+def test_a_drawing_full_of_ink_needs_no_more_memory_than_was_checked() -> None:
+    drawing = Image.fromarray(np.pad(np.full((498, 498), 255, np.uint8), 1))
+    tracemalloc.start()
+    load_drawing(drawing, TensorSpec(dtype="uint8", shape=(1, 1, 8, 8)))
+    peak_bytes = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak_bytes < PIXEL_BYTES * 500**2

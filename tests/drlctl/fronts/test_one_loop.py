@@ -18,6 +18,8 @@ import numpy as np
 import pytest
 
 from drlctl.client.client import AsyncClient, Client
+from drlctl.fronts.frigate.detector import Detector, FrigateConfig
+from drlctl.fronts.frigate.protocol import Header
 from drlctl.fronts.http import api
 from drlctl.fronts.http.front import HttpFront
 from drlctl.monitoring.http_status import PagesConfig
@@ -157,7 +159,9 @@ def test_health_counts_each_refusal_that_a_client_sees_once(models: dict[str, Pa
         assert all(ask(place, *request)[0] >= 400 for request in requests)
         with pytest.raises(InvalidInput):
             client.infer(ROW[:, :2], model="net")
-        until(lambda: "failed 4 of its last 4 requests: the model" in node.machine.node.condition.faults.get("requests", ""))
+        with pytest.raises(InvalidInput):
+            client.infer(ROW, model="gone")
+        until(lambda: "failed 5 of its last 5 requests: the model" in node.machine.node.condition.faults.get("requests", ""))
 
 
 @pytest.mark.parametrize(
@@ -174,3 +178,48 @@ def test_a_binary_file_is_read_in_the_loop_but_binary_texts_are_not(
     with serving_http(device_config(models)) as (place, _), contextlib.closing(http.client.HTTPConnection(place)) as connection:
         connection.request("POST", path, text + bytes(api.QUICK_JSON_BYTES), {api.JSON_LENGTH: str(len(text))})
         assert json.load(connection.getresponse())["error"] == ("node" if is_in_loop else "json_0")
+
+
+def test_overload_is_refused_and_counted_before_connections_run_out(mute: MuteDevice, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api, "MAX_UNANSWERED", 1)
+    for _ in range(2):
+        with post(mute.place, NUMBERS):
+            mute.hear()
+            assert ask(mute.place, NUMBERS, {})[0] == 503
+        mute.hear()
+    assert mute.node.machine.node.counters["failed_overload"] == 2
+
+
+def test_a_stalled_upload_gives_up_its_memory(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api, "MAX_HELD_BYTES", 1000)
+    monkeypatch.setattr(api, "SMALL_BODY_BYTES", 0)
+    with serving_http(device_config(models)) as (place, _), contextlib.closing(http.client.HTTPConnection(place)) as stalled:
+        stalled.request("POST", NUMBERS, bytes(999), {"Content-Length": "1000"})
+        until(lambda: ask(place, NUMBERS, GOOD)[0] == 503)
+        monkeypatch.setattr(api, "STALLED_S", 0.0)
+        assert ask(place, NUMBERS, GOOD)[0] == 200
+        assert stalled.getresponse().status == 408
+
+
+def test_a_small_machine_refuses_a_large_body(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(api, "read_free_memory_bytes", lambda: 10e6)
+    with serving_http(device_config(models)) as (place, _), post(place, NUMBERS, 3_000_000) as connection:
+        assert connection.getresponse().status == 503
+
+
+@pytest.mark.parametrize("model", ["gone", "net", "tomatoes"])
+def test_health_counts_the_frames_that_frigates_frontend_refuses(mute: MuteDevice, model: str) -> None:
+    with Client(mute.node.address) as client:
+        with pytest.raises(InvalidInput):
+            Detector(FrigateConfig(listen="ipc://unused"), client).detect(model, Header(shape=(1,), dtype="uint8"), b"a", 0.0)
+        assert mute.hear().model == ""
+
+
+def test_drawings_are_decoded_one_at_a_time(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
+    def name_thread(*_: object) -> None:
+        raise InvalidInput(threading.current_thread().name)
+
+    monkeypatch.setattr("drlctl.client.request_inputs.load_drawing", name_thread)
+    with serving_http(device_config(models)) as (place, node):
+        monkeypatch.setattr("drlctl.client.request_inputs.DRAWINGS", node.machine.node.models.find("tomatoes").manifest.dataset)
+        assert ask(place, PICTURES, as_png(tomato()))[1] == {"error": "json_0"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import struct
 import uuid
 import wave
@@ -14,7 +15,7 @@ from scipy.io import wavfile
 from torch import nn
 
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.errors import InvalidConfig, InvalidDataset
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, OutOfMemory
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.datasets.sounds import fit_samples, read_samples
@@ -111,3 +112,10 @@ def test_a_network_for_sounds_is_added(tmp_path: Path) -> None:
         add_spec(FACTORY, ModelOptions(data=data, shape=(1, 256), dtype="int64"))
     with pytest.raises(InvalidConfig, match=r"got float32\[1, 80, 300\]; give others as arrays"):
         add_spec(FACTORY, ModelOptions(data=data, shape=(1, 80, 300)))
+
+
+def test_a_small_machine_refuses_a_long_sound(monkeypatch: pytest.MonkeyPatch) -> None:
+    wavfile.write(file := io.BytesIO(), 8000, np.zeros(3_000_000, np.uint8))
+    monkeypatch.setattr("drlctl.runtime.host.limits.read_free_memory_bytes", lambda: 50e6)
+    with pytest.raises(OutOfMemory, match="needs 48 MB"):
+        read_samples(file.getvalue(), 8000)

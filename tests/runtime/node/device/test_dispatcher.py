@@ -318,3 +318,11 @@ def test_a_preempted_job_counts_once_towards_its_rate_limit(place: str) -> None:
     site.request(1.5 * JOB_S)
     assert [each.status for each in site.finish()] == ["ok", "ok"]
     assert site.started == {place: [0, 1, 0]}
+
+
+def test_a_new_privacy_limit_holds_while_the_device_computes_its_part() -> None:
+    site = ExactSite(decision((1, 3)))
+    site.request()
+    site.device.node.limits = RequestLimits(max_similarity=0.0)
+    assert [(each.status, each.leakage) for each in site.finish()] == [("ok", 0.0)]
+    assert not site.list_messages(Work)

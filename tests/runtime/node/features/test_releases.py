@@ -14,6 +14,7 @@ from drlctl.runtime.messages import (
     Pong,
     ReleaseRef,
     ReleaseView,
+    Result,
     Rollout,
     Submit,
     TrialTurn,
@@ -37,6 +38,8 @@ from drlctl.runtime.protocol.events import (
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.policy import RequestLimits
+from drlctl.runtime.transport.codecs.payload import pack
+from tests.runtime.exact_site import ExactSite
 from tests.runtime.node.device.test_policies import ON_DEVICE, ON_EDGE, FixedPolicy, tell
 from tests.runtime.protocol_helpers import (
     CONTROLLER,
@@ -51,6 +54,7 @@ from tests.runtime.protocol_helpers import (
     server_of,
     tiny_manifest,
 )
+from tests.runtime.protocol_helpers import decision as make_decision
 
 OLD = tiny_manifest()
 NEW = replace(OLD, classes=tuple(f"new {name}" for name in OLD.classes))
@@ -217,3 +221,17 @@ def test_an_input_that_fits_only_the_present_version_is_reported_against_the_can
     device.handle(computed(1, 1.0, 1.0, [LOGITS]))
     (report,) = sent(second(device, 2.0), "controller")
     assert (report.ended[0].status, report.origins[0].turn, report.origins[0].is_unfit) == ("ok", 3, is_unfit)
+
+
+def test_exactness_holds_for_requests_that_wait_for_a_credit() -> None:
+    site = ExactSite(make_decision((0, 2), exit=0))
+    site.request(number=4)
+    site.device.node.get_feature(Releases).on_rollout(Rollout(limits=b'{"allowance": {"share": 0}}'), site.clock.now_s)
+    assert [each.exit for each in site.finish()] == [0, 0, 1, 1]
+
+
+def test_a_node_decodes_no_outputs_of_a_peer() -> None:
+    device = device_with_both(ON_EDGE)
+    (work,) = sent(ask(device, 1, ""), "up")
+    result = received(Result(request_id=work.request_id, client=work.client, exit=1, spans=()), at_s=1.0, source="up")
+    assert not sent(device.handle(replace(result, payload=pack([LOGITS], "identity+zstd"))), "down")

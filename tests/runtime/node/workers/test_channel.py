@@ -26,6 +26,9 @@ def test_a_peer_that_does_not_read_stalls_no_event_loop() -> None:
     theirs.socket.send(b"\0\0\0")
     with pytest.raises(BlockingIOError):
         ours.receive()
+    theirs.socket.send(b"\xff" * 5)  # a corrupt length must not be allocated
+    with pytest.raises(BlockingIOError):
+        ours.receive()
     theirs.socket.close()
     with pytest.raises(ConnectionError):
         ours.receive()

@@ -26,15 +26,17 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
+from drlctl.runtime.node.workers import supervisor
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers, wait_until
+from tests.runtime.node.test_process import serving
 
 pytestmark = pytest.mark.live
 
 CUTS = {"device": (1, 1), "edge": (0, 1), "cloud": (0, 0)}
-STATUSES = {"crash": "bad_input", "hang": "bad_input", "deadlock": "bad_input", "allocation": "overload", "kill": "overload"}
+STATUSES = dict.fromkeys(["crash", "hang", "deadlock"], "bad_input") | dict.fromkeys(["allocation", "kill", "garbage"], "overload")
 IDS = itertools.count(1000)
 
 
@@ -139,7 +141,7 @@ def test_any_poison_on_any_tier(model: Path, context: Context, cores: int, max_b
 
 def test_innocent_requests_survive_in_a_batch_and_on_another_core(model: Path, context: Context) -> None:
     with run_device(model, context, make_topology(2, 4)) as (nodes, session):
-        for kind in ("crash", "allocation", "kill"):
+        for kind in ("crash", "allocation", "kill", "garbage"):
             mix(session, kind, "device", random.Random(0))
         number = send(session)
         for process in list_processes(nodes)[1:]:  # the fork server too
@@ -183,3 +185,19 @@ def test_a_stopped_node_leaves_no_hung_worker(model: Path, context: Context, num
         processes[0].send_signal(number)
         wait_until(lambda: not any(map(is_running, processes)), "the end of all processes")
         assert nodes.processes["device"].stop() == (0 if number == signal.SIGTERM else -number)
+
+
+def test_a_job_within_its_expected_time_is_not_hung(model: Path, context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One long operator cannot be cancelled. A suspended worker stands in for it."""
+    monkeypatch.undo()  # this process keeps its fork server, which must not be poisoned
+    monkeypatch.setattr(supervisor, "SILENT_PERIODS", 1000)
+    config = NodeConfig(name="device", tier="device", model_dirs=(str(model),), topology=Topology(device=TierConfig(cores=1)))
+    with serving(config) as node, Session(context, node.address) as session:
+        psutil.Process(node._workers._child.pid).suspend()
+        number = send(session)
+        wait_until(lambda: node._workers._running, "the job")
+        task = node._workers._running[0]
+        node.machine.node.scheduler.running[0].expected_s = 1e6
+        session.send(Cancel(request_id=number))
+        wait_until(lambda: np.isfinite(task.kill_at_s), "the cancellation")
+        assert task.kill_at_s > task.started_at_s + 100
