@@ -42,6 +42,8 @@ PIXEL_BYTES, COPIED_PIXEL_BYTES = 8, 16
 """Peak memory for decoding a pixel and converting its colours, and the same for WebP and AVIF, whose decoders keep further copies."""
 BOMB_BYTES, BOMB_RATIO = 256 << 20, 1000
 """A file is a decompression bomb if decoding it needs more than this memory, and also more than this multiple of its size."""
+MAX_HEADER_READS = 20_000
+TIFF_PREFIXES = (b"II", b"MM")
 Buffer = bytes | memoryview
 """The content of a file."""
 
@@ -489,6 +491,25 @@ def _reduce_to_8_bits(image: Image.Image, kind: str | None) -> Image.Image:
     return Image.fromarray((np.asarray(image).astype(np.uint16) >> 8).astype(np.uint8))
 
 
+class _GuardedFile(io.BytesIO):
+    """Bounds a header. Pillow makes objects of about 256 bytes for each of its parts, which in TIFF may be single bytes."""
+
+    is_in_header = True
+    _num_reads = _num_bytes = _checked_bytes = 0
+
+    def read(self, size: int | None = -1) -> bytes:
+        part = super().read(size)
+        if self.is_in_header:
+            self._num_reads += 1
+            self._num_bytes += len(part)
+            if self._num_reads > MAX_HEADER_READS:
+                raise ValueError("its header has too many parts")
+            if self._num_bytes > 1.1 * self._checked_bytes and self.getvalue().startswith(TIFF_PREFIXES):
+                self._checked_bytes = self._num_bytes
+                check_free_memory("the header", 256 * self._num_bytes)
+        return part
+
+
 class _StillGif(GifImagePlugin.GifImageFile):
     """Ignores disposal, for which Pillow allocates a whole frame while it reads the header."""
 
@@ -498,9 +519,11 @@ class _StillGif(GifImagePlugin.GifImageFile):
 @contextmanager
 def _open_picture(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Image.Image]:
     """Open a picture.  All errors, also those in the `with` block, become InvalidPicture."""
-    name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", io.BytesIO(source))
+    name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", _GuardedFile(source))
     is_gif = not isinstance(source, Path) and source[:3] == b"GIF"
     with _convert_errors(name), _StillGif(file) if is_gif else Image.open(file, formats=FORMATS) as image:
+        if isinstance(file, _GuardedFile):
+            file.is_in_header = False
         _check_pixels(image, max_pixels)
         if image.format == "PNG":
             # Pillow would decode all pixels to find EXIF data behind them, where the standard allows none and browsers ignore them.

@@ -240,3 +240,17 @@ def test_the_header_of_a_gif_allocates_no_background(monkeypatch: pytest.MonkeyP
     content = encode(Image.new("P", (9, 8)), "GIF", disposal=2)
     monkeypatch.setattr(Image.core, "fill", lambda *_: pytest.fail("pixels were allocated"))
     assert read_header(content) == (9, 8, False)
+
+
+def test_a_header_of_countless_parts_is_refused() -> None:
+    content = encode(Image.new("L", (8, 8)), "JPEG")
+    with pytest.raises(InvalidPicture, match="too many parts"):
+        read_header(content[:2] + b"\xff\xe1\0\2" * 20_000 + content[2:])
+
+
+def test_a_small_machine_refuses_a_tiff_of_countless_strips(monkeypatch: pytest.MonkeyPatch) -> None:
+    content = encode(Image.new("L", (1, 30_000)), "TIFF", tiffinfo={ExifTags.Base.RowsPerStrip: 1})
+    assert read_header(content).height == 30_000
+    monkeypatch.setattr("drlctl.runtime.host.limits.read_free_memory_bytes", lambda: 10e6)
+    with pytest.raises(OutOfMemory):
+        read_header(content)

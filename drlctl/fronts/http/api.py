@@ -23,6 +23,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 import msgspec
+from PIL import PngImagePlugin
 
 from drlctl.client.answers import DeadlineMissed, InputRefused, Overloaded, RequestFailed
 from drlctl.client.client import MAX_REPEATS
@@ -38,6 +39,7 @@ from drlctl.runtime.errors import DrlctlError, InvalidInput, OutOfMemory, PeerEr
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import ANSWERED, Outcome
+from drlctl.runtime.pictures import TIFF_PREFIXES
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, pack, unpack
 
 JSON_LENGTH = "inference-header-content-length"
@@ -84,6 +86,7 @@ class InferenceApi:
     """Answers the requests of one event loop.  While `device` is None, the models are not ready."""
 
     def __init__(self) -> None:
+        PngImagePlugin.MAX_TEXT_MEMORY = 2 << 20  # by default, a header of 70 kB may inflate to 64 MiB
         self.device: LocalDevice | None = None
         self._held_bytes = self._num_unanswered = 0
         self._room_bytes = read_free_memory_bytes() / 8  # a body is copied several times
@@ -163,7 +166,8 @@ class InferenceApi:
         if num_bytes + more_bytes > MAX_BODY_BYTES:
             raise _Refusal(413, f"a body has at most {MAX_BODY_BYTES} bytes")
         room_bytes = min(MAX_HELD_BYTES, self._room_bytes)
-        while num_bytes + more_bytes > SMALL_BODY_BYTES and self._held_bytes + more_bytes > room_bytes:
+        small_bytes = min(SMALL_BODY_BYTES, room_bytes / MAX_CONNECTIONS)
+        while num_bytes + more_bytes > small_bytes and self._held_bytes + more_bytes > room_bytes:
             if more_bytes > room_bytes or not self._end_stalled_upload():
                 raise _Refusal(503, f"the bodies of unfinished requests may take only {room_bytes / 1e6:.0f} MB")
 
@@ -232,7 +236,8 @@ async def _prepare(
                 if asked.parameters:
                     options |= _read_options(asked.parameters, path["name"], is_query=False)
             prepare = partial(prepare_request, data, options, model, request.received_at_s, is_second_choice=bool(error))
-            if isinstance(data, bytes | bytearray) and (model.manifest.sampling_rate_hz or takes_drawing(model.manifest, None)):
+            is_decoded_here = model.manifest.sampling_rate_hz or takes_drawing(model.manifest, None)
+            if isinstance(data, bytes | bytearray) and (is_decoded_here or data[:2] in TIFF_PREFIXES):
                 return asked, await asyncio.wrap_future(_READER.submit(prepare))  # one at a time, as each may take half the memory
             return asked, prepare() if is_quick_to_convert(data, model.manifest) else await asyncio.to_thread(prepare)
         except InvalidInput as exc:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import http.client
+import io
 import json
 import queue
 import threading
@@ -16,6 +17,7 @@ from urllib.parse import urlsplit
 
 import numpy as np
 import pytest
+from PIL import Image, PngImagePlugin
 
 from drlctl.client.client import AsyncClient, Client
 from drlctl.fronts.frigate.detector import Detector, FrigateConfig
@@ -202,8 +204,8 @@ def test_a_stalled_upload_gives_up_its_memory(models: dict[str, Path], monkeypat
 
 
 def test_a_small_machine_refuses_a_large_body(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(api, "read_free_memory_bytes", lambda: 10e6)
-    with serving_http(device_config(models)) as (place, _), post(place, NUMBERS, 3_000_000) as connection:
+    monkeypatch.setattr(api, "read_free_memory_bytes", lambda: 4e6)
+    with serving_http(device_config(models)) as (place, _), post(place, NUMBERS, 1_000_000) as connection:
         assert connection.getresponse().status == 503
 
 
@@ -223,3 +225,12 @@ def test_drawings_are_decoded_one_at_a_time(models: dict[str, Path], monkeypatch
     with serving_http(device_config(models)) as (place, node):
         monkeypatch.setattr("drlctl.client.request_inputs.DRAWINGS", node.machine.node.models.find("tomatoes").manifest.dataset)
         assert ask(place, PICTURES, as_png(tomato()))[1] == {"error": "json_0"}
+
+
+def test_a_png_with_megabytes_of_compressed_text_is_refused(models: dict[str, Path]) -> None:
+    texts = PngImagePlugin.PngInfo()
+    for key in "abcde":
+        texts.add_text(key, key * 1_000_000, zip=True)
+    Image.fromarray(tomato()).save(file := io.BytesIO(), "PNG", pnginfo=texts)
+    with serving_http(device_config(models)) as (place, _):
+        assert ask(place, PICTURES, file.getvalue())[0] == 400
