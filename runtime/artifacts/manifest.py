@@ -265,7 +265,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @functools.cached_property
     def frame(self) -> Frame:
         """The input size of a model for pictures, and the preprocessing that fits pictures to it."""
-        _, _, height, width = self.input.shape
+        height, width = self.input.shape[-2:]
         return Frame(height, width, self.pictures or PictureSpec())
 
     @functools.cached_property

@@ -13,7 +13,7 @@ from onnxruntime import quantization
 from onnxruntime.transformers.float16 import convert_float_to_float16
 
 from drlctl.runtime.artifacts.tensor_types import to_message, to_texts
-from drlctl.runtime.errors import InvalidModel, InvalidTensor
+from drlctl.runtime.errors import InvalidModel, InvalidTensor, OutOfMemory
 from drlctl.runtime.inference.deviation import measure_deviation
 from drlctl.runtime.inference.engine import make_random_inputs
 from drlctl.runtime.models.graph import onnx_file
@@ -195,7 +195,7 @@ def test_an_input_that_needs_more_memory_than_there_is_fails_alone(tmp_path: Pat
     """A million tokens would need 4 TB for their attention."""
     file = write(tmp_path, "(float[T,1] x) => (float y) { t = Transpose(x)  a = MatMul(x, t)  y = ReduceSum<keepdims=0>(a) }")
     engine = add(file)
-    with pytest.raises(InvalidTensor, match="Available memory"):
+    with pytest.raises(OutOfMemory, match="Available memory"):
         answers(engine, [np.ones((1_000_000, 1), np.float32)])
     assert_like_file(engine, file, np.ones((100, 1), np.float32))
 
