@@ -114,9 +114,10 @@ class Client:
         if not rate_per_s > 0:
             raise InvalidInput(f"the rate of requests must be positive, got {rate_per_s}")
         options = check_options(options)
-        model = self._submitter.model(options).result()
         options |= {"fresh": True}
-        request = self._submitter.prepare(data, options, model, 0.0).omit_outputs()
+        with self.count_refusal():
+            model = self._submitter.model(options).result()
+            request = self._submitter.prepare(data, options, model, 0.0).omit_outputs()
         ended: queue.SimpleQueue[Future[Reply]] = queue.SimpleQueue()
         due_s = time.perf_counter()
         num_sent = num_ended = num_repeats = 0

@@ -67,7 +67,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
     given = order_inputs(by_name, manifest.input_names, "the request")
     first = _as_array(given[0])
     if manifest.pictures is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
-        if first.ndim == 1 or first.shape[1:] == (1,):  # as from numpy.fromfile and cv2.imencode
+        if is_file_array(first, manifest):
             return _from_content(first.tobytes(), manifest, is_drawing)
         if _is_frame(first, manifest):
             # The quick way needs three channels in both the frame [H, W, C] and the model's input [1, C, H, W].
@@ -90,6 +90,11 @@ def is_quick_to_convert(data: Data, manifest: Manifest, ink: bool | None = None)
         if tensor.dtype == np.uint8 and tensor.ndim < 4:  # a file or a camera's frame
             return False
     return True
+
+
+def is_file_array(array: np.ndarray, manifest: Manifest) -> bool:
+    """Whether an array has the bytes of an image file, as from numpy.fromfile and cv2.imencode."""
+    return manifest.pictures is not None and array.dtype == np.uint8 and (array.ndim == 1 or array.shape[1:] == (1,))
 
 
 def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:

@@ -19,6 +19,7 @@ import tomli_w
 from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
 from drlctl.runtime.config import list_named_files, parse_setting
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.messages import TIERS
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.site.releases import ReleaseFolder
 
@@ -72,15 +73,19 @@ def read_limits(description: str) -> RequestLimits:
     """The owner's limits in a description.  Raises InvalidConfig."""
     scenario = parse_description(description)
     workload = scenario.workload
-    tenants = scenario.topology.device.tenancy.tenants
+    device = scenario.topology.device
+    tenants = device.tenancy.tenants
+    caches = {tier: scenario.topology.tier(tier).cache for tier in TIERS}
     return RequestLimits(
         workload.deadline_s,
         workload.max_similarity,
         scenario.allowance,
         scenario.goals,
-        max(workload.timeout_s, workload.deadline_s),
-        {"": tenants[0].max_similarity} | {tenant.name: tenant.max_similarity for tenant in tenants},
-        scenario.fit.data.private,
+        timeout_s=max(workload.timeout_s, workload.deadline_s),
+        tenant_similarities={"": tenants[0].max_similarity} | {tenant.name: tenant.max_similarity for tenant in tenants},
+        has_private_data=scenario.fit.data.private,
+        max_distances={tier: -1 if cache is None or cache.max_distance is None else cache.max_distance for tier, cache in caches.items()},
+        filter_threshold=device.filter.threshold if device.filter else -1,
     )
 
 

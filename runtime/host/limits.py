@@ -22,6 +22,7 @@ from drlctl.runtime.errors import OutOfMemory
 
 SYSTEM = Path("/")
 SMALL_BYTES = 32 << 20
+"""Smaller allocations are made without a look at the free memory."""
 OPEN_FILES = 8192
 """The limit of open files that a process asks for. The systemd units set the same one. macOS allows 10,240."""
 

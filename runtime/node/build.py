@@ -99,7 +99,7 @@ def assemble(node: NodeMachine, config: NodeConfig, equipment: Equipment) -> Mac
     auditor = Auditor(device)
     node.plug(auditor, DeviceReports(device, releases, policies, auditor, config.controller))
     if tier.filter is not None:
-        node.plug(FrameFilter(Streams(tier.filter)))
+        node.plug(FrameFilter(Streams(tier.filter), node))
     return device
 
 

@@ -44,6 +44,7 @@ class Pipeline:
         self.on_send: Callable[[Attempt, Send], None] | None = None
         """Gets each Work that is sent. A device charges its energy and traffic with it."""
         self.may_send: Callable[[Attempt], bool] = lambda _: True
+        """A device checks its owner's present limits with it."""
         self.requests: dict[int, Request] = {}
         """By local id."""
         self.usage = TenantUsage(identity.tenancy, identity.max_input_bytes)

@@ -33,7 +33,7 @@ from typing import Protocol
 
 import msgspec
 
-from drlctl.runtime.errors import DrlctlError, PeerLost
+from drlctl.runtime.errors import DrlctlError, InvalidPicture, PeerLost
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
@@ -57,6 +57,7 @@ from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoader
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
+from drlctl.runtime.pictures import Frame
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.events import Event, Instruction
 from drlctl.runtime.protocol.peers.cloud_choice import CloudChoice
@@ -151,6 +152,8 @@ class NodeLoop:
         self._request_ids = itertools.count()
         self._replies: dict[int, asyncio.Future[tuple[Outcome, Payload]]] = {}
         """The frontend's requests in progress, by id."""
+        self._trials: dict[int, asyncio.Future[str]] = {}
+        """The calls of `try_image` in progress. Their ids are negative, unlike those of requests."""
         self._engines_at_s = -math.inf
         self._links = EmulatedLinks(config)
         self._open(config, fallback, policies)
@@ -302,7 +305,7 @@ class NodeLoop:
                     loop.run_until_complete(self._ended)
             finally:
                 self._ended.cancel()  # no further step, even after an interrupt
-                for reply in self._replies.values():
+                for reply in (*self._replies.values(), *self._trials.values()):
                     if not reply.done():
                         reply.set_exception(PeerLost("the device has stopped"))
 
@@ -325,13 +328,28 @@ class NodeLoop:
             if reply.cancelled():
                 self._take_from_front(Cancel(request_id=request_id), NO_PAYLOAD)
 
+    async def try_image(self, file: Payload, framing: tuple[int, Frame] | None) -> None:
+        """Let the worker process read an image's header, or with `framing` decode it. Raises InvalidPicture if that fails or crashes it."""
+        number = -1 - next(self._request_ids)
+        self._trials[number] = trial = self._loop.create_future()
+        self._workers.submit(events.Inspect(request_id=number, payload=file, framing=framing, thumbnail_side=1 if framing else 0))
+        try:
+            if error := await trial:
+                raise InvalidPicture(error)
+        finally:
+            del self._trials[number]
+            self._workers.withdraw(number)
+
     def _take_from_front(self, message: Submit | Cancel, payload: Payload) -> None:
         at_s = time.perf_counter()
         self._step(events.Received(source="down", peer=self._front_peer, message=message, payload=payload, num_bytes=0, at_s=at_s))
 
     def _take_from_worker(self, event: Event) -> None:
         self._has_worked = True
-        self._step(event)
+        if not isinstance(event, events.Inspected) or event.request_id >= 0:
+            self._step(event)
+        elif (trial := self._trials.get(event.request_id)) is not None and not trial.done():
+            trial.set_result(event.error)
 
     def _step(self, event: Event | None = None) -> None:
         """Handle the event, if any, and all else that is ready. Then set the timer for the next step."""

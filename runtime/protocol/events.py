@@ -285,7 +285,7 @@ class CancelRun(msgspec.Struct, frozen=True):
 
 
 class Inspect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Inspect an input: compute its fingerprint and its thumbnail, as requested."""
+    """Inspect an input: compute its fingerprint and its thumbnail, as requested. With neither, read the header of its image file."""
 
     request_id: int
     payload: Payload

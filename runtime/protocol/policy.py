@@ -17,7 +17,8 @@ import msgspec
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
-from drlctl.runtime.messages import Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
+from drlctl.runtime.messages import TIERS, Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
+from drlctl.runtime.messages.common import LARGEST
 from drlctl.runtime.messages.goals import NO_GOALS, Goals
 
 
@@ -37,6 +38,10 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     """The privacy limit of each tenant. That of "" applies to all other requests."""
     has_private_data: bool = False
     """Whether training examples must stay on the node."""
+    max_distances: dict[str, int] = {}
+    """For each tier, the `max_distance` of its cache; -1 for exact hits only. A cache with a laxer setting serves only exact hits."""
+    filter_threshold: float = LARGEST
+    """That of the frame filter; -1 without one. A filter with a laxer setting skips no frames."""
 
     def find_max_similarity(self, tenant: str) -> float:
         """The privacy limit for a tenant's requests."""
@@ -51,7 +56,14 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     try:
         return msgspec.json.decode(data, type=RequestLimits)
     except ValueError:
-        return msgspec.structs.replace(known, max_similarity=0.0, allowance=Allowance(0.0), has_private_data=True)
+        return msgspec.structs.replace(
+            known,
+            max_similarity=0.0,
+            allowance=Allowance(0.0),
+            has_private_data=True,
+            max_distances=dict.fromkeys(TIERS, -1),
+            filter_threshold=-1,
+        )
 
 
 class Fallback(Protocol):

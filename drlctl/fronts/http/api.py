@@ -16,18 +16,19 @@ import asyncio
 import re
 import time
 import zlib
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import parse_qsl
 
 import msgspec
+import numpy as np
 from PIL import PngImagePlugin
 
 from drlctl.client.answers import DeadlineMissed, InputRefused, Overloaded, RequestFailed
 from drlctl.client.client import MAX_REPEATS
-from drlctl.client.request_inputs import Data, is_quick_to_convert, takes_drawing
+from drlctl.client.request_inputs import Data, is_file_array, is_quick_to_convert, takes_drawing
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
 from drlctl.fronts.http.device import LocalDevice
 from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, describe_model, encode_outputs, read_request, takes_files
@@ -39,7 +40,6 @@ from drlctl.runtime.errors import DrlctlError, InvalidInput, OutOfMemory, PeerEr
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import ANSWERED, Outcome
-from drlctl.runtime.pictures import TIFF_PREFIXES
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, pack, unpack
 
 JSON_LENGTH = "inference-header-content-length"
@@ -68,6 +68,8 @@ QUICK_OUTPUT_BYTES = 1 << 14
 _READER = ThreadPoolExecutor(1, "json")
 _TEXTS = re.compile(rb'"BYTES"|\\')
 """Matches the datatype of texts in JSON, and any escape that could hide it."""
+_PARSED_IN_PYTHON = (b"\xff\xd8", b"\x89PNG")
+"""The beginnings of JPEG and PNG files, whose headers Pillow reads without an image decoder."""
 _INDEX = "/v2/repository/index"
 _MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?:1|(?P<version>[^/]+)))?(?:/(?P<action>ready|config|infer))?")
 """Version 1 means any version, because clients of numbered repositories ask for it."""
@@ -236,13 +238,26 @@ async def _prepare(
                 if asked.parameters:
                     options |= _read_options(asked.parameters, path["name"], is_query=False)
             prepare = partial(prepare_request, data, options, model, request.received_at_s, is_second_choice=bool(error))
-            is_decoded_here = model.manifest.sampling_rate_hz or takes_drawing(model.manifest, None)
-            if isinstance(data, bytes | bytearray) and (is_decoded_here or data[:2] in TIFF_PREFIXES):
-                return asked, await asyncio.wrap_future(_READER.submit(prepare))  # one at a time, as each may take half the memory
-            return asked, prepare() if is_quick_to_convert(data, model.manifest) else await asyncio.to_thread(prepare)
+            if is_quick_to_convert(data, model.manifest):
+                return asked, prepare()
+            return asked, await _prepare_in_thread(device, prepare, data, model.manifest)
         except InvalidInput as exc:
             error = error or str(exc)
     raise InvalidInput(error)
+
+
+async def _prepare_in_thread(
+    device: LocalDevice, prepare: Callable[[], PreparedRequest], data: Data, manifest: Manifest
+) -> PreparedRequest:
+    """Before a native decoder reads an image in this process, the worker process shows that the file does not crash it."""
+    if isinstance(data, np.ndarray) and is_file_array(data, manifest):
+        data = data.tobytes()
+    is_drawing = takes_drawing(manifest, None)
+    if not isinstance(data, bytes | bytearray) or (data.startswith(_PARSED_IN_PYTHON) and not is_drawing):
+        return await asyncio.to_thread(prepare)
+    if manifest.pictures is not None:
+        await device.try_image(pack([np.frombuffer(bytes(data), np.uint8)]), manifest.framing if is_drawing else None)
+    return await asyncio.wrap_future(_READER.submit(prepare))  # one at a time, as each may take half the memory
 
 
 async def _parse_body(request: HttpRequest, body: bytearray, manifest: Manifest) -> tuple[InferenceRequest | None, Data]:

@@ -16,6 +16,7 @@ class LocalDevice:
     def __init__(self, node: NodeLoop) -> None:
         assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
         self.submit = node.submit
+        self.try_image = node.try_image
         self._node = node.machine.node
         self.counters = self._node.counters
         self._assigner = node.machine.assigner

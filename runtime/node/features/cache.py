@@ -9,6 +9,7 @@ results of equal tensors, because that distance is calibrated on pictures.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -36,15 +37,17 @@ class RequestCache(Extension, RequestHook[Request]):
     def __init__(self, config: CacheConfig, node: NodeMachine) -> None:
         self._cache = ResultCache(config)
         self._tier = node.identity.tier
-        self._by_similarity = config.max_distance is not None
+        self._node = node
+        self._max_distance = config.max_distance
 
     def prepare(self, request: Request, inspection: Inspect) -> Inspect:
         """Ask for the fingerprint of the input, unless the request is `fresh`."""
         if request.fresh:
             return inspection
         manifest = request.hosted.manifest
+        by_similarity = self._max_distance is not None and self._max_distance <= self._node.limits.max_distances.get(self._tier, math.inf)
         # Sketches ignore scale and offset, so a user's own network gets them only for pictures.
-        has_sketch = self._by_similarity and request.has_typical_input and (manifest.pictures is not None or not manifest.own_inputs)
+        has_sketch = by_similarity and request.has_typical_input and (manifest.pictures is not None or not manifest.own_inputs)
         return replace(inspection, digest=True, sketcher=Sketcher(manifest.inputs) if has_sketch else None)
 
     def answer(self, request: Request, decision: Decision | None, at_s: float) -> Response | None:

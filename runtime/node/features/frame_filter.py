@@ -19,6 +19,7 @@ from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFi
 from drlctl.runtime.messages import Decision, StatusReport
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.node.device.request import DeviceRequest
+from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Notice, RequestHook
 from drlctl.runtime.protocol.events import Inspect, Instruction
 from drlctl.runtime.protocol.request import Attempt, Response
@@ -101,14 +102,16 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
 
     handles = (EpisodeBegan,)
 
-    def __init__(self, streams: Streams) -> None:
+    def __init__(self, streams: Streams, node: NodeMachine) -> None:
+        self._node = node
         self._streams = streams
         self._checked: dict[DeviceRequest, FilterResult] = {}
         """The unfinished frames that were not skipped."""
 
     def prepare(self, request: DeviceRequest, inspection: Inspect) -> Inspect:
         """Ask for the thumbnail of a frame, unless the request is `fresh`."""
-        if request.submit.stream and not request.fresh and request.has_typical_input:
+        is_allowed = self._streams.config.threshold <= self._node.limits.filter_threshold
+        if is_allowed and request.submit.stream and not request.fresh and request.has_typical_input:
             return replace(inspection, thumbnail_side=self._streams.config.side)
         return inspection
 

@@ -13,7 +13,7 @@ from drlctl.runtime.inference.cache import Fingerprint
 from drlctl.runtime.inference.fingerprint import hash_payload
 from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.node.workers.compute_worker import classify_error
-from drlctl.runtime.pictures import decode_picture
+from drlctl.runtime.pictures import decode_picture, read_header
 from drlctl.runtime.protocol.events import Inspect, Inspected
 from drlctl.runtime.transport.codecs.payload import unpack
 
@@ -64,6 +64,8 @@ class Inspection(NamedTuple):
 
 def inspect_input(job: Inspect) -> Inspection:
     """Inspect an input as requested. Raises InvalidInput if it should be a picture and is none; MalformedMessage."""
+    if not (job.digest or job.thumbnail_side):
+        read_header(job.payload.frames[0])
     needs_tensors = job.thumbnail_side or (job.digest and job.sketcher is not None)
     tensors = unpack(job.payload).tensors if needs_tensors else []
     if tensors and job.framing is not None:

@@ -242,6 +242,10 @@ class WorkerSupervisor:
             self._serving.control.send(Interrupt(slot, self._serving.slots[slot].num_sent))
         self._dispatch()
 
+    def withdraw(self, request_id: int) -> None:
+        """Drop a job that has not started. It gets no result."""
+        self._waiting = [task for task in self._waiting if task.request_ids != [request_id]]
+
     def poll(self, poll: Poll) -> None:
         """Ask the worker for its status."""
         if self._serving is not None:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import numpy as np
@@ -28,6 +29,7 @@ from drlctl.monitoring.http_status import PagesConfig
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.messages import Cancel, Submit
 from drlctl.runtime.node.process import NodeLoop
+from drlctl.runtime.pictures import read_header
 from drlctl.runtime.protocol.events import Event, Received
 from drlctl.runtime.protocol.policy import RequestLimits
 from tests.drlctl.fronts.conftest import device_config, serving_http
@@ -234,3 +236,15 @@ def test_a_png_with_megabytes_of_compressed_text_is_refused(models: dict[str, Pa
     Image.fromarray(tomato()).save(file := io.BytesIO(), "PNG", pnginfo=texts)
     with serving_http(device_config(models)) as (place, _):
         assert ask(place, PICTURES, file.getvalue())[0] == 400
+
+
+@pytest.mark.parametrize("as_tensor", [False, True])
+def test_the_worker_reads_a_webp_file_before_the_device_does(
+    models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, as_tensor: bool
+) -> None:
+    Image.fromarray(tomato()).save(file := io.BytesIO(), "WEBP")
+    monkeypatch.setattr("drlctl.client.request_inputs.read_header", reader := Mock(wraps=read_header))
+    with serving_http(device_config(models)) as (place, _):
+        for content, expected in ((file.getvalue()[:20], (400, 0)), (file.getvalue(), (200, 1))):
+            tensor = {"name": "x", "datatype": "UINT8", "shape": [len(content)], "data": list(content)}
+            assert (ask(place, PICTURES, {"inputs": [tensor]} if as_tensor else content)[0], reader.call_count) == expected

@@ -33,6 +33,7 @@ from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
+from drlctl.site.description import read_limits
 from tests.runtime.protocol_helpers import LOGITS, decision, features, make_identity, received, runs, sent, server_of, tick, tiny_manifest
 from tests.runtime.reuse_helpers import (
     LOOK_S,
@@ -392,6 +393,23 @@ def test_an_unchanged_frame_is_answered_as_the_last_processed_one() -> None:
     assert compute_on_device(device, 3, 2.5, picture(100), stream="garden").reused == "no"
     assert compute_on_device(device, 4, 2.7, picture(100), stream="door", tenant="someone").reused == "no"
     assert compute_on_device(device, 5, 2.9, picture(200), stream="door").reused == "no"
+
+
+@pytest.mark.parametrize(
+    ("ordered", "reused"),
+    [
+        ("topology.device.filter.threshold = 4", "filter-unchanged"),
+        ("topology.device.cache.max_distance = 256", "cache-similar"),
+        ("topology.device.filter.threshold = 3\ntopology.device.cache.max_distance = 255", "no"),
+        ("", "no"),
+    ],
+)
+def test_the_settings_of_an_older_release_are_not_laxer_than_the_last_order(ordered: str, reused: str) -> None:
+    device = caching_device(CacheConfig(max_distance=256), filter=FILTER)
+    compute_on_device(device, 1, 1.0, picture(100), stream="door")
+    device.node.limits = read_limits(ordered)
+    out = settle(device, ask(2, 2.0, picture(101), decision((3, 3)), stream="door"))
+    assert ("no" if runs(out) else outcome_of(out).reused) == reused
 
 
 def test_a_frame_is_compared_with_processed_ones_only() -> None:

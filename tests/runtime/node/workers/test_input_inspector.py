@@ -37,7 +37,7 @@ def test_it_gives_what_was_asked_for(inspector: Inspector) -> None:
     np.testing.assert_array_equal(seen.thumbnail, make_thumbnail(PICTURE, 4))
     assert seen.payload is requested.payload
     nothing = inspector.inspect(msgspec.structs.replace(requested, digest=False, sketcher=None, thumbnail_side=0))
-    assert (nothing.fingerprint, nothing.thumbnail, nothing.error) == (None, None, "")
+    assert "expected one of the formats" in nothing.error, "only a header is read, and pixels have none"
 
 
 @pytest.mark.parametrize(
