@@ -29,7 +29,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import msgspec
 
@@ -305,7 +305,8 @@ class NodeLoop:
                     loop.run_until_complete(self._ended)
             finally:
                 self._ended.cancel()  # no further step, even after an interrupt
-                for reply in (*self._replies.values(), *self._trials.values()):
+                awaited: list[asyncio.Future[Any]] = [*self._replies.values(), *self._trials.values()]
+                for reply in awaited:
                     if not reply.done():
                         reply.set_exception(PeerLost("the device has stopped"))
 

@@ -253,3 +253,11 @@ def test_tcp() -> None:
 
 def test_unmeasured(run: Run, digits_model: Path) -> None:
     assert "| all | 2 |" in run(f"unmeasured {digits_model} --worlds 2", NUM_EPISODES=1, PICTURE_CODECS=(), GROUPS={"all": lambda _: True})
+
+
+@pytest.mark.live
+def test_poison() -> None:
+    """Its exit code depends on timings. The first poison crashes a worker."""
+    done = subprocess.run([sys.executable, "-m", "benchmarks.poison", "--seconds=3"], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert "'crash'), '400')" in done.stdout
+    assert "goodput is" in done.stdout
