@@ -55,7 +55,7 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     """The limits in a JSON document. If it is unreadable, fail closed: the `known` ones apply, exactly and with no offloading."""
     try:
         return msgspec.json.decode(data, type=RequestLimits)
-    except ValueError:
+    except (msgspec.DecodeError, ValueError):
         return msgspec.structs.replace(
             known,
             max_similarity=0.0,

@@ -23,6 +23,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
+from msgspec import DecodeError
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, SystemFailure, UnknownModel
@@ -268,7 +269,7 @@ class WorkerSupervisor:
             message = channel.receive()
         except BlockingIOError:
             return
-        except (ConnectionError, ValueError, MalformedMessage):
+        except (ConnectionError, DecodeError, ValueError, MalformedMessage):
             self._replace([])
             return
         if slot is None:
