@@ -43,6 +43,8 @@ PIXEL_BYTES, COPIED_PIXEL_BYTES = 8, 16
 BOMB_BYTES, BOMB_RATIO = 256 << 20, 1000
 """A file is a decompression bomb if decoding it needs more than this memory, and also more than this multiple of its size."""
 MAX_HEADER_READS = 20_000
+JPEG_OR_PNG = (b"\xff\xd8", b"\x89P")
+"""The first two bytes of the formats whose headers Pillow parses in Python. Such a file never reaches another decoder."""
 TIFF_PREFIXES = (b"II", b"MM")
 Buffer = bytes | memoryview
 """The content of a file."""
@@ -521,7 +523,8 @@ def _open_picture(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterat
     """Open a picture.  All errors, also those in the `with` block, become InvalidPicture."""
     name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", _GuardedFile(source))
     is_gif = not isinstance(source, Path) and source[:3] == b"GIF"
-    with _convert_errors(name), _StillGif(file) if is_gif else Image.open(file, formats=FORMATS) as image:
+    formats = ("JPEG", "PNG") if not isinstance(source, Path) and source[:2] in JPEG_OR_PNG else FORMATS
+    with _convert_errors(name), _StillGif(file) if is_gif else Image.open(file, formats=formats) as image:
         if isinstance(file, _GuardedFile):
             file.is_in_header = False
         _check_pixels(image, max_pixels)

@@ -44,7 +44,7 @@ class Pipeline:
         self.on_send: Callable[[Attempt, Send], None] | None = None
         """Gets each Work that is sent. A device charges its energy and traffic with it."""
         self.may_send: Callable[[Attempt], bool] = lambda _: True
-        """A device checks its owner's present limits with it."""
+        """Called before each Work is sent. On a device, it checks the owner's current limits."""
         self.requests: dict[int, Request] = {}
         """By local id."""
         self.usage = TenantUsage(identity.tenancy, identity.max_input_bytes)
@@ -234,7 +234,13 @@ class Pipeline:
     def on_reply(self, peer: Peer, reply: Result | Failure, event: Received) -> None:
         """End the attempt to which a peer has replied."""
         if event.payload.codec != IDENTITY:  # only worker processes run decoders
-            reply = Failure(request_id=reply.request_id, client=reply.client, status="internal", message="the outputs are encoded")
+            reply = Failure(
+                request_id=reply.request_id,
+                client=reply.client,
+                attempt=reply.attempt,
+                status="internal",
+                message="the outputs are encoded",
+            )
         attempt = peer.match_reply(reply, event.num_bytes, event.at_s)
         if attempt is None:
             self._counters["late_results"] += isinstance(reply, Result)

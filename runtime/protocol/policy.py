@@ -41,7 +41,7 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     max_distances: dict[str, int] = {}
     """For each tier, the `max_distance` of its cache; -1 for exact hits only. A cache with a laxer setting serves only exact hits."""
     filter_threshold: float = LARGEST
-    """That of the frame filter; -1 without one. A filter with a laxer setting skips no frames."""
+    """The frame filter's `threshold`; -1 without one. A filter with a laxer setting skips no frames."""
 
     def find_max_similarity(self, tenant: str) -> float:
         """The privacy limit for a tenant's requests."""

@@ -254,3 +254,11 @@ def test_a_small_machine_refuses_a_tiff_of_countless_strips(monkeypatch: pytest.
     monkeypatch.setattr("drlctl.runtime.host.limits.read_free_memory_bytes", lambda: 10e6)
     with pytest.raises(OutOfMemory):
         read_header(content)
+
+
+@pytest.mark.parametrize("beginning", [b"\xff\xd8\xff\xe0", b"\x89PNG"])
+def test_a_file_that_begins_like_jpeg_or_png_reaches_no_other_decoder(beginning: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The signature of AVIF begins only at the fifth byte."""
+    monkeypatch.setattr("PIL.AvifImagePlugin.AvifImageFile._open", lambda _: pytest.fail("the native decoder has read it"))
+    with pytest.raises(InvalidPicture):
+        read_header(beginning + b"ftypavif" + bytes(32))

@@ -40,6 +40,7 @@ from drlctl.runtime.errors import DrlctlError, InvalidInput, OutOfMemory, PeerEr
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import ANSWERED, Outcome
+from drlctl.runtime.pictures import JPEG_OR_PNG
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, pack, unpack
 
 JSON_LENGTH = "inference-header-content-length"
@@ -57,7 +58,7 @@ SMALL_BODY_BYTES = 1 << 20
 BODY_S = 60.0
 """Longest time for receiving a request's body."""
 STALLED_S = 5.0
-"""An older upload loses its memory to a body that needs it."""
+"""An upload that takes longer is ended with status 408 if another request needs its memory."""
 MAX_UNANSWERED = MAX_CONNECTIONS - 20
 """The other connections remain for refusals and probes."""
 QUICK_JSON_BYTES = 1 << 14
@@ -68,8 +69,6 @@ QUICK_OUTPUT_BYTES = 1 << 14
 _READER = ThreadPoolExecutor(1, "json")
 _TEXTS = re.compile(rb'"BYTES"|\\')
 """Matches the datatype of texts in JSON, and any escape that could hide it."""
-_PARSED_IN_PYTHON = (b"\xff\xd8", b"\x89PNG")
-"""The beginnings of JPEG and PNG files, whose headers Pillow reads without an image decoder."""
 _INDEX = "/v2/repository/index"
 _MODEL_PATH = re.compile(r"/v2/models/(?P<name>[^/]+)(?:/versions/(?:1|(?P<version>[^/]+)))?(?:/(?P<action>ready|config|infer))?")
 """Version 1 means any version, because clients of numbered repositories ask for it."""
@@ -253,7 +252,7 @@ async def _prepare_in_thread(
     if isinstance(data, np.ndarray) and is_file_array(data, manifest):
         data = data.tobytes()
     is_drawing = takes_drawing(manifest, None)
-    if not isinstance(data, bytes | bytearray) or (data.startswith(_PARSED_IN_PYTHON) and not is_drawing):
+    if not isinstance(data, bytes | bytearray) or (data.startswith(JPEG_OR_PNG) and not is_drawing):
         return await asyncio.to_thread(prepare)
     if manifest.pictures is not None:
         await device.try_image(pack([np.frombuffer(bytes(data), np.uint8)]), manifest.framing if is_drawing else None)

@@ -36,7 +36,7 @@ LAST_SHARE = 0.1
 LONG_OUTAGE_S = 30.0
 """No request waits for a server that has been silent for longer."""
 NUM_SCANNED = 16
-"""Of a long queue, only this many requests at each end are estimated, which bounds the work for an event."""
+"""The number of requests at each end of a long queue that compete for a credit (`_select_scanned`)."""
 ANSWERING_S = 0.01
 """Time before the deadline at which a cascade stops waiting. Timers are late, and the response must still reach the client."""
 QUIET_LINK_S = 5.0
@@ -209,7 +209,7 @@ class Dispatcher:
         return risky
 
     def sum_waiting(self, request: DeviceRequest, peer: Peer | None) -> WorkAhead:
-        """The work on the device and on a route of the offloads that wait before a request. What seems too late does not count."""
+        """Sum the device time and route load of the offloads queued ahead of a request, except those expected to miss their deadlines."""
         ahead = WorkAhead()
         queue = self.queues.get(request.tenant, [])
         for other in queue[: bisect_right(queue, _PRIORITY(request), key=_PRIORITY)]:

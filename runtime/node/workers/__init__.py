@@ -1,1 +1,1 @@
-"""What performs a node's slow instructions: its worker process (start with supervisor.py), and the thread that loads releases."""
+"""The worker process of a node, its supervisor (start with supervisor.py), and the release loader."""

@@ -12,6 +12,7 @@ from drlctl.runtime.messages import Cancel, Decision, Failure, NodeTelemetry, Ob
 from drlctl.runtime.node.device.failover import list_backup_decisions
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import CancelRun, ConnectionChanged, Instruction, Run
+from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
 
 TO_EDGE, ON_DEVICE = decision((0, 3)), decision((3, 3))
@@ -244,3 +245,11 @@ def test_the_policy_sees_that_the_device_is_slower_than_it_reports() -> None:
 
 def test_without_a_recent_pace_an_idle_device_tries_what_seems_too_late() -> None:
     assert runs(make_device().handle(submit(1, 1.0, ON_DEVICE, deadline_s=0.02)))
+
+
+def test_encoded_outputs_fail_only_the_attempt_that_they_belong_to() -> None:
+    device = make_device(fallback=offload)
+    device.handle(submit(1, 1.0))
+    for attempt, num_backups in ((7, 0), (0, 1)):
+        event = received(Result(request_id=1, attempt=attempt, exit=1, spans=()), at_s=1.01, source="up")
+        assert len(runs(device.handle(replace(event, payload=pack([LOGITS], "identity+zstd"))))) == num_backups
