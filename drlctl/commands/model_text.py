@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import describe_saving
-from drlctl.runtime.artifacts.losses import CODEC_SUFFIX
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.extras import is_installed
 from drlctl.runtime.inference.quality import KINDS
@@ -20,6 +20,8 @@ from drlctl.workflows.modelling.models import Entry
 if TYPE_CHECKING:
     from drlctl.workflows.modelling.splitting import Cut, Split
 
+PLOT_ROWS, PLOT_COLUMNS = 10, 50
+
 
 def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
     """Print a model that was built.  `with_exits`: also how the requests of each variant leave at its exits."""
@@ -28,23 +30,6 @@ def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
     for variant, figures in built.variants.items() if with_exits else ():
         _print_exits(variant, figures, built.exit_ends, wide)
     _print_lossy_choices(built, wide)
-
-
-def print_task(built: Built, wide: bool) -> None:
-    """Print the models of a task and their cascade, and the next command."""
-    _print_heading(built)
-    rows = []
-    for variant, figures in built.variants.items():
-        assert figures.confidence is not None, "a task has examples with labels"
-        times_s = [*figures.head_reference_s[:-1], figures.stage_reference_s[-1]]
-        for model, accuracy, time_s, share in zip(built.models, figures.accuracy, times_s, figures.confidence.shares, strict=True):
-            rows.append((variant, model, f"{accuracy:.1%}", f"{time_s * 1e3:.1f}", f"{share:.1%}"))
-        mean_s = (1 - figures.confidence.saved_fraction) * times_s[-1]
-        rows.append((variant, "the cascade", f"{figures.confidence.accuracy:.1%}", f"{mean_s * 1e3:.1f}", "100.0%"))
-    print_table(("variant", "model", "test accuracy", "ms", "answers in the cascade"), tuple(rows), wide=wide)
-    _print_lossy_choices(built, wide)
-    _print_remarks(built)
-    print_text(f"next: drlctl up --model {built.name}, or drlctl train --model {built.name}")
 
 
 def print_compressed(built: Built, wide: bool) -> None:
@@ -66,7 +51,7 @@ def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     _print_variants(built, wide, has_labels=not is_unlabelled)
     print_text()
     print_text("difference: the largest of any output value to that of the untouched model, at any cut")
-    _print_lossy_choices(built, wide)
+    _print_lossy_choices(built, wide, has_labels=not is_unlabelled)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
     if is_installed("train") and any(variant.accuracy for variant in built.variants.values()):
@@ -97,36 +82,50 @@ def _print_remarks(built: Built) -> None:
         print_text(f"warning: {warning}")
 
 
-def _print_lossy_choices(built: Built, wide: bool) -> None:
-    """Print what each lossy choice saves and changes, and the settings that allow it."""
+def _print_lossy_choices(built: Built, wide: bool, *, has_labels: bool = True) -> None:
+    """Print the agreement and the latency of each lossy technique, and the settings that allow it."""
     if not built.lossy_choices:
         return
+    full = built.variants[built.full_variant]
+    full_ms = 1e3 * (sum(full.stage_reference_s) + full.head_reference_s[-1])
+    accuracies = {name: f"{each.accuracy[-1]:.1%}" for name, each in built.variants.items() if has_labels}
+    rows = [(built.full_variant, "exact", "-", accuracies.get(built.full_variant, "-"), f"{full_ms:.1f}", "0%")]
+    points = {built.full_variant: (full_ms, 1.0)}
+    for name, each in sorted(built.lossy_choices.items(), key=lambda item: -item[1].agreement):
+        time_ms = full_ms * (1 - each.saved_time)
+        agreement = f"{each.agreement:.1%}" if each.num_examples else "-"
+        rows.append((name, agreement, str(each.num_examples), accuracies.get(name, "-"), f"{time_ms:.1f}", f"{each.saved_traffic:.0%}"))
+        if each.saved_time and not each.flaw:
+            points[name] = time_ms, each.agreement
     print_text()
-    rows = []
+    print_table(("technique", "agreement", "examples", "accuracy", "ms", "bytes saved"), rows, wide=wide)
+    print_text()
+    if len(points) > 1:
+        _plot_agreement(points)
+    print_text(f"agreement: with the full model; a prediction disagrees if it has {KINDS[built.answer].change}")
+    print_text("examples: empty predictions, and one that most examples share, count only if the technique changes them")
     for name, each in built.lossy_choices.items():
-        bound = "not enough evidence" if each.lack else f"{each.bound:.1%} ({each.worst_class})"
-        rows.append((name, f"{each.saved_time:z.0%}", f"{each.saved_traffic:.0%}", f"{each.num_changed} of {each.num_examples}", bound))
-    print_table(("lossy choice", "time saved", "bytes saved", "changed", "bound"), rows, wide=wide, prose="bound")
+        if each.flaw:
+            print_text(f"note: graceful degradation does not use {name}, because {each.flaw}")
     print_text()
-    print_text(f"changed: answers with {KINDS[built.answer].change}")
-    print_text("bound: no class has a larger share of changed answers, with 95 % confidence, if requests are like the examples")
-    choices = built.lossy_choices.values()
-    if lack := next(iter(choices)).lack:
-        print_text(f"not enough evidence: {lack}")
+    print_text("Responses are exact unless you allow losses, with an option of release, init, up, train or evaluate.")
+    print_text("To degrade only the responses that would be late:  --set goals.degrade=true")
+    example = next(iter(built.lossy_choices.values())).techniques[0]
+    print_text(f"To allow a technique at any time:  --set 'workload.allow_lossy=[\"{example}\"]'")
     print_text()
-    print_text("No lossy choice is used unless you allow it, with an option of release, init, up, train or evaluate.")
-    if built.models:
-        print_text("The exits of a task are the exception: they are its smaller models, which answer whatever they change.")
-    bounds = [each.bound for name, each in built.lossy_choices.items() if each.bound < 1 and not name.endswith(CODEC_SUFFIX)]
-    if bounds and not built.models:
-        print_text("To allow all choices up to a bound:")
-        print_text(f"  --set goals.changed_answers={min(bounds):g}")
-    print_text("To allow a technique, whatever it changes (list several to combine them):")
-    for name in sorted({name for each in choices for name in each.techniques}):
-        line = f"  --set 'workload.allow_lossy=[\"{name}\"]'"
-        if name.endswith(CODEC_SUFFIX):
-            line += f' --set \'techniques.codecs=["identity","{name.removesuffix(CODEC_SUFFIX)}"]\''
-        print_text(line)
+
+
+def _plot_agreement(points: dict[str, tuple[float, float]]) -> None:
+    """Print a scatter plot.  `points`: name -> (milliseconds, agreement).  The names of a row's points follow it, from left to right."""
+    longest_ms = max(time_ms for time_ms, _ in points.values())
+    step = max(1, math.ceil(100 * (1 - min(agreement for _, agreement in points.values())) / PLOT_ROWS)) / 100
+    for row in range(PLOT_ROWS + 1):
+        names = [name for name in sorted(points, key=points.__getitem__) if round((1 - points[name][1]) / step) == row]
+        columns = {round(PLOT_COLUMNS * points[name][0] / longest_ms) for name in names}
+        marks = "".join("*" if column in columns else " " for column in range(PLOT_COLUMNS + 1))
+        print_text(f"{1 - row * step:4.0%} |{marks.rstrip()} {', '.join(names)}".rstrip())
+    print_text(f"     +{'-' * (PLOT_COLUMNS + 1)}")
+    print_text(f"      0{longest_ms:{PLOT_COLUMNS}.1f} ms")
     print_text()
 
 
@@ -135,8 +134,7 @@ def _print_heading(built: Built) -> None:
     *early, num_stages = built.exit_ends
     stages = f"cut into {num_stages} stages" if num_stages > 1 else "one stage"
     exits = f", with early exits after {', '.join(map(str, early))}" if early else ""
-    what = f"a task of {', '.join(built.models)}" if built.models else stages + exits
-    print_text(f"{built.name}: {what}; version {built.version}")
+    print_text(f"{built.name}: {stages}{exits}; version {built.version}")
     print_text(built.directory)
     print_text()
 
@@ -180,7 +178,7 @@ def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...]
 def print_entry(entry: Entry, wide: bool) -> None:
     """Print a model with its stages, exits and variants."""
     spec = entry.spec
-    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else _describe_origin(entry)})")
+    print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else 'added as a folder'})")
     print_text(f"request   {', '.join(f'{name} {_describe(one)}' for name, one in _get_inputs(entry).items())}")
     if spec is not None:
         print_text(f"training  {_describe_training(spec)}")
@@ -195,14 +193,7 @@ def print_entry(entry: Entry, wide: bool) -> None:
     _print_remarks(built)
     for name, variant in entry.manifest.variants.items():
         _show_variant(name, variant, entry.manifest, wide, has_labels=spec is None or spec.has_labels)
-    _print_lossy_choices(built, wide)
-
-
-def _describe_origin(entry: Entry) -> str:
-    """The origin of a model that has no specification: a task, or an added folder."""
-    if entry.manifest is not None and entry.manifest.models:
-        return f"task of {', '.join(entry.manifest.models)}"
-    return "added as a folder"
+    _print_lossy_choices(built, wide, has_labels=spec is None or spec.has_labels)
 
 
 def _describe_training(spec: ModelSpec) -> str:
@@ -238,7 +229,7 @@ def _format_model_row(entry: Entry) -> tuple[str, ...]:
         " ".join(map(_describe, _get_inputs(entry).values())),
         spec.dataset or "-" if spec is not None else "-",
         ", ".join(entry.variants),
-        spec.factory or "ONNX file" if spec is not None else _describe_origin(entry),
+        spec.factory or "ONNX file" if spec is not None else "added as a folder",
     )
 
 

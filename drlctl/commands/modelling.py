@@ -1,4 +1,4 @@
-"""`drlctl models add | build | combine | compress`: the user's own models."""
+"""`drlctl models add | build | compress`: the user's own models."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ StdOption = Annotated[str, typer.Option(help="Standard deviation of each channel
 VariantsOption = Annotated[
     str,
     typer.Option(
-        help="Variants, such as fp32,int8,pruned+int8; an unknown name lists all [default: fp32; `add` also makes int8 if it is likely to"
-        " pay]."
+        help="Variants, such as fp32,int8,int8-160,pruned+int8; an unknown name lists all [default: fp32; with examples, `add` also makes"
+        " int8 and lower resolutions]."
     ),
 ]
 
@@ -105,6 +105,12 @@ def add_command(
     max_overlap: Annotated[float | None, _make_setting("Largest IoU of two objects of a class", min=0, max=1)] = None,
     exits: Annotated[bool, typer.Option("--exits", help="The outputs are early exits and the last one, the shallowest first.")] = False,
     variants: VariantsOption = "",
+    variant: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="Another model as a further variant: NAME=FILE.onnx, or NAME=MODEL for one that you have added. May be repeated."
+        ),
+    ] = None,
     epochs: Annotated[int, typer.Option(min=0, help="Epochs of further training on --data.")] = 0,
     name: NameOption = "",
     wide: WideOption = False,
@@ -153,6 +159,7 @@ def add_command(
         further_inputs=further,
         dtype=dtype,
         variants=split_names(variants),
+        other_models=tuple(variant or ()),
         epochs=epochs,
     )
     with ProgressLine() as progress:
@@ -227,37 +234,6 @@ def build_command(
         print_json(built)
     else:
         model_text.print_built(built, wide, with_exits=exits > 0)
-
-
-def combine_command(
-    models: Annotated[
-        list[str], typer.Argument(help="Two to four classifiers with the same classes, the smallest first.", autocompletion=complete_model)
-    ],
-    name: Annotated[str, typer.Option(help="Name of the task, which requests and commands use like that of a model.")],
-    max_loss: Annotated[
-        float,
-        typer.Option(min=0, max=1, help="Share of the requests that the cascade may get wrong although the last model gets them right."),
-    ] = 0.005,
-    wide: WideOption = False,
-    as_json: JsonOption = False,
-) -> None:
-    """Combine a small and a large model into a task.
-
-    The policy then chooses for each request: one of the models, or a cascade.  A cascade asks the small model first and the large one if
-    that is unsure, and gives the small one's answer if the large one is late.  Devices load only the first model.
-    All models are measured on the examples of the last one.
-    """
-    from drlctl.commands import model_text
-    from drlctl.runtime.models.build import build_task
-    from drlctl.workflows.modelling.building import report
-
-    with ProgressLine() as progress:
-        progress(f"measuring {', '.join(models)} on the same examples", 0.0)
-        built = report(build_task(name, models, max_loss))
-    if as_json:
-        print_json(built)
-    else:
-        model_text.print_task(built, wide)
 
 
 def compress_command(

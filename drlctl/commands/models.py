@@ -11,11 +11,10 @@ from drlctl.commands.options import JsonOption, WideOption
 from drlctl.console.completion import complete_model
 from drlctl.console.output import print_json, print_text
 
-app = typer.Typer(help="Add, build, combine, list, remove, split and compress models.", no_args_is_help=True)
+app = typer.Typer(help="Add, build, list, remove, split and compress models.", no_args_is_help=True)
 
 app.command("add")(modelling.add_command)
 app.command("build")(modelling.build_command)
-app.command("combine")(modelling.combine_command)
 app.command("compress")(modelling.compress_command)
 
 

@@ -21,6 +21,7 @@ CODEC_SUFFIX = "-codec"
 """Suffix that distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
 PICTURE_CODECS = ("jpeg75", "webp30")
 """The codecs for pictures that a build tests, and that the generalist can choose."""
+MIN_EXAMPLES = 10
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,17 +30,26 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     techniques: tuple[str, ...]
     """The names with which an owner allows the choice."""
     num_examples: int
+    """The examples that count.  An empty frame counts only if the choice changes its prediction."""
     num_changed: int
-    bound: Fraction
-    """With 95 % confidence, no class has a larger share of changed answers.  1 without enough evidence."""
-    worst_class: str
-    """The class that sets the bound, with its counts."""
-    lack: str
-    """Why there is not enough evidence; empty if there is."""
     saved_time: float
     """The share of the reference time that the choice saves."""
     saved_traffic: float
     """The share that the choice saves of the bytes that the codec encodes."""
+
+    @property
+    def agreement(self) -> float:
+        """The share of unchanged predictions; 0 if no example counts."""
+        return (self.num_examples - self.num_changed) / max(1, self.num_examples)
+
+    @property
+    def flaw(self) -> str:
+        """Why graceful degradation does not use the choice; empty if it may."""
+        if self.num_examples < MIN_EXAMPLES:
+            return f"only {self.num_examples} examples could show that it is blind, and {MIN_EXAMPLES} are needed"
+        if self.agreement < MIN_AGREEMENT:
+            return f"it agrees with the full model on only {self.agreement:.0%} of the examples"
+        return ""
 
 
 class JudgedModel(Protocol):

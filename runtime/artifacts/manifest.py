@@ -36,7 +36,7 @@ from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import count_raw_bytes
 
 MANIFEST_NAME = "manifest.json"
-FORMAT = 1
+FORMAT = 2
 """Format of model folders. Raise it if a field changes its meaning or its default, but not for a new field with a default."""
 WEIGHTS_NAME = "weights.safetensors"
 SMALL_WEIGHTS_BYTES = 4 << 20
@@ -64,11 +64,21 @@ class SegmentFile(StoredFile, frozen=True, kw_only=True):
     """Whether it supports any batch size; else only 1."""
 
 
+class VariantInput(msgspec.Struct, frozen=True):
+    """The input of a variant's graph, and its preprocessing.  The fields mean the same as in `Manifest`."""
+
+    own_inputs: tuple[TensorType, ...]
+    pictures: PictureSpec | None
+    input: TensorSpec
+
+
 class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     """One variant of the model, for example quantised."""
 
     cuts: tuple[tuple[TensorSpec, ...], ...]
     """Tensors of each cut 0..S with batch size 1. Cut S is before the last exit's head."""
+    preprocessing: VariantInput | None = None
+    """Set for a lower resolution, and for another model for images.  Cut 0 still has the full model's input, which nodes convert."""
     varying: bool = False
     """Whether shapes depend on the input.  Those in `cuts` and `outputs` are then the shapes of a typical request."""
     parameters: dict[str, tuple[int | float, ...]] = {}
@@ -155,8 +165,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     format: int = FORMAT
     model: str
-    models: tuple[str, ...] = ()
-    """The model of each exit in a task (runtime/models/building/combined.py). Only the first runs on devices. Empty for one network."""
     classes: tuple[str, ...]
     """Names of the classes of a classifier or detector. Empty for other models, and for those that were not trained."""
     answer: str = "class"
@@ -190,8 +198,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     warnings: tuple[str, ...] = ()
     """Signs that its settings are wrong."""
     variants: dict[str, VariantInfo]
-    lossy_choices: dict[str, Evidence] | None = None
-    """The evidence for each tested lossy choice, by name. None for a model that comes with drlctl, or that an earlier drlctl built."""
+    evidence: dict[str, Evidence] | None = None
+    """The measured agreement of each lossy technique, by name. None for a model that comes with drlctl."""
     dataset: str
     """Name of the training data; empty for an untrained model."""
     built_on: str
@@ -201,14 +209,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def version(self) -> str:
         """Hash of everything that decides the answers. Add fields that are only measured to `NOT_IN_VERSION` in version.py."""
         return compute_version(self)
-
-    @property
-    def evidence(self) -> dict[str, Evidence] | None:
-        """The evidence for each lossy choice. It is empty for a user's model that an earlier drlctl built, which is thus served exactly."""
-        has_own_data = "/" in self.dataset or "\\" in self.dataset  # a built-in data set has a name, and a user's has a path
-        if self.lossy_choices is None and (self.own_inputs or has_own_data):
-            return {}
-        return self.lossy_choices
 
     def check(self, decision: Decision) -> None:
         """Raise UnknownModel or InvalidDecision if this model cannot carry out the decision."""
@@ -221,8 +221,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         end = self.exit_ends[decision.exit]
         if decision.cuts[1] > end:
             raise InvalidDecision(f"cuts {decision.cuts} go past exit {decision.exit}, which ends after {end} stages")
-        if self.models and decision.cuts[0] > 1:
-            raise InvalidDecision(f"a device runs only {self.models[0]}, so its cut of {self.model!r} is at most 1; got {decision.cuts}")
         if decision.early_exit and not self.variants[decision.variant].exit_thresholds:
             raise InvalidDecision(f"early_exit needs calibrated thresholds, which {self.model}/{decision.variant} does not have")
         find_codec(decision.codec)
@@ -231,19 +229,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Raise InvalidTensor unless these are the specifications of the tensors of the cut, or cut 0 and a picture file."""
         info = self.variants[variant]
         expected = info.cuts[cut]
-        if specs == expected or (self.is_input(cut) and (self.is_file(specs) or self.are_own_inputs(specs))):
+        if specs == expected or (cut == 0 and (self.is_file(specs) or self.are_own_inputs(specs))):
             return
-        if not self.is_input(cut) and info.varying and [spec.dtype for spec in specs] == [spec.dtype for spec in expected]:
+        if cut > 0 and info.varying and [spec.dtype for spec in specs] == [spec.dtype for spec in expected]:
             return  # ONNX Runtime checks the shapes
-        got = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in specs) or "nothing"
-        want = ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in expected)
-        if self.is_input(cut) and self.own_inputs:
+        want = format_specs(expected)
+        if cut == 0 and self.own_inputs:
             want = ", ".join(map(str, self.own_inputs)) + (f", a picture file, or {want}" if self.pictures else "")
-        raise InvalidTensor(f"cut {cut} of {self.model}/{variant} carries {want}; got {got}")
-
-    def is_input(self, cut: int) -> bool:
-        """Whether a cut has the request's input.  Each model of a task begins with it."""
-        return cut == 0 or cut < len(self.models)
+        raise InvalidTensor(f"cut {cut} of {self.model}/{variant} carries {want}; got {format_specs(specs) or 'nothing'}")
 
     def are_own_inputs(self, specs: Sequence[TensorSpec]) -> bool:
         """Whether the tensors of a request are those that a user's network takes."""
@@ -253,9 +246,18 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Whether the tensors of a request are a picture file, uint8 [number of bytes]."""
         return self.pictures is not None and len(specs) == 1 and specs[0].dtype == "uint8" and len(specs[0].shape) == 1
 
-    def decode(self, file: np.ndarray) -> np.ndarray:
-        """A picture file uint8 [number of bytes] -> the model's input. Raises InvalidPicture."""
-        return decode_picture(file.data, *self.framing)
+    def decode(self, file: np.ndarray, variant: str = "") -> np.ndarray:
+        """A picture file uint8 [number of bytes] -> the pixels of the model's input, or of a variant's own. Raises InvalidPicture."""
+        model = (self.variants[variant].preprocessing if variant else None) or self
+        _, channels, height, width = model.input.shape
+        return decode_picture(file.data, channels, Frame(height, width, model.pictures or PictureSpec()))
+
+    def fits_all_variants(self, specs: Sequence[TensorSpec]) -> bool:
+        """Whether every variant takes a valid request.  Those with their own preprocessing need one image of the model's size."""
+        if self.is_file(specs) or not any(info.preprocessing for info in self.variants.values()):
+            return True
+        _, channels, height, width = self.input.shape
+        return specs[0].shape in (self.input.shape, (1, height, width, channels))
 
     @functools.cached_property
     def framing(self) -> tuple[int, Frame]:
@@ -325,8 +327,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         stages = self.list_stages()
         match tier:
             case "device":  # it starts at the input, or goes on after an exit
-                every = [segment for segment in bodies + last if segment[0] in {0, *exit_cuts} or segment in stages] + heads
-                return [segment for segment in every if segment[1] <= self.find_largest_segment(tier)[1]]
+                return [segment for segment in bodies + last if segment[0] in {0, *exit_cuts} or segment in stages] + heads
             case "cloud":  # it passes nothing on, so it stops only at exits
                 return [segment for segment in bodies if segment[1] in exit_cuts or segment in stages] + last + heads
             case _:
@@ -337,10 +338,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         exits = {end: exit for exit, end in enumerate(self.exit_ends)}
         return [(stage, stage + 1, exits.get(stage + 1)) for stage in range(self.num_stages)]
 
-    def find_largest_segment(self, tier: Tier) -> tuple[int, int, int]:
-        """(start, stop, exit) of the largest segment of a tier: the whole network, but on a device only the first model of a task."""
-        exit = 0 if self.models and tier == "device" else len(self.exit_ends) - 1
-        return 0, self.exit_ends[exit], exit
+    @property
+    def whole_segment(self) -> tuple[int, int, int]:
+        """(start, stop, exit) of the whole network."""
+        return 0, self.num_stages, len(self.exit_ends) - 1
+
+    def decide_whole(self, variant: str) -> Decision:
+        """The decision for all stages of a variant, in the cloud."""
+        return Decision(model=self.model, variant=variant, cuts=(0, 0), exit=len(self.exit_ends) - 1)
 
     def any_batch(self, variant: str, start: int, stop: int, exit: int | None) -> bool:
         """Whether the segment supports any batch size."""
@@ -353,10 +358,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             return ()
         start, stop = self.get_stage_range(decision, tier)
         return tuple(exit for exit, end in enumerate(self.exit_ends[: decision.exit]) if start < end <= stop)
-
-    def has_own_answer(self, decision: Decision) -> bool:
-        """Whether the decision is a cascade that begins on the device, which then has an answer whatever happens above."""
-        return bool(self.models) and decision.early_exit and decision.cuts[0] > 0
 
     def expected_s(self, decision: Decision, tier: Tier) -> float:
         """Reference seconds of the tier's stages. With early exits, the average over requests that may stop earlier."""
@@ -382,7 +383,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def measure_scale(self, variant: str, cut: int, specs: Sequence[TensorSpec]) -> float:
         """The size of a request's tensors at a cut, relative to those for which the reference times were measured."""
         typical = self.variants[variant].cuts[cut]
-        if specs == typical or (self.is_input(cut) and self.is_file(specs)):
+        if specs == typical or (cut == 0 and self.is_file(specs)):
             return 1.0
         return max(1, sum(math.prod(spec.shape) for spec in specs)) / max(1, sum(math.prod(spec.shape) for spec in typical))
 
@@ -401,7 +402,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def full_reference_s(self) -> float:
         """Reference seconds of all stages and the last head of the full model."""
-        return self.sum_reference_s(self.full_variant, 0, self.num_stages, len(self.exit_ends) - 1)
+        return self.sum_reference_s(self.full_variant, *self.whole_segment)
 
 
 def _name_tensors(names: Sequence[str], specs: Sequence[TensorSpec]) -> tuple[TensorType, ...]:
@@ -416,6 +417,11 @@ def look_up_similarity(measured: Sequence[float], decision: Decision, end: int) 
     if cut > 0 and measured:
         return max(MIN_SIMILARITY, measured[cut])
     return 1.0
+
+
+def format_specs(specs: Iterable[TensorSpec]) -> str:
+    """Tensors as text, such as `float32[1, 3]`."""
+    return ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in specs)
 
 
 def count_payload_bytes(specs: Iterable[TensorSpec]) -> int:

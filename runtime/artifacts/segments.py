@@ -29,7 +29,7 @@ def list_files(manifest: Manifest, tier: Tier) -> list[StoredFile]:
     for info in manifest.variants.values():
         segments = manifest.list_segments(tier, early_exit=bool(info.exit_thresholds))
         keys = {name_segment(*part) for segment in segments for part in info.list_sessions(*segment)}
-        keys.add(name_segment(*manifest.find_largest_segment(tier)))  # faster than its stages, if it can share their weights
+        keys.add(name_segment(*manifest.whole_segment))  # faster than its stages, if it can share their weights
         for key in sorted(keys & info.segments.keys()):
             graph = info.segments[key]
             files[graph.sha256] = graph

@@ -10,13 +10,12 @@ import msgspec
 NOT_IN_VERSION = frozenset({
     "format", "built_on", "dataset",
     "stage_reference_s", "head_reference_s", "decode_s", "decode_s_per_byte",
-    "accuracy", "mean_score", "exit_shares", "reconstruction_ssim",
+    "accuracy", "exit_shares", "reconstruction_ssim",
     "size_bytes", "num_parameters", "flops",
     "largest_difference", "parameters", "origins", "notes", "warnings",
     "saved_time", "saved_traffic",
 })  # fmt: skip
-"""Fields of a manifest, at any depth, that are measured or belong to a host. All other fields count.
-Only older manifests have `mean_score`."""
+"""Fields of a manifest, at any depth, that are measured or belong to a host. All other fields count."""
 VERSION_DIGITS = 16
 
 

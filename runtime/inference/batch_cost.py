@@ -15,24 +15,24 @@ import numpy as np
 
 from drlctl.runtime.inference.batching import BatchingConfig, fit_fixed_fraction
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
-from drlctl.runtime.messages import Tier
 
 ROUNDS = 5
 LONG_S = 2.0
 """Time after which no further round begins, once two rounds are complete."""
 
 
-def find_fixed_fractions(engine: Engine, batching: BatchingConfig, tier: Tier = "edge") -> dict[str, float]:
+def find_fixed_fractions(engine: Engine, batching: BatchingConfig) -> dict[str, float]:
     """Variant -> `fixed_fraction`, as configured or measured on the whole model; empty if the node forms no batches."""
     variants = engine.manifest.variants
     if batching.max_batch == 1:
         return {}
     if batching.fixed_fraction is not None:
         return dict.fromkeys(variants, batching.fixed_fraction)
-    return {variant: measure_fixed_fraction(engine, variant, batching.max_batch, tier) for variant in variants}
+    measured = {variant: measure_fixed_fraction(engine, variant, batching.max_batch) for variant in engine.variants}
+    return dict.fromkeys(variants, measured[engine.manifest.full_variant]) | measured
 
 
-def measure_fixed_fraction(engine: Engine, variant: str, max_batch: int, tier: Tier = "edge") -> float:
+def measure_fixed_fraction(engine: Engine, variant: str, max_batch: int) -> float:
     """Measure batches of 1, 2, 4 ... `max_batch` random inputs through the whole model, and fit the fixed fraction.
 
     Each round measures all sizes. The shortest time of each size counts, because other processes did not interrupt it.
@@ -40,7 +40,7 @@ def measure_fixed_fraction(engine: Engine, variant: str, max_batch: int, tier: T
     sizes = sorted({min(1 << power, max_batch) for power in range(max_batch.bit_length() + 1)})
     rng = np.random.default_rng(0)
     rows = [make_random_inputs(engine.manifest.variants[variant], 0, rng) for _ in range(max_batch)]
-    run_whole = partial(engine.run_batch, variant, *engine.manifest.find_largest_segment(tier))
+    run_whole = partial(engine.run_batch, variant, *engine.manifest.whole_segment)
     rounds = list[list[float]]()
     began_s = time.perf_counter()
     while len(rounds) < 2 or (len(rounds) < ROUNDS and time.perf_counter() - began_s < LONG_S):

@@ -146,8 +146,6 @@ class SegmentOutput(msgspec.Struct, frozen=True, kw_only=True):
     exit: int | None
     reference_s: float
     """Reference seconds of everything that was computed."""
-    unsure: np.ndarray | None = None
-    """The logits of the last exit that was not confident."""
 
 
 def run_segment(
@@ -161,7 +159,6 @@ def run_segment(
     position = start
     spent_s = 0.0
     current = list(tensors)
-    logits = None
     for candidate in early:
         end = manifest.exit_ends[candidate]
         if position < end:
@@ -181,4 +178,4 @@ def run_segment(
     if position < stop or exit is not None:
         current = engine.run(variant, position, stop, exit, current)
         spent_s += manifest.sum_reference_s(variant, position, stop, exit)
-    return SegmentOutput(tensors=current, exit=exit, reference_s=spent_s, unsure=logits)
+    return SegmentOutput(tensors=current, exit=exit, reference_s=spent_s)

@@ -32,7 +32,16 @@ from safetensors import SafetensorError
 from safetensors.numpy import load as load_tensors
 
 from drlctl.runtime.artifacts.examples import draw_tensor
-from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, VariantInfo, load_manifest, name_segment, read_stored
+from drlctl.runtime.artifacts.manifest import (
+    Manifest,
+    SegmentFile,
+    StoredFile,
+    VariantInfo,
+    format_specs,
+    load_manifest,
+    name_segment,
+    read_stored,
+)
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidTensor, MissingFile, OutOfMemory, UnknownModel, describe_unknown_name
 from drlctl.runtime.host.limits import return_free_memory
@@ -80,17 +89,14 @@ class Engine:
         self.manifest = load_manifest(source) if isinstance(source, Path) else source.manifest
         self._read = partial(read_stored, source) if isinstance(source, Path) else source.read
         self._store = None if isinstance(source, Path) else source.store
+        self.variants: Sequence[str] = tuple(self.manifest.variants)
+        """The variants that are loaded and measured in advance. Others are loaded when a request needs them."""
         self.num_threads = 1
         self._backend_config = backend if backend is not None and backend.find_url(self.manifest.model) else None
-        self._refusal = ""
-        """Why the configured backend can never compute this model; else empty."""
-        if self._backend_config and self.manifest.models:
-            self._backend_config = None
-            self._refusal = "a backend cannot compute a combined task; give --backend MODEL=URL for the other models only"
         self.backend: BackendSession | None = None
         self._providers = dict.fromkeys(self.manifest.variants, append_cpu(providers)) if providers or not list_accelerators() else {}
         """Variant -> its providers in order. If none were given, a variant gets its entry when its first segment is loaded."""
-        self._weights: dict[str, _Weights] = {}
+        self._weights: dict[StoredFile | None, _Weights] = {}
         self._runners: dict[tuple[str, int, int, int | None], _Runner | _Chain] = {}
         """The loaded segments by (variant, start, stop, exit)."""
         self._sessions: WeakValueDictionary[tuple[str, SegmentFile], _Runner] = WeakValueDictionary()
@@ -132,7 +138,7 @@ class Engine:
     @property
     def fallback(self) -> str:
         """Why a backend or an accelerator is not in use; empty if none has failed."""
-        return self._refusal or max([runner.session.fallback for _, runner in self._list_runners()], default="")
+        return max([runner.session.fallback for _, runner in self._list_runners()], default="")
 
     def check(self) -> None:
         """Check the backend, and try failed accelerators again. It may take seconds."""
@@ -140,11 +146,11 @@ class Engine:
             runner.session.check()
 
     def preload(self, tier: Tier | None = None, variant: str | None = None) -> None:
-        """Load all segments that a tier may run (default: any tier), of all variants or of one.
+        """Load all segments that a tier may run (default: any tier), of `variants` or of one.
 
         Raises UnknownModel.
         """
-        for name in self.manifest.variants if variant is None else [variant]:
+        for name in self.variants if variant is None else [variant]:
             early_exit = bool(self._get_info(name).exit_thresholds)
             for segment in self.manifest.list_segments(tier, early_exit=early_exit):
                 self.load(name, *segment)
@@ -243,23 +249,24 @@ class Engine:
         if session.missing:  # so that no later session tries a provider that this host lacks
             orders = self._providers.items()
             self._providers = {name: tuple(one for one in order if one not in session.missing) for name, order in orders}
-        runner = _Runner(session, self.manifest, variant, start, any_batch=segment.any_batch)
-        if self._backend_config and variant == self.manifest.full_variant and segment == self._find_largest(variant, "edge"):
+        kind = _ResizingRunner if start == 0 and self._get_info(variant).preprocessing else _Runner
+        runner = kind(session, self.manifest, variant, start, any_batch=segment.any_batch)
+        if self._backend_config and variant == self.manifest.full_variant and segment == self._find_whole(variant):
             runner.session = self.backend = BackendSession(session, self.manifest, self._backend_config, graph.example())
         return runner
 
-    def _find_largest(self, variant: str, tier: Tier) -> SegmentFile:
-        return self._get_info(variant).segments[name_segment(*self.manifest.find_largest_segment(tier))]
+    def _find_whole(self, variant: str) -> SegmentFile:
+        return self._get_info(variant).segments[name_segment(*self.manifest.whole_segment)]
 
     def _rank_providers(self, variant: str) -> tuple[str, ...]:
-        """Rank the providers on the device's largest segment, which every tier can run. Raises MissingFile."""
-        return rank_providers(self._read_graph(variant, 0, self._find_largest(variant, "device")))
+        """Rank the providers on the whole network. Raises MissingFile."""
+        return rank_providers(self._read_graph(variant, 0, self._find_whole(variant)))
 
     def _find_kept(self, variant: str, segment: SegmentFile | None) -> Path | None:
         """The file for a segment's optimised graph; None unless it is the whole of a stored network, and runs only on the CPU."""
         weights = self._get_info(variant).weights
         is_on_cpu = self._providers.get(variant) == (CPU,)
-        if self._store and weights and segment and is_on_cpu and segment == self._find_largest(variant, "edge"):
+        if self._store and weights and segment and is_on_cpu and segment == self._find_whole(variant):
             return self._store.directory / name_kept(segment.sha256, weights.sha256)
         return None
 
@@ -280,20 +287,20 @@ class Engine:
                 raise UnknownModel(f"{name} has no weights {set(segment.weights) - values.keys()}; rebuild the model")
             weights = {key: values[key] for key in segment.weights}
         example = partial(_make_trial_inputs, self.manifest, variant, start)
-        is_exact = not variant.endswith(("int8", "fp16"))
+        is_exact = "int8" not in variant and "fp16" not in variant
         return Graph(f"{name}/{Path(segment.path).stem}", data, weights, example, self.num_threads, optimised, is_exact, kept)
 
     def _read_weights(self, variant: str, info: VariantInfo) -> _Weights:
         """The weights of a variant, read and verified once for all its sessions."""
-        if variant not in self._weights:
+        if info.weights not in self._weights:
             data = self._read(info.weights) if info.weights is not None else b""
             try:
                 arrays = load_tensors(data) if data else {}
             except SafetensorError as exc:
                 raise UnknownModel(f"the weights of {self.manifest.model}/{variant} are not safetensors: {exc}; rebuild the model") from exc
             values = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in arrays.items()}
-            self._weights[variant] = _Weights(values, None if info.is_small else {})
-        return self._weights[variant]
+            self._weights[info.weights] = _Weights(values, None if info.is_small else {})
+        return self._weights[info.weights]
 
     def _get_info(self, variant: str) -> VariantInfo:
         if variant not in self.manifest.variants:
@@ -317,7 +324,7 @@ class _Runner:
         self._dtypes = [np.dtype(spec.dtype) for spec in self._specs]
         self._floats = [] if manifest.own_inputs else [index for index, dtype in enumerate(self._dtypes) if dtype.kind == "f"]
         """Indices of the input tensors that must be finite. A user's network may take NaN and infinity."""
-        self._own = OwnInputs(manifest) if manifest.is_input(start) and manifest.own_inputs else None
+        self._own = OwnInputs(manifest) if start == 0 and manifest.own_inputs else None
         self._has_texts = any(value.type == "tensor(string)" for value in session.session.get_outputs())
 
     def run(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
@@ -360,6 +367,37 @@ class _Runner:
         return f"{self._manifest.model}/{self._variant} cut {self._start}"
 
 
+class _ResizingRunner(_Runner):
+    """The first session of a variant with its own preprocessing. It takes one image: the full model's input, or the variant's pixels."""
+
+    def __init__(self, session: ProviderSession, manifest: Manifest, variant: str, start: int, *, any_batch: bool) -> None:
+        super().__init__(session, manifest, variant, start, any_batch=any_batch)
+        preprocessing = manifest.variants[variant].preprocessing
+        assert preprocessing is not None
+        self._source = self._own
+        self._own = None
+        self._target = OwnInputs(preprocessing)
+        self._pixels = ((manifest.input,), (preprocessing.input,))
+
+    def run(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
+        return self._compute(self._convert(tensors))
+
+    def run_batch(self, rows: Sequence[Sequence[np.ndarray]]) -> list[list[np.ndarray]]:
+        if not self._any_batch:
+            return list(map(self.run, rows))
+        return unstack(self._compute(stack(list(map(self._convert, rows)))), len(rows))
+
+    def _convert(self, tensors: Sequence[np.ndarray]) -> list[np.ndarray]:
+        specs = tuple(map(make_tensor_spec, tensors))
+        if specs in self._pixels:
+            pixels = tensors[0]
+        elif self._source is not None and self._manifest.are_own_inputs(specs) and self._manifest.fits_all_variants(specs):
+            pixels = self._source.restore(tensors[0])
+        else:
+            raise InvalidTensor(f"{self._format_name()} takes one image of the size {format_specs(self._specs)}; got {format_specs(specs)}")
+        return [self._target.normalise(self._target.resize(pixels))]
+
+
 class _Chain:
     """The sessions of successive stages."""
 
@@ -389,6 +427,8 @@ def make_random_inputs(info: VariantInfo, cut: int, rng: np.random.Generator) ->
 def _make_trial_inputs(manifest: Manifest, variant: str, cut: int) -> Sequence[np.ndarray]:
     """Random inputs for the session of a segment."""
     tensors = make_random_inputs(manifest.variants[variant], cut, np.random.default_rng(0))
-    if manifest.is_input(cut) and manifest.own_inputs:
+    if cut == 0 and (preprocessing := manifest.variants[variant].preprocessing):
+        return OwnInputs(preprocessing).convert([draw_tensor(preprocessing.input, np.random.default_rng(0))])
+    if cut == 0 and manifest.own_inputs:
         return OwnInputs(manifest).convert(tensors)
     return tensors

@@ -2,6 +2,8 @@
 
 A network's "own inputs" are the tensors that it takes as its user gave it, such as normalised floats or strings.  A request carries a
 picture as uint8 pixels, and a text as bytes.  The engine (engine.py) converts these just before the network's first stage.
+
+A variant may have its own size and normalisation.  A request's tensor is then restored to pixels, resized, and converted for the variant.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 import numpy as np
+from PIL import Image
 
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_texts
 from drlctl.runtime.messages import TensorSpec
@@ -35,6 +38,7 @@ class OwnInputs:
         self._pictures = model.pictures
         self._pixels_shape = model.input.shape[1:]
         self._gain, self._offset = (model.pictures or PictureSpec()).compute_affine()
+        self._colours = slice(None, None, -1 if model.pictures and model.pictures.colours == "bgr" else 1)
         self._is_channels_last = is_channels_last(model.own_inputs[0])
 
     def convert(self, tensors: Sequence[np.ndarray]) -> Sequence[np.ndarray]:
@@ -43,11 +47,27 @@ class OwnInputs:
         # Only uint8 pixels of the model's picture size are normalised.  A request may also have the network's own inputs already.
         if self._pictures is None or first.dtype != np.uint8 or first.shape[1:] != self._pixels_shape:
             return [to_texts(tensor) if own.dtype == TEXT else tensor for own, tensor in zip(self._types, tensors, strict=True)]
-        values = first[:, ::-1] if self._pictures.colours == "bgr" else first
+        return [self.normalise(first)]
+
+    def normalise(self, pixels: np.ndarray) -> np.ndarray:
+        """RGB levels [N, C, H, W] -> the network's input."""
+        values = pixels[:, self._colours]
         if self._types[0].dtype != "uint8":
             values = values * self._gain
             values += self._offset
-        return [np.ascontiguousarray(values.transpose(0, 2, 3, 1) if self._is_channels_last else values, self._types[0].dtype)]
+        return np.ascontiguousarray(values.transpose(0, 2, 3, 1) if self._is_channels_last else values, self._types[0].dtype)
+
+    def restore(self, tensor: np.ndarray) -> np.ndarray:
+        """Invert `normalise`.  Floats are neither rounded nor clipped, because a caller may have normalised them in another way."""
+        values = tensor.transpose(0, 3, 1, 2) if self._is_channels_last else tensor
+        if self._types[0].dtype != "uint8":
+            values = ((values - self._offset) / self._gain).astype(np.float32)
+        return values[:, self._colours]
+
+    def resize(self, pixels: np.ndarray) -> np.ndarray:
+        """Levels [1, C, H, W] of uint8 or float32 -> the same in the network's size, with antialiasing."""
+        _, height, width = self._pixels_shape
+        return np.array([[Image.fromarray(plane).resize((width, height), Image.Resampling.BILINEAR) for plane in pixels[0]]])
 
 
 def is_channels_last(own: TensorType) -> bool:

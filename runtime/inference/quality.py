@@ -45,8 +45,6 @@ class Kind(NamedTuple):
     """Describes how a changed answer differs, such as "another class"."""
     right_from: float
     """Smallest score of a right answer."""
-    find_classes: Callable[[np.ndarray], np.ndarray] | None = None
-    """The classes that occur in a summary.  None: such answers have no classes."""
 
     def is_right(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> bool:
         """Whether an answer's tensors are right.  `reference`: the summary of the expected answer."""
@@ -81,21 +79,6 @@ def make_answer_kind(manifest: Manifest) -> Kind:
         return kind.summarise([outputs[index] for index in reading.outputs])
 
     return kind._replace(summarise=summarise)
-
-
-def name_classes(manifest: Manifest) -> dict[int, str]:
-    """Number -> name of the classes whose changed answers are counted separately.  Answers without classes all count as class 0."""
-    if KINDS[manifest.answer].find_classes is None:
-        return {0: "all"}
-    return dict(enumerate(manifest.classes))
-
-
-def find_classes(manifest: Manifest, summary: np.ndarray) -> frozenset[int]:
-    """The classes that occur in the summary of an answer.  Answers without classes count as class 0."""
-    find = KINDS[manifest.answer].find_classes
-    if find is None:
-        return frozenset([0])
-    return frozenset(map(int, find(summary)))
 
 
 def stack_summaries(summaries: Sequence[np.ndarray]) -> np.ndarray:
@@ -214,11 +197,11 @@ def _is_equal(found: np.ndarray, expected: np.ndarray) -> float:
 
 
 KINDS = {
-    CLASS: Kind(_find_best_class, _is_equal, "another class", 1.0, np.unique),
-    LABELS: Kind(_mark_likely_labels, _score_labels, "other labels", 1.0, np.flatnonzero),
-    BOXES: Kind(_take_first_objects, match_objects, "a missing or additional object", 1.0, lambda objects: objects[:, 4]),
-    "map": Kind(_make_class_map, compute_lowest_iou, "an IoU below 0.75 for a class", 0.75, np.unique),
-    "sequence": Kind(_make_class_sequence, _is_equal, "another class at a position", 1.0, np.unique),
+    CLASS: Kind(_find_best_class, _is_equal, "another class", 1.0),
+    LABELS: Kind(_mark_likely_labels, _score_labels, "other labels", 1.0),
+    BOXES: Kind(_take_first_objects, match_objects, "a missing or additional object", 1.0),
+    "map": Kind(_make_class_map, compute_lowest_iou, "an IoU below 0.75 for a class", 0.75),
+    "sequence": Kind(_make_class_sequence, _is_equal, "another class at a position", 1.0),
     "embedding": Kind(_sample_values, cosine_similarity, "a cosine similarity below 0.99", 0.99),
     TENSORS: Kind(_sample_values, score_relative_error, "a relative error above 0.1 in a value", 0.9),
 }

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.inference.providers import CPU
-from drlctl.runtime.messages import Speed, Tier
+from drlctl.runtime.messages import Speed
 from drlctl.runtime.messages.telemetry import MAX_MEASURED_VARIANTS, MAX_SLOWDOWN, MAX_STAGE_PERCENT, limit_slowdown
 
 MEASURING_S, MOST_RUNS = 0.2, 10
@@ -53,23 +53,23 @@ class Timing(NamedTuple):
     reference_s: float
 
 
-def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
-    """Run each variant as far as the tier can, with one thread and with all.  Raises like `Engine.run`."""
+def measure_speed(engine: Engine) -> Speed:
+    """Run each of the engine's `variants`, with one thread and with all.  Raises like `Engine.run`."""
     manifest = engine.manifest
     # Slowdowns by variant.  `single`: with one thread.  `alone`: with one thread or all, whichever is faster.
     # `in_stages`: when the stages run one by one.  `percents`: that of each stage, in percent of `in_stages`.
     single, alone = dict[str, float](), dict[str, float]()
     percents, in_stages = dict[str, tuple[int, ...]](), dict[str, float]()
-    for variant in sorted(manifest.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
-        single[variant] = alone[variant] = _measure_slowdown(engine, variant, tier)
+    for variant in sorted(engine.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
+        single[variant] = alone[variant] = _measure_slowdown(engine, variant)
         threaded = engine.get_threaded(variant)
         fastest = engine
         if threaded is not None:
-            slowdown = _measure_slowdown(threaded, variant, tier)
+            slowdown = _measure_slowdown(threaded, variant)
             if slowdown < single[variant]:
                 alone[variant] = slowdown
                 fastest = threaded
-        if manifest.find_largest_segment(tier)[1] > 1:  # the tier runs more than one stage
+        if manifest.num_stages > 1:
             percents[variant], in_stages[variant] = _compare_stages(fastest, variant)
     full = manifest.full_variant
     is_on_cpu = engine.list_providers().get(full) == (CPU,)
@@ -87,9 +87,9 @@ def measure_speed(engine: Engine, tier: Tier = "edge") -> Speed:
     return replace(speed, speedup=concurrency.slowdown, parts_factor=parts_factor)
 
 
-def check_speed(engine: Engine, measured: Speed, tier: Tier) -> Speed:
+def check_speed(engine: Engine, measured: Speed) -> Speed:
     """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
-    slowdown = _measure_slowdown(engine, engine.manifest.full_variant, tier, most_runs=0)  # no runs after the first
+    slowdown = _measure_slowdown(engine, engine.manifest.full_variant, most_runs=0)  # no runs after the first
     # `measured.slowdown` is that of the best number of threads, and `speedup` converts it to one thread.  A backend needs no conversion.
     return slow_down(measured, slowdown / (measured.slowdown * (1.0 if engine.concurrency else measured.speedup)))
 
@@ -100,9 +100,9 @@ def slow_down(speed: Speed, factor: float) -> Speed:
     return replace(speed, slowdowns=slowdowns, decoding=limit_slowdown(speed.decoding * factor))
 
 
-def _measure_slowdown(engine: Engine, variant: str, tier: Tier, most_runs: int = MOST_RUNS) -> float:
+def _measure_slowdown(engine: Engine, variant: str, most_runs: int = MOST_RUNS) -> float:
     manifest = engine.manifest
-    whole = (variant, *manifest.find_largest_segment(tier))
+    whole = (variant, *manifest.whole_segment)
     inputs = make_random_inputs(manifest.variants[variant], 0, np.random.default_rng(0))
 
     def time_run_s() -> float:

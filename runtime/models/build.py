@@ -20,15 +20,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidConfig, InvalidInput, UnknownModel
+from drlctl.runtime.errors import InvalidInput, UnknownModel
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.files import get_models_dir
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.added.imported_files import import_file
 from drlctl.runtime.models.folders import TRAINED_NAME, ensure_folder, get_cached_models_dir, is_whole, name_folder, write_new_folder
-from drlctl.runtime.models.registry import add_folder, check_name, find_folder, find_spec, read_known_spec, register
-from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ZOO_VERSION, ModelSpec
+from drlctl.runtime.models.registry import check_name, find_folder, find_spec, register
+from drlctl.runtime.models.spec.zoo import ZOO, ZOO_VERSION, ModelSpec
 from drlctl.runtime.progress import Progress, ignore_progress
 
 
@@ -82,21 +82,6 @@ def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress | N
     directory = build_spec(spec, cache, progress)
     register(spec, cache, directory)
     return directory
-
-
-def build_task(name: str, models: Sequence[str], max_accuracy_loss: float, cache: Path | None = None) -> Path:
-    """Combine models, the smallest first, into a task of this name (building/combined.py).  The task has its own copy of them.
-
-    Raises InvalidConfig for a name that is invalid or taken by one of the models, and like `ensure_model` and `write_task`.
-    """
-    from drlctl.runtime.models.building.combined import write_task
-
-    check_name(name)
-    if NAME_PATTERN.fullmatch(name) is None or name in models:
-        raise InvalidConfig(f"a task needs a name of its own, of letters, digits and . _ @ + -; got {name!r}")
-    folders = [ensure_model(model, cache) for model in models]
-    write = partial(write_task, name, folders, read_known_spec(models[-1], cache), max_accuracy_loss)
-    return add_folder(write_new_folder(get_models_dir(cache), name, write), cache)
 
 
 class NewVersion(NamedTuple):

@@ -10,7 +10,6 @@ So it is no part of a model's folder, and a model that was added as a folder has
 
 from __future__ import annotations
 
-import logging
 import shutil
 from pathlib import Path
 
@@ -19,14 +18,10 @@ import msgspec
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel, describe_unknown_name
 from drlctl.runtime.files import get_models_dir, read_json, write_json
-from drlctl.runtime.models.folders import IMPORTED, check_whole, copy_folder, get_cached_models_dir, is_whole, list_folders
+from drlctl.runtime.models.folders import IMPORTED, check_whole, copy_folder, list_folders
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 
-log = logging.getLogger(__name__)
-
 _SUFFIX = ".model.json"
-_CACHED_SUFFIX = ".spec.json"
-"""Suffix of the specifications that an earlier drlctl left in the cache.  Their models are migrated when they are first used."""
 
 
 class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,7 +74,6 @@ def read_known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
 def list_names(cache: Path | None = None) -> list[str]:
     """Names of all models: those of the zoo, then the user's own, each sorted."""
     own = {path.name.removesuffix(_SUFFIX) for path in get_models_dir(cache).glob(f"[!.]*{_SUFFIX}")}
-    own |= {path.name.removesuffix(_CACHED_SUFFIX) for path in get_cached_models_dir(cache).glob(f"[!.]*{_CACHED_SUFFIX}")}
     return [*sorted(ZOO), *sorted(own - set(ZOO))]
 
 
@@ -109,10 +103,8 @@ def remove(name: str) -> None:
     if name in ZOO and not _get_path(name, None).exists():
         raise UnknownModel(f"{name!r} comes with drlctl; only your own models can be removed")
     _get_path(name, None).unlink(missing_ok=True)
-    _get_cached_path(name, None).unlink(missing_ok=True)
     parent = get_models_dir()
-    earlier = list_folders(get_cached_models_dir(), name) if name not in ZOO else []
-    for folder in {*list_folders(parent, name), *earlier}:
+    for folder in list_folders(parent, name):
         shutil.rmtree(folder)
     entries = b"".join(path.read_bytes() for path in parent.glob(f"*{_SUFFIX}"))
     for path in (parent / IMPORTED).glob("[!.]*"):
@@ -127,33 +119,10 @@ def check_name(name: str) -> None:
 
 
 def _read_entry(name: str, cache: Path | None) -> _NameFile | None:
-    if NAME_PATTERN.fullmatch(name) is None:
-        return None
-    if not _get_path(name, cache).is_file():
-        if _get_cached_path(name, cache).is_file():
-            return _take_over(name, cache)
+    if NAME_PATTERN.fullmatch(name) is None or not _get_path(name, cache).is_file():
         return None
     return read_json(_get_path(name, cache), _NameFile, "the entry of a model", error=UnknownModel, fix="add the model again")
 
 
-def _take_over(name: str, cache: Path | None) -> _NameFile:
-    """Copy a model that an earlier drlctl left in the cache.  That drlctl did not record which build the name means."""
-    spec = read_json(_get_cached_path(name, cache), object, "a model's specification", error=UnknownModel, fix="add the model again")
-    builds = [folder for folder in list_folders(get_cached_models_dir(cache), name) if is_whole(folder)]
-    if len({load_manifest(folder).version for folder in builds}) > 1:
-        raise UnknownModel(
-            f"an earlier drlctl left several versions of {name!r}; choose one with `drlctl models add FOLDER`."
-            f" The newest is last: {', '.join(map(str, builds))}"
-        )
-    entry = _NameFile(folder=copy_folder(builds[-1], get_models_dir(cache)).name if builds else "", spec=spec)
-    write_json(_get_path(name, cache), entry)
-    log.warning("an earlier drlctl built %s without comparing it with the untouched model; add it again to have that checked", name)
-    return entry
-
-
 def _get_path(name: str, cache: Path | None) -> Path:
     return get_models_dir(cache) / f"{name}{_SUFFIX}"
-
-
-def _get_cached_path(name: str, cache: Path | None) -> Path:
-    return get_cached_models_dir(cache) / f"{name}{_CACHED_SUFFIX}"

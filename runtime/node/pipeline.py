@@ -190,7 +190,6 @@ class Pipeline:
             attempt.computed_at_s = row.finished_at_s
             attempt.codec_s = row.codec_s
             attempt.batch = row.batch
-            attempt.unsure = row.unsure
             if row.error:
                 self.end(attempt, Failed(row.status, row.error), at_s)
             elif row.exit is not None:

@@ -140,7 +140,7 @@ class ServerMachine:
             payload=payload,
             stage=work.stage,
             input_bytes=count_frame_bytes(payload.frames),
-            is_file=hosted.manifest.is_input(work.stage) and hosted.manifest.is_file(payload.specs),
+            is_file=work.stage == 0 and hosted.manifest.is_file(payload.specs),
             scale=hosted.manifest.measure_scale(work.decision.variant, work.stage, payload.specs),
             tenant=work.tenant,
             fresh=work.fresh,

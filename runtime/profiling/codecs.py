@@ -36,17 +36,17 @@ def profile_codecs(
     measured: VariantProfile,
     codecs: Sequence[str],
     losses: Mapping[str, float],
+    of_input: dict[str, tuple[int, np.ndarray]],
 ) -> dict[str, CodecProfile]:
     """Codec -> its measurements at every cut of a variant.  All tiers get the times of this host.
 
     `examples`: split -> its examples.
     `losses`: codec -> share of the right answers that it makes wrong.
     Lossy codecs that are not in `losses` are tested on every example, at every cut.
-
-    In a cascade of several models, each cut sends the input on to the next model.  So only cut 0 is measured, and the others copy it.
+    `of_input`: codec -> the bytes that it adds at cut 0, and its seconds there.  All variants share these, and the first fills them in.
     """
     has_files = examples[SPLITS[0]].count_file_bytes() is not None
-    measured_cuts = range(1 if engine.manifest.models else engine.manifest.num_stages + 1)
+    measured_cuts = range(engine.manifest.num_stages + 1)
     # Codec -> the cuts at which it is measured. Its other cuts keep their plain size, and take no time.
     cuts = {codec: [cut for cut in measured_cuts if _applies(codec, cut, files=has_files)] for codec in codecs}
     correct = {split: _grade_answers(engine, variant, cuts, part, measured.correct[split], losses) for split, part in examples.items()}
@@ -54,17 +54,18 @@ def profile_codecs(
     last = max((cut for found in cuts.values() for cut in found), default=0)
     # timed[example][cut] is the list of that cut's tensors.
     timed = [engine.run_to_cuts(variant, examples[SPLITS[0]].inputs(index), last) for index in range(num_timed)]
-    input_cuts = slice(max(1, len(engine.manifest.models)))  # the cuts that send the raw input
     profiles = {}
     for codec in codecs:
         sizes = np.array(measured.cut_bytes)
         seconds = np.zeros((2, len(measured.cut_bytes)))  # [encode or decode, cut]
         for cut in cuts[codec]:
-            samples = [activations[cut] for activations in timed]
-            sizes[cut] = round(float(np.mean([count_work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])))
-            seconds[:, cut] = time_codec(codec, samples)
-        sizes[input_cuts] = sizes[0]
-        seconds[:, input_cuts] = seconds[:, :1]
+            known = of_input if cut == 0 else {}
+            if codec not in known:
+                samples = [activations[cut] for activations in timed]
+                mean_bytes = np.mean([count_work_bytes(engine.manifest, variant, cut, sample, codec) for sample in samples])
+                known[codec] = round(float(mean_bytes)) - sizes[cut], time_codec(codec, samples)
+            added_bytes, seconds[:, cut] = known[codec]
+            sizes[cut] += added_bytes
         profiles[codec] = CodecProfile(
             cut_bytes=tuple(sizes.tolist()),
             encode_s=dict.fromkeys(TIERS, tuple(seconds[0].tolist())),
@@ -138,7 +139,4 @@ def _grade_answers(
                         right[codec][cut, exit, index] = kind.is_right(engine.run(variant, cut, end, exit, decoded), examples.labels[index])
 
     map_in_threads(answer_example, range(len(examples.labels) if tested else 0))
-    # In a cascade, the cuts between the models send the input, like cut 0.
-    for found in right.values():
-        found[: len(engine.manifest.models)] = found[0]
     return {codec: tuple(write_bits(lines) for lines in found) for codec, found in right.items()}

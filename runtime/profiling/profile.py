@@ -6,7 +6,6 @@ A profile can also come from a table, a CSV file of measurements that were made 
 
 `Profile` is the whole file, with a `VariantProfile` for each variant. A model of S stages has the cuts 0..S, and cut 0 is its input.
 A split is a part of the model's examples, such as "validation" or "test".  A head is the layers that compute an exit's answer.
-A task is several models that requests name like one.  Each of them has its own exit, and gets the raw input.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ from drlctl.runtime.newer_data import describe_newer_file
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.profile.job_profile import JobProfile
 
-SCHEMA = 1
+SCHEMA = 2
 Factors = Mapping[str, float]
 """Tier -> factor on the time of its computations.  A tier without one keeps its speed."""
 
@@ -251,8 +250,6 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """ISO 8601."""
     classes: tuple[str, ...]
     exit_ends: tuple[int, ...]
-    models: tuple[str, ...] = ()
-    """For a task, the model of each exit; empty for one network. Device times are estimates for the models that devices do not run."""
     variants: dict[str, VariantProfile]
     result_bytes: int
     """Size of a Result message."""
@@ -373,16 +370,10 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         return self.variants[self.full_variant].cut_bytes[0]
 
     def list_tier_decisions(self, variant: str) -> tuple[Decision, ...]:
-        """Device-only, edge-only and cloud-only with the last exit of a variant that each tier runs."""
-        last = len(self.exit_ends) - 1
-        on_device = 0 if self.models else last  # of a task, the device takes the first model
-        # (cuts, exit) for the device, the edge and the cloud.
-        places = (((self.exit_ends[on_device],) * 2, on_device), ((0, self.num_stages), last), ((0, 0), last))
-        return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts, exit in places)
-
-    def is_input(self, cut: int) -> bool:
-        """Whether the tensors at this cut are the raw input."""
-        return cut == 0 or cut < len(self.models)
+        """Device-only, edge-only and cloud-only with the last exit of a variant."""
+        end = self.num_stages
+        exit = len(self.exit_ends) - 1
+        return tuple(Decision(model=self.model, variant=variant, cuts=cuts, exit=exit) for cuts in ((end, end), (0, end), (0, 0)))
 
     def find_leakage(self, outcome: Outcome) -> float:
         """The measured leakage of what a request has sent, also if the device computed it in the end."""

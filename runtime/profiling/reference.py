@@ -20,6 +20,7 @@ from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TIERS, Speed
+from drlctl.runtime.models.building.evidence import estimate_changed_share
 from drlctl.runtime.profiling.codecs import count_plain_bytes, profile_codecs
 from drlctl.runtime.profiling.profile import (
     FileProfile,
@@ -66,7 +67,6 @@ def build_manifest_profile(manifest: Manifest) -> Profile:
         measured_at="",
         classes=manifest.classes if manifest.answer == CLASS else (),
         exit_ends=manifest.exit_ends,
-        models=manifest.models,
         evidence=manifest.evidence,
         variants={name: _build_variant_profile(manifest, name) for name in names},
         result_bytes=expect_result_bytes(manifest, manifest.is_detector),
@@ -121,12 +121,11 @@ def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_f
     spoiled_shares = {}  # lossy codec -> the estimated share of right answers that it makes wrong
     to_reference = {}
     if codecs and not is_for_experiments:
-        from drlctl.runtime.models.building.evidence import estimate_changed_share  # nodes start faster without scipy
-
         spoiled_shares = {codec: estimate_changed_share(engine, examples[SPLITS[0]], codec) for codec in codecs if not is_lossless(codec)}
         to_reference = _compare_with_builder(engine, examples[SPLITS[0]].inputs(0))
+    of_input: dict[str, tuple[int, np.ndarray]] = {}
     for name, info in variants.items():
-        measured = profile_codecs(engine, examples, name, info, codecs, spoiled_shares)
+        measured = profile_codecs(engine, examples, name, info, codecs, spoiled_shares, of_input)
         variants[name] = replace(info, codecs={codec: one.scale_times(to_reference) for codec, one in measured.items()})
     # Requests carry no picture files if the model takes no pictures, or if an experiment sends examples that are stored as tensors.
     if profile.files is None or (is_for_experiments and examples[SPLITS[0]].count_file_bytes() is None):
@@ -138,7 +137,7 @@ def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_f
 def _compare_with_builder(engine: Engine, inputs: Sequence[np.ndarray]) -> dict[str, float]:
     """Tier -> factor that turns a time on this host into one on the host that built the model."""
     manifest = engine.manifest
-    run = partial(engine.run, manifest.full_variant, *manifest.find_largest_segment("edge"), inputs)
+    run = partial(engine.run, manifest.full_variant, *manifest.whole_segment, inputs)
     return dict.fromkeys(TIERS, manifest.full_reference_s / min(timeit.repeat(run, number=1)))
 
 

@@ -26,8 +26,6 @@ from drlctl.runtime.models.spec.options import ModelOptions, add_variant
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.progress import Progress
 
-_NEVER_COMPARED = "an earlier drlctl built it without comparing it with the untouched model; add it again to have that checked"
-
 
 class Confidence(msgspec.Struct, frozen=True, kw_only=True):
     """Results of exits by confidence on the test split, with thresholds calibrated on the validation split."""
@@ -67,10 +65,9 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     directory: str
     exit_ends: tuple[int, ...]
-    models: tuple[str, ...]
-    """For a task, the model of each exit."""
     answer: str
     """Kind of the answer (runtime/inference/quality.py)."""
+    full_variant: str
     variants: dict[str, VariantReport]
     lossy_choices: dict[str, Evidence]
     inputs: tuple[TensorType, ...]
@@ -109,10 +106,17 @@ def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
         if options != ModelOptions():
             raise InvalidConfig(f"{target} is a built model, which is added as it is; leave out the options")
         return report(add_folder(Path(target)))
-    from drlctl.runtime.models.added.spec import add_spec  # imports onnx, which the other commands need not wait for
+    # These import onnx, which the other commands need not wait for.
+    from drlctl.runtime.models.added.other_models import describe_built, describe_file, split_option
+    from drlctl.runtime.models.added.spec import add_spec
 
     import_from_here()
-    return report(build_own(add_spec(target, options), progress=progress))
+    others = {}
+    for name, model in map(split_option, options.other_models):
+        if name in others:
+            raise InvalidConfig(f"--variant has the name {name!r} twice; give each variant its own")
+        others[name] = describe_built(ensure_model(model)) if model in list_names() else describe_file(model, options)
+    return report(build_own(msgspec.structs.replace(add_spec(target, options), other_models=others), progress=progress))
 
 
 def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:
@@ -139,29 +143,27 @@ def compress_model(name: str, variant: str, flops_share: float | None, new_name:
 
 def _run_whole(directory: Path, variant: str, inputs: Tensors) -> Tensors:
     engine = Engine(directory)
-    ends = engine.manifest.exit_ends
-    return engine.run(variant, 0, ends[-1], len(ends) - 1, inputs)
+    return engine.run(variant, *engine.manifest.whole_segment, inputs)
 
 
 def report(directory: Path, *, measure_memory: bool = False) -> Built:
     """The figures of a built model, from its manifest and its answers to the test split."""
     manifest = load_manifest(directory)
     variants = {variant: _report_variant(directory, manifest, variant, measure_memory) for variant in manifest.variants}
-    is_old = not manifest.notes and all(info.largest_difference is None for info in manifest.variants.values())
     return Built(
         name=manifest.model,
         version=manifest.version,
         directory=str(directory),
         exit_ends=manifest.exit_ends,
-        models=manifest.models,
         answer=manifest.answer,
+        full_variant=manifest.full_variant,
         variants=variants,
         lossy_choices=manifest.evidence or {},
         inputs=manifest.own_inputs,
         outputs=manifest.own_outputs,
         settings=describe(manifest),
         notes=manifest.notes,
-        warnings=(*manifest.warnings, *([_NEVER_COMPARED] if is_old else [])),
+        warnings=manifest.warnings,
     )
 
 

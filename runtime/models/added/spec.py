@@ -67,6 +67,8 @@ from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 FINE_TUNING_RATE = 1e-3
 """Peak learning rate for a network that is trained already."""
+RESOLUTIONS, SIDE_STEP = (5 / 7, 4 / 7, 3 / 7), 32
+"""The sides of lower resolutions relative to the model's, and the multiple to which they are rounded, which is most networks' stride."""
 HUB_FACTORY = f"{hub.__name__}:network"
 _OPTIONS = {"colours": "--bgr or --rgb", "sampling_rate_hz": "--sampling-rate"}
 """The options whose names are not those of their settings."""
@@ -133,7 +135,7 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
     _check_all_used(spec, options)
     if options.variants:
         return spec
-    return _add_default_variants(spec, network)
+    return _add_resolutions(_add_int8(spec, network))
 
 
 def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
@@ -441,7 +443,15 @@ def _are_names(classes: Sequence[str] | None) -> bool:
     return not all(map(str.isdecimal, classes or ()))
 
 
-def _add_default_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
+def _add_resolutions(spec: ModelSpec) -> ModelSpec:
+    """The specification with lower resolutions of its last variant, if it has images to test them on."""
+    if spec.pictures is None or spec.dataset is None or not spec.is_untouched or spec.answer == TENSORS:
+        return spec
+    sides = dict.fromkeys(SIDE_STEP * round(share * max(spec.input.shape[2:]) / SIDE_STEP) for share in RESOLUTIONS)
+    return replace(spec, variants=(*spec.variants, *(f"{spec.variants[-1]}-{side}" for side in sides if side > SIDE_STEP)))
+
+
+def _add_int8(spec: ModelSpec, network: _Network) -> ModelSpec:
     """The specification with an int8 variant if that is likely to save time, or else with a note that says why it has none."""
     if network.model is None:
         num_convolutions = _import_torch().count_convolutions(spec)

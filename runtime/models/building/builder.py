@@ -4,10 +4,9 @@ The untouched model is the network before any cut or conversion, and its answers
 from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only from_torch.py needs torch.  The steps are:
     1. Cut the graph, and write it as the exact variant.  Cuts that change an answer are dropped (checked_variants.py).
     2. Add early exits, if the user asked for them or if they save enough work (fitted_exits.py).
-    3. Write the lossy variants, such as int8.
-    4. For a user's network with data, label unlabelled examples with its answers, and look for wrong settings (doubts.py).
-    5. Measure times and accuracies (measure.py).
-    6. Test how many answers each lossy choice changes (evidence.py), unless the model has no data or comes with drlctl.
+    3. Write the lossy variants: int8, lower resolutions, and other models (adapted_variants.py).
+    4. Measure times, accuracies, and the agreement with the full model (measure.py).
+    5. Drop the resolutions that are dominated or blind.
 
 These properties of the specification tell the kinds of models apart:
     own_inputs        set for a trained network that a user has added
@@ -19,14 +18,13 @@ These properties of the specification tell the kinds of models apart:
     is_shipped        both the network and its data come with drlctl
 
 The examples have three splits.  `train` calibrates the lossy variants and fits exits, `validation` sets the thresholds of exits,
-and `test` is the evidence for lossy choices.
+and `test` calibrates nothing.
 """
 
 from __future__ import annotations
 
 import platform
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -38,14 +36,10 @@ from drlctl.runtime.artifacts.examples import SPLITS, Examples
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput
 from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
-from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.inference.quality import make_answer_kind, stack_summaries
 from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, attach_variants
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
-from drlctl.runtime.models.building.doubts import list_doubts
-from drlctl.runtime.models.building.evidence import write_evidence
 from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
 from drlctl.runtime.models.building.measure import measure, write_manifest
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
@@ -70,9 +64,7 @@ NUM_COMPARED = 4
 """Number of examples that are compared with the untouched model at every cut."""
 MAX_DOUBLED_BYTES = 8 << 20
 """Limit for a further example, whose variable axes have twice the length."""
-EVIDENCE_SIZES = {"train": 1, "validation": 1, "test": 3000}
-"""Lossy choices are tested on at most so many examples."""
-EXIT_SIZES = EVIDENCE_SIZES | {"train": MAX_FITTED, "validation": 500}
+EXIT_SIZES = {"train": MAX_FITTED, "validation": 500, "test": 1000}
 """The proportions in which the examples fit exits, calibrate them, and test lossy choices."""
 MIN_FOR_EXITS = 450
 """With fewer examples, no early exits are added unless the user asks for them."""
@@ -112,7 +104,6 @@ def write_model(
     progress("cutting, and comparing with the untouched model", 0.0)
     variants = _prepare_variants(spec, original, manifest, splits[SPLITS[0]], directory)
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
-    tested = None  # all test examples, if fitting exits has read a larger sample than the model keeps
     if graph is not None:  # else the model is offloaded as a whole
         extended = add_ordered_exits(spec, graph, splits["train"])
         if extended is not graph:  # the user asked for exits
@@ -121,18 +112,16 @@ def write_model(
             progress("fitting early exits", 0.1)
             if (found := _add_worthwhile_exits(spec, graph, variants)) is not None:
                 extended, splits = found
-                tested = splits["test"]
-                splits["test"] = tested.select_rows(np.arange(min(len(tested.labels), SIZES["test"])))
+                splits["test"] = splits["test"].select_rows(slice(SIZES["test"]))
         _add_lossy(spec, original, variants, graph, extended, splits["train"], progress)
-    manifest = _record_kept_variants(spec, original, manifest, variants, graph)
-    if spec.dataset is not None and spec.own_inputs:
-        progress("answering with the untouched model", 0.5)
-        manifest, splits = _add_answers(spec, original, manifest, splits)
-    write_manifest(manifest, directory)
-    progress("measuring", 0.6)
-    measure(directory, {name: splits[name] for name in SPLITS})
-    if spec.dataset is not None and not spec.is_shipped:
-        _test_lossy_choices(spec, manifest, splits, tested, directory, progress)
+    for name, other in spec.other_models.items():
+        try:
+            variants.add_other_model(name, other, splits["train"])
+        except Exception as exc:  # the exceptions of onnx and ONNX Runtime have no common base
+            raise InvalidModel(f"{name} cannot be a variant, because {_format_reason(exc)}; add it as a model of its own") from exc
+    write_manifest(_record_kept_variants(spec, original, manifest, variants, graph), directory)
+    measured = measure(directory, {name: splits[name] for name in SPLITS}, progress)
+    write_manifest(_drop_useless_resolutions(spec, measured, variants), directory)
     progress("done", 1.0)
 
 
@@ -166,24 +155,29 @@ def _add_worthwhile_exits(spec: ModelSpec, graph: StagedGraph, variants: Checked
     return extended, splits
 
 
-def _test_lossy_choices(
-    spec: ModelSpec, manifest: Manifest, splits: dict[str, Examples], tested: Examples | None, directory: Path, progress: Progress
-) -> None:
-    """Test the lossy choices, and write the evidence.
+def _drop_useless_resolutions(spec: ModelSpec, manifest: Manifest, variants: CheckedVariants) -> Manifest:
+    """The manifest without the resolutions that may be blind, or that another variant dominates.
 
-    An added model keeps too few examples for a bound on each class, so its data are read again.  `tested`: the test examples, if they
-    were already read for fitting exits.
+    int8 stays, because its speed relative to fp32 depends on the processor.
     """
-    # `seen` are the inputs that have calibrated variants or exits, so they are no evidence.
-    if tested is None:
-        seen = take_calibration_inputs(splits["train"])
-    else:
-        seen = [*splits["train"].list_inputs()]
-    if len(manifest.exit_ends) > 1:
-        seen += splits["validation"].list_inputs()
-    if spec.is_untouched and tested is None:
-        _, splits = examples_of(spec, EVIDENCE_SIZES)
-    write_evidence(directory, tested or splits["test"], seen, progress)
+    evidence = manifest.evidence or {}
+    rivals = {name: each for name, each in evidence.items() if name in manifest.variants}
+    reasons = {}
+    for name, own in rivals.items():
+        if name in spec.other_models or not parse_variant(name).side:
+            continue
+        better = [other for other, each in rivals.items() if each.saved_time > own.saved_time and each.agreement >= own.agreement]
+        if own.saved_time <= 0:
+            better.append(EXACT)
+        if own.flaw or better:
+            reasons[name] = own.flaw or f"{better[-1]} is faster and agrees with the full model at least as often"
+            variants.remove(name)
+    return replace(
+        manifest,
+        variants={name: info for name, info in manifest.variants.items() if name not in reasons},
+        evidence=manifest.evidence and {name: each for name, each in evidence.items() if name not in reasons},
+        notes=(*manifest.notes, *(f"no {name} variant, because {reason}" for name, reason in reasons.items())),
+    )
 
 
 def make_converter(spec: ModelSpec) -> Callable[[Tensors], Tensors]:
@@ -220,7 +214,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
         origins=spec.origins,
         warnings=spec.warnings,
         variants={},
-        lossy_choices=None if spec.is_shipped else {},
+        evidence=None if spec.is_shipped else {},
         dataset=spec.dataset or "",
         built_on=f"{platform.node()} ({platform.machine()})",
     )
@@ -274,10 +268,15 @@ def _add_lossy(
     progress: Progress,
 ) -> None:
     """Write the other variants, with the cuts of `graph`, and with the fitted exits of `extended`."""
+    graphs = {EXACT: extended}
     for number, name in enumerate(name for name in spec.variants if name != EXACT):
         progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
         parts = parse_variant(name)
         try:
+            if parts.side:
+                base = parts.graph if parts.graph in graphs else EXACT
+                variants.add_resolution(f"{base}-{parts.side}", base, graphs[base], parts.side, train)
+                continue
             staged = extended
             if parts.form != DENSE:  # another network, so it needs its own cuts and fitted exits, at the same places
                 staged = add_ordered_exits(spec, stage_like(original.forms[parts.form].model, graph), train, extended.exit_ends[:-1])
@@ -285,8 +284,9 @@ def _add_lossy(
             if spec.is_untouched and parts.graph == "int8" and _has_same_operations(converted, staged):
                 raise InvalidModel("no layer gains time from integers")
             variants.add_lossy(name, converted)
+            graphs[name] = converted
         except Exception as exc:  # the exceptions of onnx, ONNX Runtime and its quantiser have no common base
-            if not spec.is_untouched:
+            if not spec.is_untouched and not parts.side:
                 raise
             variants.remove(name)
             variants.notes.append(f"no {name} variant, because {_format_reason(exc)}")
@@ -300,7 +300,7 @@ def _record_kept_variants(
     spec: ModelSpec, original: Original, manifest: Manifest, variants: CheckedVariants, graph: StagedGraph | None
 ) -> Manifest:
     """The manifest with the specification's variants that were written, or else with the exact one.  Other files are removed."""
-    kept = [name for name in spec.variants if name in variants.written] or [EXACT]
+    kept = [name for name in spec.variants if name in variants.written and not parse_variant(name).side] or [EXACT]
     forms = original.forms
     names = tuple(own.name for own in spec.own_outputs)
     notes = tuple(variants.notes)
@@ -320,6 +320,7 @@ def _record_kept_variants(
         form = forms[parse_variant(name).form]
         info = replace(variants.written[name].info, num_parameters=form.num_parameters, flops=form.flops)
         written[name] = variants.written[name]._replace(info=info)
+    written |= {name: each for name, each in variants.written.items() if name not in written}  # these have counted their own size
     return replace(attach_variants(manifest, written), output_names=names, notes=notes)
 
 
@@ -355,31 +356,6 @@ def _make_doubled_cases(spec: ModelSpec, original: Original, request: Tensors) -
         return [Case(doubled, original.answer(doubled))]
     except InvalidModel:
         return []  # many files declare lengths as variable that are not
-
-
-def _add_answers(
-    spec: ModelSpec, original: Original, manifest: Manifest, splits: dict[str, Examples]
-) -> tuple[Manifest, dict[str, Examples]]:
-    """The manifest with warnings about the untouched model's answers, and the examples.  Unlabelled ones get these answers as labels."""
-    kind = make_answer_kind(manifest)
-    splits = dict(splits)
-
-    def answer(examples: Examples, index: int) -> tuple[np.ndarray, np.ndarray | None]:
-        """The summary of the untouched model's answer at its last exit, and the scores of a classifier."""
-        # With exits, only the last output counts.  Without, all outputs together are the answer.
-        outputs = original.answer(examples.inputs(index))[-1 if len(manifest.exit_ends) > 1 else 0 :]
-        return kind.summarise(outputs), outputs[manifest.reading.outputs[0]].reshape(-1) if manifest.answer == CLASS else None
-
-    scores = []
-    # `labels == "network"`: the data have no labels.  In any case, `scores` ends with those of the last split.
-    for part in SPLITS if spec.labels == "network" else SPLITS[-1:]:
-        summaries, scores = zip(*map_in_threads(partial(answer, splits[part]), range(len(splits[part].labels))), strict=True)
-        if spec.labels == "network":
-            splits[part] = replace(splits[part], labels=stack_summaries(summaries))
-    if manifest.answer != CLASS:
-        return manifest, splits
-    found = list_doubts(manifest, np.stack(scores), splits[SPLITS[-1]].labels if spec.has_labels else None)
-    return replace(manifest, warnings=(*manifest.warnings, *found)), splits
 
 
 def stage_as_specified(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]) -> StagedGraph:

@@ -4,7 +4,7 @@ A variant is one version of the model's graph: the exact one, or a lossy one suc
 computation to the next.  The comparison (comparison.py) gives a difference for each cut, and one for the run without a cut (UNCUT).
 
 builder.py calls `add_exact` first, which drops the cuts that change the answer, or `add_whole` for a graph that cannot be cut.
-Then it calls `add_lossy` for each further variant, and `remove` for one that fails.
+Then it calls `add_lossy`, `add_resolution` or `add_other_model` for each further variant, and `remove` for one that fails.
 """
 
 from __future__ import annotations
@@ -19,15 +19,19 @@ import msgspec
 import numpy as np
 import onnx
 
-from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.artifacts.manifest import Manifest, VariantInput
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.deviation import Deviation, combine_deviations
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TensorSpec
+from drlctl.runtime.models.building.adapted_variants import adapt_other_model, lower_resolution
 from drlctl.runtime.models.building.comparison import UNCUT, Case, compare
 from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.building.variant_files import WrittenVariant, write_segments, write_whole
+from drlctl.runtime.models.graph.onnx_file import measure_graph
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
+from drlctl.runtime.models.spec.zoo import OtherModel
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
 EXACT = "fp32"
@@ -96,6 +100,24 @@ class CheckedVariants:
         limit = LOSSY_FACTOR * differences[UNCUT].relative + LOSSY_TOLERANCE
         if failed := [cut for cut, difference in differences.items() if difference.relative > limit]:
             raise InvalidModel(f"the cuts {failed} change its answer")
+
+    def add_resolution(self, name: str, base: str, graph: StagedGraph, side: int, examples: Examples) -> None:
+        """Write the variant `base`, whose graph has been checked at every cut, at another resolution.  Raises like `lower_resolution`."""
+        smaller, preprocessing = lower_resolution(graph, attach_variants(self.manifest, self.written), side, examples)
+        written = write_segments(smaller, self.inputs, self.directory, name, self.written[base].info)
+        self._add_adapted(name, written, smaller.model, preprocessing)
+
+    def add_other_model(self, name: str, other: OtherModel, examples: Examples) -> None:
+        """Write another model as a variant that is not cut.  Raises like `adapt_other_model`."""
+        manifest = attach_variants(self.manifest, self.written)
+        model, preprocessing = adapt_other_model(other, manifest, examples)
+        written = write_whole(model, self.inputs, manifest.variants[EXACT].outputs[-1], self.directory, name, manifest.exit_ends)
+        self._add_adapted(name, written, model, preprocessing)
+
+    def _add_adapted(self, name: str, written: WrittenVariant, model: onnx.ModelProto, preprocessing: VariantInput | None) -> None:
+        num_parameters, flops = measure_graph(model)
+        info = msgspec.structs.replace(written.info, preprocessing=preprocessing, num_parameters=num_parameters, flops=flops)
+        self.written[name] = written._replace(info=info)
 
     def remove(self, name: str) -> None:
         """Remove a variant's files, if it has some."""

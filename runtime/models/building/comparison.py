@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
+from functools import cache
+from itertools import pairwise
 from typing import NamedTuple
 
 from drlctl.runtime.inference.deviation import TOLERANCE, Deviation, Tensors, combine_deviations, measure_deviation
@@ -52,19 +54,23 @@ def _compare_routes(
     A pair of cuts is left out if its first cut alone changes the answer.
     """
     end = engine.manifest.exit_ends[exit]
+    info = engine.manifest.variants[variant]
 
-    def run_through(*cuts: int) -> Deviation:
+    @cache  # a large model runs its parts as chains of single stages, so most routes are the same computation
+    def run_sessions(*sessions: tuple[int, int, int | None]) -> Deviation:
         tensors = [tensor.copy() for tensor in inputs]  # some operators change their inputs
-        start = 0
         try:
-            for cut in cuts:
-                tensors = engine.run(variant, start, cut, None, tensors)
-                start = cut
-            return measure_deviation(engine.run(variant, start, end, exit, tensors), expected)
+            for session in sessions:
+                tensors = engine.run(variant, *session, tensors)
+            return measure_deviation(tensors, expected)
         except Exception as exc:  # noqa: BLE001  # ONNX Runtime's exceptions have no common base
             return Deviation(math.inf, math.inf, str(exc))
 
-    uncut = run_through()
+    def run_through(*cuts: int) -> Deviation:
+        segments = [*((start, stop, None) for start, stop in pairwise((0, *cuts))), (cuts[-1], end, exit)]
+        return run_sessions(*(session for segment in segments for session in info.list_sessions(*segment)))
+
+    uncut = run_sessions((0, end, exit))
     yield UNCUT, uncut
     alone = {cut: run_through(cut) for cut in range(1, end + 1)}
     yield from alone.items()

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import onnx
-from onnx import TensorProto, helper, numpy_helper
+from onnx import TensorProto, helper
 from scipy.optimize import minimize
 from scipy.special import log_softmax
 
@@ -27,7 +27,7 @@ from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
 from drlctl.runtime.models.building.measure import MAX_EARLY_EXIT_LOSS
-from drlctl.runtime.models.graph.basics import find_channel_axis
+from drlctl.runtime.models.graph.basics import append_node, find_channel_axis
 from drlctl.runtime.models.graph.cut_points import find_cuts
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
@@ -127,32 +127,21 @@ class ExitFitter:
         tensor, shape = self._find_features(cut) or ("", ())
         axis = find_channel_axis(shape)
         if len(shape) == 2:
-            return _append(model, "Identity", tensor)
+            return append_node(model, "Identity", tensor)
         if axis != 1:
-            tensor = _append(model, "Transpose", tensor, perm=[0, axis, *range(1, axis)])
-        mean = _append(model, "GlobalAveragePool", tensor)
-        square = _append(model, "GlobalAveragePool", _append(model, "Mul", tensor, tensor))
-        variance = _append(model, "Relu", _append(model, "Sub", square, _append(model, "Mul", mean, mean)))
-        return _append(model, "Flatten", _append(model, "Concat", mean, _append(model, "Sqrt", variance), axis=1))
+            tensor = append_node(model, "Transpose", tensor, perm=[0, axis, *range(1, axis)])
+        mean = append_node(model, "GlobalAveragePool", tensor)
+        square = append_node(model, "GlobalAveragePool", append_node(model, "Mul", tensor, tensor))
+        variance = append_node(model, "Relu", append_node(model, "Sub", square, append_node(model, "Mul", mean, mean)))
+        return append_node(model, "Flatten", append_node(model, "Concat", mean, append_node(model, "Sqrt", variance), axis=1))
 
     def _append_head(self, model: onnx.ModelProto, cut: int) -> str:
         # A binary classifier has a single logit, which is the difference of the logits of its two classes.
         weights = [np.diff(array) if self._reading.is_binary else array for array in self._heads[cut]]
-        scores = _append(model, "Gemm", self._append_pooling(model, cut), *(array.astype(np.float32) for array in weights))
+        scores = append_node(model, "Gemm", self._append_pooling(model, cut), *(array.astype(np.float32) for array in weights))
         if self._reading.scores == PROBABILITIES:
-            scores = _append(model, "Sigmoid" if self._reading.is_binary else "Softmax", scores)
-        return _append(model, "Reshape", scores, np.array([-1, *self._output.shape[1:]], np.int64))
-
-
-def _append(model: onnx.ModelProto, operator: str, *inputs: str | np.ndarray, **attributes: Any) -> str:
-    """Append a node whose inputs are names or constants, and return the name of its output."""
-    output = f"fitted_exit_{len(model.graph.node)}"
-    names = [one if isinstance(one, str) else f"{output}_{index}" for index, one in enumerate(inputs)]
-    model.graph.initializer.extend(
-        numpy_helper.from_array(one, name) for one, name in zip(inputs, names, strict=True) if not isinstance(one, str)
-    )
-    model.graph.node.append(helper.make_node(operator, names, [output], name=output, **attributes))
-    return output
+            scores = append_node(model, "Sigmoid" if self._reading.is_binary else "Softmax", scores)
+        return append_node(model, "Reshape", scores, np.array([-1, *self._output.shape[1:]], np.int64))
 
 
 def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:

@@ -1,4 +1,4 @@
-"""Measurements of a built model: times, accuracies, and the thresholds of early exits.
+"""Measurements of a built model: times, accuracies, agreement with the full model, and the thresholds of early exits.
 
 A build calls `measure` when the model's files are written.  It runs each variant, such as fp32 or int8, and completes the manifest.
 A network is a chain of stages, and an exit is a place where a head can compute an answer.  The times of the stages and heads on this host
@@ -23,17 +23,20 @@ from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.files import write_json
 from drlctl.runtime.host.threads import map_in_threads
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
+from drlctl.runtime.inference.early_exit import calibrate_thresholds, take_exits
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.inference.quality import make_answer_kind
+from drlctl.runtime.inference.quality import stack_summaries
+from drlctl.runtime.models.building.doubts import list_doubts
+from drlctl.runtime.models.building.evidence import collect_evidence, collect_results, grade_example
 from drlctl.runtime.pictures import PictureFiles
+from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.codecs.payload import pack
 
 NUM_ROUNDS = 60
-MIN_ROUNDS = 10
-MAX_S = 10.0
+MIN_ROUNDS = 3
+MAX_S = 3.0
 """Large networks get fewer rounds, so that the measurement takes about this long."""
-NUM_REPEATS = 5
+NUM_REPEATS = 4
 """Consecutive runs of a segment.  The first one is not measured, because it fills the caches."""
 NUM_DECODED = 40
 """Number of pictures whose decoding is timed."""
@@ -43,35 +46,35 @@ MAX_EARLY_EXIT_LOSS = 0.005
 """Largest loss of validation accuracy through early exits."""
 
 
-def evaluate(engine: Engine, examples: Examples) -> dict[str, ExitResults]:
-    """Variant -> quality of each exit's answers to labelled examples."""
-    return {variant: _evaluate_variant(engine, variant, examples) for variant in engine.manifest.variants}
-
-
-def _evaluate_variant(engine: Engine, variant: str, examples: Examples) -> ExitResults:
-    """The correctness and entropy of each exit's answers.  Only logits of classes have an entropy; for other answers it is 0."""
-    ends = engine.manifest.exit_ends
-    kind = make_answer_kind(engine.manifest)
-    reading = engine.manifest.reading
-    right, entropies = np.zeros((2, len(ends), len(examples.labels)))
-
-    def answer_example(index: int) -> None:
-        inputs = examples.inputs(index)
-        for exit, end in enumerate(ends):
-            answer = engine.run(variant, 0, end, exit, inputs)
-            right[exit, index] = kind.is_right(answer, examples.labels[index])
-            if engine.manifest.answer == CLASS:
-                entropies[exit, index] = compute_normalised_entropy(reading.to_logits(answer[reading.outputs[0]].reshape(-1)))
-
-    map_in_threads(answer_example, range(len(examples.labels)))
-    return ExitResults(correct=right.astype(np.uint8), entropies=entropies)
-
-
-def measure(directory: Path, examples: dict[str, Examples], max_accuracy_loss: float = MAX_EARLY_EXIT_LOSS) -> None:
-    """Add measured times, accuracies and exit thresholds to the directory's manifest, and save the examples."""
+def measure(directory: Path, examples: dict[str, Examples], progress: Progress) -> Manifest:
+    """The directory's manifest with its measurements.  It also saves the examples, and labels unlabelled ones with exact predictions."""
     engine = Engine(directory)
-    found = {split: evaluate(engine, part) for split, part in examples.items() if part.has_labels}
-    save_examples(directory, examples, {split: found.get(split, {}) for split in examples})
+    graded = {}
+    for number, (split, part) in enumerate(examples.items() if engine.manifest.dataset else ()):
+        progress(f"running all variants on the {split} examples", 0.5 + 0.15 * number)
+        graded[split] = map_in_threads(partial(grade_example, engine, part), range(len(part.labels)))
+    found = {split: {name: collect_results(rows, name) for name in engine.manifest.variants} for split, rows in graded.items()}
+    labelled = {
+        split: msgspec.structs.replace(examples[split], labels=stack_summaries([row.summary for row in rows]))
+        for split, rows in graded.items()
+        if not examples[split].has_labels
+    }
+    save_examples(directory, examples | labelled, {split: found.get(split, {}) for split in examples})
+    progress("timing", 0.8)
+    manifest = _add_measurements(engine, examples, found)
+    if graded and manifest.origins and manifest.answer == CLASS:
+        labels = None if labelled else examples["test"].labels
+        doubts = list_doubts(manifest, np.stack([row.scores for row in graded["test"]]), labels)
+        manifest = msgspec.structs.replace(manifest, warnings=(*manifest.warnings, *doubts))
+    if not graded or manifest.evidence is None:
+        return manifest
+    progress("testing codecs", 0.85)
+    unseen = graded["test"] if len(manifest.exit_ends) > 1 else graded["test"] + graded["validation"]
+    return msgspec.structs.replace(manifest, evidence=collect_evidence(engine, manifest, unseen))
+
+
+def _add_measurements(engine: Engine, examples: dict[str, Examples], found: dict[str, dict[str, ExitResults]]) -> Manifest:
+    """The engine's manifest with times, accuracies and exit thresholds.  `found`: the results by split and variant."""
     references = _measure_reference_times(engine, examples[SPLITS[0]].inputs(0))
     has_entropies = engine.manifest.answer == CLASS and SPLITS[0] in found
     variants = {}
@@ -84,10 +87,10 @@ def measure(directory: Path, examples: dict[str, Examples], max_accuracy_loss: f
             accuracy={split: tuple(each[name].correct.mean(axis=1).tolist()) for split, each in found.items()},
         )
         if has_entropies:
-            measured = _calibrate_exits(measured, engine.manifest, found[SPLITS[0]][name], max_accuracy_loss)
+            measured = _calibrate_exits(measured, engine.manifest.exit_ends, found[SPLITS[0]][name])
         variants[name] = measured
     pictures = _time_decoding(engine.manifest, examples[SPLITS[0]])
-    write_manifest(msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures), directory)
+    return msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures)
 
 
 def _measure_reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
@@ -157,18 +160,12 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | Non
     return msgspec.structs.replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
 
 
-def _calibrate_exits(info: VariantInfo, manifest: Manifest, results: ExitResults, max_accuracy_loss: float) -> VariantInfo:
-    """Add the thresholds of early exits, and the share of the validation examples that leave at each.  One exit needs neither.
-
-    A task (`manifest.models`) has a separate model at each exit.  There, an answer counts as right only if the last model is right too.
-    Else a small model's lucky answers would make up for its errors, and on a few hundred examples that luck would set the threshold.
-    """
-    exit_ends = manifest.exit_ends
+def _calibrate_exits(info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults) -> VariantInfo:
+    """Add the thresholds of early exits, and the share of the validation examples that leave at each.  One exit needs neither."""
     if len(exit_ends) < 2:
         return info
     costs = info.compute_exit_costs_s(exit_ends)
-    correct = results.correct & results.correct[-1] if manifest.models else results.correct
-    thresholds = calibrate_thresholds(results.entropies, correct, costs, max_accuracy_loss)
+    thresholds = calibrate_thresholds(results.entropies, results.correct, costs, MAX_EARLY_EXIT_LOSS)
     taken = take_exits(results.entropies, thresholds)
     shares = np.bincount(taken, minlength=len(exit_ends)) / len(taken)
     return msgspec.structs.replace(info, exit_thresholds=thresholds, exit_shares=tuple(shares.tolist()))

@@ -21,7 +21,7 @@ from safetensors.numpy import save as save_tensors
 from drlctl.runtime.artifacts.manifest import WEIGHTS_NAME, SegmentFile, VariantInfo, name_segment, store
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.batch_axis import enable_batches
-from drlctl.runtime.models.graph.staged_graph import IR_VERSION, StagedGraph
+from drlctl.runtime.models.graph.staged_graph import IR_VERSION, StagedGraph, list_all_segments
 from drlctl.runtime.models.graph.weights import detach_weights, list_detached_names
 
 Specs = tuple[TensorSpec, ...]
@@ -36,21 +36,32 @@ class WrittenVariant(NamedTuple):
     """Why the whole network cannot compute several requests at once; empty if it can."""
 
 
-def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str) -> WrittenVariant:
-    """Write all segments of a variant, in place of earlier files.  `inputs`: the tensors of a typical request."""
+def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str, base: VariantInfo | None = None) -> WrittenVariant:
+    """Write all segments of a variant, in place of earlier files.  `inputs`: the tensors of a typical request.
+
+    `base`: the same graph at another resolution.  Its weights file is shared, and its trials of batches are not repeated.
+    """
     shutil.rmtree(directory / name, ignore_errors=True)
     thin, arrays = detach_weights(graph)  # `thin` only refers to its large weights
-    segments = {}
+    segments: dict[str, SegmentFile] = {}
     reasons = {}
-    for start, stop, exit in thin.list_segments():
+    for start, stop, exit in sorted(thin.list_segments(), key=lambda segment: segment[1] - segment[0]):
         key = name_segment(start, stop, exit)
-        segment, reasons[key] = enable_batches(thin.extract(start, stop, exit), thin.get_specs(start), thin.ranks, arrays)
-        segments[key] = write_graph(segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key])
+        parts = [name_segment(stage, stage + 1) for stage in range(start, stop)] + [name_segment(stop, stop, exit)] * (exit is not None)
+        tried = base.segments if base else segments
+        is_tried = all(part in tried and tried[part].any_batch for part in parts)
+        segment, reasons[key] = enable_batches(
+            thin.extract(start, stop, exit), thin.get_specs(start), thin.ranks, arrays, is_tried=is_tried
+        )
+        segments[key] = _write_graph(segment, directory, f"{name}/{key}.onnx", any_batch=not reasons[key])
+    weights = base.weights if base else None
+    if arrays and not (base and arrays.keys() <= {name for file in base.segments.values() for name in file.weights}):
+        weights = store(directory, f"{name}/{WEIGHTS_NAME}", save_tensors(arrays))
     info = VariantInfo(
         cuts=(inputs, *(graph.get_specs(cut) for cut in range(1, graph.num_stages + 1))),
         varying=thin.is_varying,
         segments=segments,
-        weights=store(directory, f"{name}/{WEIGHTS_NAME}", save_tensors(arrays)) if arrays else None,
+        weights=weights,
         outputs=graph.get_output_specs(),
         stage_reference_s=(0.0,) * graph.num_stages,
         head_reference_s=(0.0,) * len(graph.exit_ends),
@@ -60,31 +71,36 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
     return WrittenVariant(info, graph.exit_ends, reasons[name_segment(0, graph.num_stages, len(graph.exit_ends) - 1)])
 
 
-def write_whole(model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str) -> WrittenVariant:
-    """Write an uncut model as one stage whose head passes its outputs on.  `inputs`, `outputs`: the tensors of a typical request."""
+def write_whole(
+    model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str, exit_ends: tuple[int, ...] = (1,)
+) -> WrittenVariant:
+    """Write an uncut model as the first stage.  `inputs`, `outputs`: the tensors of a typical request.
+
+    Further stages and all heads pass its outputs on.  So it fits the stages of any model, and only cut 0 carries the input.
+    """
     shutil.rmtree(directory / name, ignore_errors=True)
-    whole = write_graph(model, directory, f"{name}/whole.onnx", any_batch=False)
-    head = write_graph(make_passthrough(outputs), directory, f"{name}/head.onnx", any_batch=False)
+    whole = _write_graph(model, directory, f"{name}/whole.onnx", any_batch=False)
+    head = _write_graph(_make_passthrough(outputs), directory, f"{name}/head.onnx", any_batch=False)
     info = VariantInfo(
-        cuts=(inputs, outputs),
+        cuts=(inputs, *[outputs] * exit_ends[-1]),
         varying=True,
-        segments={name_segment(0, 1, None): whole, name_segment(0, 1, 0): whole, name_segment(1, 1, 0): head},
-        outputs=(outputs,),
-        stage_reference_s=(0.0,),
-        head_reference_s=(0.0,),
+        segments={name_segment(start, stop, exit): head if start else whole for start, stop, exit in list_all_segments(exit_ends)},
+        outputs=(outputs,) * len(exit_ends),
+        stage_reference_s=(0.0,) * exit_ends[-1],
+        head_reference_s=(0.0,) * len(exit_ends),
         accuracy={},
         size_bytes=whole.num_bytes,
     )
-    return WrittenVariant(info, (1,), "")
+    return WrittenVariant(info, exit_ends, "")
 
 
-def write_graph(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:
+def _write_graph(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:
     """Write the file of a segment."""
     stored = store(directory, path, segment.SerializeToString(deterministic=True))
     return SegmentFile(**msgspec.structs.asdict(stored), weights=list_detached_names(segment), any_batch=any_batch)
 
 
-def make_passthrough(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
+def _make_passthrough(specs: Sequence[TensorSpec]) -> onnx.ModelProto:
     """A model that returns its inputs, which have these types and any shapes."""
     types = [helper.np_dtype_to_tensor_dtype(np.dtype(spec.dtype)) for spec in specs]
     inputs, outputs = ([helper.make_tensor_value_info(f"{side}{n}", kind, None) for n, kind in enumerate(types)] for side in ("in", "out"))

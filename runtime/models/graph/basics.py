@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
+from typing import Any
 
+import numpy as np
 import onnx
+from onnx import helper, numpy_helper
 
 
 def collect_values(graph: onnx.GraphProto) -> dict[str, onnx.ValueInfoProto]:
@@ -38,6 +41,17 @@ def list_reads(node: onnx.NodeProto) -> list[str]:
         used = [*(name for inner in body.node for name in list_reads(inner)), *(value.name for value in body.output)]
         names += [name for name in used if name not in own]
     return names
+
+
+def append_node(model: onnx.ModelProto, operator: str, *inputs: str | np.ndarray, **attributes: Any) -> str:
+    """Append a node whose inputs are names or constants, and return the name of its output."""
+    output = f"drlctl_appended_{len(model.graph.node)}"
+    names = [one if isinstance(one, str) else f"{output}_{index}" for index, one in enumerate(inputs)]
+    model.graph.initializer.extend(
+        numpy_helper.from_array(one, name) for one, name in zip(inputs, names, strict=True) if not isinstance(one, str)
+    )
+    model.graph.node.append(helper.make_node(operator, names, [output], name=output, **attributes))
+    return output
 
 
 def drop_unused(graph: onnx.GraphProto) -> None:

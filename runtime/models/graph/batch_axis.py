@@ -39,11 +39,17 @@ _ACROSS_ROWS = frozenset({
 
 
 def enable_batches(
-    segment: onnx.ModelProto, typical: Sequence[TensorSpec], ranks: Mapping[str, int], weights: Weights = NO_WEIGHTS
+    segment: onnx.ModelProto,
+    typical: Sequence[TensorSpec],
+    ranks: Mapping[str, int],
+    weights: Weights = NO_WEIGHTS,
+    *,
+    is_tried: bool = False,
 ) -> tuple[onnx.ModelProto, str]:
     """(the segment with a variable batch size, ""), or (the unchanged segment, the reason why its rows must run one at a time).
 
     `typical`: the inputs of one request.  `ranks`: name of a tensor -> its number of axes.
+    `is_tried`: whether each of its stages has passed the check with random rows.
     """
     try:
         _check_operators(segment.graph, ranks)
@@ -53,7 +59,8 @@ def enable_batches(
             opened = open_batch_axis(segment)
         else:
             opened = segment
-        check_batch_axis(segment, opened, typical, weights)
+        if not is_tried:
+            check_batch_axis(segment, opened, typical, weights)
     except InvalidConfig as exc:
         return segment, str(exc)
     return opened, ""

@@ -93,9 +93,8 @@ class StagedGraph:
         return tuple(tuple(read_tensor_spec(self._values.get(name), name) for name in outputs) for outputs in self.exit_outputs)
 
     def list_segments(self) -> list[tuple[int, int, int | None]]:
-        """All segments (start, stop, exit): stages i..j without an exit, and stages i..exit_ends[e] with the head of exit e."""
-        bodies: list[tuple[int, int, int | None]] = [(i, j, None) for j in range(1, self.num_stages + 1) for i in range(j)]
-        return bodies + [(i, end, exit) for exit, end in enumerate(self.exit_ends) for i in range(end + 1)]
+        """All segments (start, stop, exit) of this graph."""
+        return list_all_segments(self.exit_ends)
 
     def extract(self, start: int, stop: int, exit: int | None) -> onnx.ModelProto:
         """Extract stages [start, stop) and the head of `exit`, if there is one, as a model."""
@@ -187,6 +186,12 @@ class StagedGraph:
     @cached_property
     def _values(self) -> dict[str, onnx.ValueInfoProto]:
         return collect_values(self.model.graph)
+
+
+def list_all_segments(exit_ends: Sequence[int]) -> list[tuple[int, int, int | None]]:
+    """All segments (start, stop, exit): stages i..j without an exit, and stages i..exit_ends[e] with the head of exit e."""
+    bodies: list[tuple[int, int, int | None]] = [(i, j, None) for j in range(1, exit_ends[-1] + 1) for i in range(j)]
+    return bodies + [(i, end, exit) for exit, end in enumerate(exit_ends) for i in range(end + 1)]
 
 
 def has_fixed_shape(value: onnx.ValueInfoProto) -> bool:

@@ -54,8 +54,6 @@ def measure_privacy(
     For thumbnails, the values of large feature maps are averaged too, to maps of at most THUMBNAIL a side.
     Raises InvalidInput if the inputs are not pictures.
     """
-    if engine.manifest.models:
-        raise InvalidInput(f"{engine.manifest.model} is a task, so what leaves the device is the input itself; there is no cut to attack")
     if own.ndim != 5 or own.dtype != np.uint8:
         raise InvalidInput(f"reconstruction needs a model of pictures, uint8 [N, 1, C, H, W], got {own.dtype}{list(own.shape)}")
     own = own[: spec.max_pictures]

@@ -35,6 +35,8 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Folder of pictures, or a file of arrays, whose labels are not used."""
     example: str = ""
     """File of arrays with example inputs."""
+    other_models: tuple[str, ...] = ()
+    """Further variants, each as NAME=MODEL."""
     has_exits: bool = False
     """Whether the network's outputs are exits, the shallowest first."""
     further_inputs: dict[str, TensorSpec] = {}

@@ -13,6 +13,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from drlctl.runtime.artifacts.manifest import VariantInput
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig
@@ -49,6 +50,16 @@ class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 0
 
 
+class OtherModel(msgspec.Struct, frozen=True):
+    """Another network, which serves as a variant."""
+
+    graph: str
+    """Imported ONNX file."""
+    preprocessing: VariantInput
+    reading: Reading
+    classes: tuple[str, ...]
+
+
 class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The specification of a model: network, data set, cuts and variants."""
 
@@ -67,6 +78,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Name of the input.  A factory's network gets it as this keyword argument.  None: by position."""
     variants: tuple[str, ...]
     """Names such as `pruned+int8`.  A variant's form, here `pruned`, is how its network is derived; DENSE is the network as it is."""
+    other_models: dict[str, OtherModel] = {}
+    """Further variants by name."""
     example: str | None = None
     """Imported file with inputs (npz), for a model without a data set.  None: inputs are random."""
     further_inputs: dict[str, TensorSpec] = {}
@@ -159,6 +172,11 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
         if not forms or len(set(self.variants)) != len(forms):
             names = ", ".join(self.variants) or "none"
             raise InvalidConfig(f"{self.name}: variants must have at least one name and none twice, got {names}")
+        for index, parts in enumerate(map(parse_variant, self.variants)):
+            if parts.side and not {"fp32", parts.graph} <= set(self.variants[:index]):
+                raise InvalidConfig(f"{self.name}: {self.variants[index]} is made from {parts.graph}; list that and fp32 before it")
+        if self.other_models and not (self.dataset and "fp32" in self.variants):
+            raise InvalidConfig("--variant needs the variant fp32, and examples to compare them on; give --unlabelled or --data")
         if set(forms) != {DENSE} and (not self.dataset or self.graph or self.labels == "network"):
             raise InvalidConfig(
                 f"{self.name}: variants that are trained need a factory and labelled data, got {', '.join(self.variants)}; without them"

@@ -34,7 +34,7 @@ MAX_SENDS = 2
 
 def decide_device_only(manifest: Manifest) -> Decision:
     """The decision for the full variant on the device, with the last exit that it has."""
-    return decide_on_device(manifest, manifest.full_variant, manifest.find_largest_segment("device")[2])
+    return decide_on_device(manifest, manifest.full_variant, manifest.whole_segment[2])
 
 
 def list_backup_decisions(manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE) -> tuple[Decision, ...]:

@@ -34,8 +34,10 @@ class LoadModel(Struct, tag=True):
     key: str
     manifest: Manifest
     folder: str = ""
+    variants: tuple[str, ...] = ()
+    """The variants that the owner allows, which are loaded in advance. Empty: all."""
     is_hurried: bool = False
-    """Whether to load only the full model now. The speed meter loads the other segments later."""
+    """Whether to load only the whole networks now. The speed meter loads the other segments later."""
     is_recovery: bool = False
     """Whether an earlier process had it. A trial run then shows that this machine can compute it at all."""
 

@@ -3,9 +3,6 @@
 A job is a Run, which is one request's segment, or a RunBatch, whose rows are several Runs of the same segment.
 It has three steps: decode the input, run the stages, and encode the output (`ComputeWorker._compute`).
 Reference seconds are the manifest's durations times `Run.scale`. An emulated tier takes `slowdown` times as long, so its thread waits.
-
-A "task" is here several models that requests name like one (`manifest.models`). Each of them gets the same input.
-In a cascade, the small one runs first, and the request goes on to the next if its answer is unsure.
 """
 
 from __future__ import annotations
@@ -34,7 +31,6 @@ from drlctl.runtime.node.workers.channel import Done
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.node.workers.thread_choice import ThreadChoice
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send, fail_job
-from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, Unpacked, pack, unpack
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 
@@ -49,8 +45,6 @@ class _Ran(NamedTuple):
     outputs: list[list[np.ndarray]]
     exit: int | None
     reference_s: float
-    unsure: Payload | None = None
-    """The packed answer of a cascade's model that was not confident enough; None if there is none."""
 
 
 class ComputeWorker:
@@ -91,16 +85,19 @@ class ComputeWorker:
         # For each row: its input tensors, and the Timing of decoding its picture file.
         inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)
         read_at_s = time.perf_counter()
-        outputs, exit, typical_s, unsure = self._run(first, inputs, fixed_fraction, scale)
+        outputs, exit, typical_s = self._run(first, inputs, fixed_fraction, scale)
         raise_if_cancelled()
         reference_s = scale * typical_s
         if len(rows) == 1:
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
             engine = self._engines[first.model]
             is_whole = first.stop - first.start == engine.manifest.num_stages and not first.early
-            self._meter.add(engine, first.variant, stages, decodings[0], is_alone=first.is_alone, is_whole=is_whole)
+            has_own_size = engine.manifest.variants[first.variant].preprocessing  # the reference time of decoding is the full size's
+            self._meter.add(
+                engine, first.variant, stages, NOT_DECODED if has_own_size else decodings[0], is_alone=first.is_alone, is_whole=is_whole
+            )
         payloads = [
-            self._pack_answer(row, exit, tensors) if exit is not None else self._pack_for_next(row, tensors)
+            self._pack_answer(row, exit, tensors) if exit is not None else pack(tensors, row.codec)
             for row, tensors in zip(rows, outputs, strict=True)
         ]
         codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
@@ -129,7 +126,6 @@ class ComputeWorker:
                 overran=overran and row is first,
                 batch=len(rows) if row.start < row.stop else 0,
                 worker=row.worker,
-                unsure=unsure,
             )
             for row, payload in zip(rows, payloads, strict=True)
         ]
@@ -145,13 +141,6 @@ class ComputeWorker:
             return pack([find_objects(outputs, manifest.reading, manifest.frame[:2], with_duplicates=job.wants_objects == "all")])
         except InvalidTensor as exc:  # the request is not to blame
             raise SystemFailure(str(exc)) from exc
-
-    def _pack_for_next(self, job: Run, tensors: Sequence[np.ndarray]) -> Payload:
-        """The payload for the next node. The next model of a task gets a picture file as it came, unless the codec is for pictures."""
-        manifest = self._engines[job.model].manifest
-        if manifest.models and manifest.is_file(job.payload.specs) and not is_for_pictures(job.codec):
-            return job.payload
-        return pack(tensors, job.codec)
 
     def _run(self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float, scale: float) -> _Ran:
         """Run the stages. A job that is alone on the node uses one thread or several, as its ThreadChoice says."""
@@ -172,10 +161,10 @@ class ComputeWorker:
             return tensors, NOT_DECODED
         manifest = self._engines[job.model].manifest
         (file,) = tensors
-        if manifest.pictures is None or not manifest.is_input(job.start) or not manifest.is_file((make_tensor_spec(file),)):
+        if manifest.pictures is None or job.start > 0 or not manifest.is_file((make_tensor_spec(file),)):
             return tensors, NOT_DECODED
         started_at_s = time.perf_counter()
-        picture = manifest.decode(file)
+        picture = manifest.decode(file, job.variant if job.stop else "")  # without stages, the picture goes on as cut 0
         return [picture], Timing(time.perf_counter() - started_at_s, manifest.pictures.estimate_reference_s(file.size))
 
     def _find_least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
@@ -260,11 +249,7 @@ def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fi
         reference_s = estimate_batch_s(engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs))
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
     answer = run_segment(engine, *segment, job.early, inputs[0])
-    if engine.manifest.models and answer.exit is None and answer.unsure is not None:  # only a task has `models`
-        unsure = pack([answer.unsure])
-    else:
-        unsure = None
-    return _Ran([answer.tensors], answer.exit, answer.reference_s, unsure)
+    return _Ran([answer.tensors], answer.exit, answer.reference_s)
 
 
 def _sum_codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_file
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.errors import PeerLost
@@ -34,11 +35,11 @@ class Provision:
         self.models = [self._load(LoadModel(manifest.model, manifest, folder)) for folder, manifest in manifests.items()]
         """The models in the configuration's folders."""
 
-    def prepare(self, session: Session | None, manifest: Manifest) -> ModelCopied:
-        """Fetch a version of a model and load it, unless the node has it.
+    def prepare(self, session: Session | None, manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE) -> ModelCopied:
+        """Fetch a version of a model and load the variants that the owner allows, unless the node has them.
 
         `session` leads to the controller. It is None when a node starts again with the release on its disk.
-        An edge or cloud is then "hurried", unless the site emulates something: it loads only the full model, so that it serves sooner.
+        An edge or cloud is then "hurried", unless the site emulates something: it loads only whole networks, so that it serves sooner.
         Its SpeedMeter loads the other segments later. The returned event tells the node that it has the model.
         Raises the errors of `fetch_file` and of `WorkerSupervisor.call`.
         """
@@ -50,12 +51,21 @@ class Provision:
             if not is_skipped or self.store.count_bytes(file.sha256) != file.num_bytes:
                 fetch_file(session, file, self.store)
         key = f"{manifest.model}@{manifest.version}"
-        if key in self.workers.models:
+        if self.is_loaded(manifest, allowance):
             return ModelCopied(key=key, manifest=manifest)  # this manifest may have newer measurements than the engine's
-        return self._load(LoadModel(key, manifest, is_hurried=is_hurried))
+        return self._load(LoadModel(key, manifest, variants=_list_variants(manifest, allowance), is_hurried=is_hurried))
+
+    def is_loaded(self, manifest: Manifest, allowance: Allowance) -> bool:
+        """Whether the worker has all allowed variants of this version."""
+        loaded = self.workers.models.get(f"{manifest.model}@{manifest.version}")
+        return loaded is not None and set(_list_variants(manifest, allowance)) <= set(loaded.variants)
 
     def _load(self, call: LoadModel) -> ModelCopied:
         return ModelCopied(key=call.key, manifest=call.manifest, fixed_fractions=self.workers.call(call).fixed_fractions)
+
+
+def _list_variants(manifest: Manifest, allowance: Allowance) -> tuple[str, ...]:
+    return tuple(name for name in manifest.variants if allowance.allows(manifest, manifest.decide_whole(name)))
 
 
 class StoppableSession(Session):

@@ -296,14 +296,14 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         if session is not None:  # before the probation, so that a power cut during a long download does not count against the release
             for file in (file for manifest in manifests for file in list_files(manifest, self._config.tier)):
                 fetch_parts(session, file, self._store)
-        has_new_model = any(f"{model.model}@{model.version}" not in self._workers.models for model in models)
+        has_new_model = not all(self._provision.is_loaded(manifest, limits.allowance) for manifest in manifests)
         if has_new_model or any(policy.chooser for policy in release.policies.values()):
             self._risky.add(ref)
             self.record.begin_probation(ref)
         prepared = []
         for manifest in manifests:
             with self._optional():
-                prepared.append(self._provision.prepare(session, manifest))
+                prepared.append(self._provision.prepare(session, manifest, limits.allowance))
         if models and not prepared:
             raise self._skipped[-1]
         if self._config.measures_power and not self._hashes:  # only with the first release

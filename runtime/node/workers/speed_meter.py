@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -50,8 +50,8 @@ class _Version:
     """Number of full measurements so far, which run all variants and stages."""
     is_check: bool = False
     """Whether its next measurement is only one run."""
-    has_fallback: bool = False
-    """Whether its engine has fallen back from a backend or an accelerator. A change starts the measurements anew."""
+    setup: tuple[bool, Sequence[str]] | None = None
+    """Whether its engine has fallen back from a backend or an accelerator, and its variants. A change starts the measurements anew."""
 
 
 class _Measurement(NamedTuple):
@@ -123,12 +123,12 @@ class SpeedMeter:
         return version.estimate.report(full_variant, at_s)
 
     def _find_versions(self) -> None:
-        """Follow the engines: add new versions, forget dropped ones, and measure anew after a change of an engine's fallback."""
+        """Follow the engines: add new versions, forget dropped ones, and measure anew after a change of an engine's setup."""
         engines = {engine.manifest.version: engine for engine in list(self._engines.values())}
         self._versions = {name: self._versions.get(name) or _Version(engine) for name, engine in engines.items()}
         for name, engine in engines.items():
-            if (has_fallback := bool(engine.fallback)) != self._versions[name].has_fallback:
-                self._versions[name] = _Version(engine, self._versions[name].estimate, has_fallback=has_fallback)
+            if (setup := (bool(engine.fallback), engine.variants)) != self._versions[name].setup:
+                self._versions[name] = _Version(engine, self._versions[name].estimate, setup=setup)
             self._versions[name].engine = engine  # a version may have been dropped and loaded again
 
     def _start_due(self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool) -> None:
@@ -151,10 +151,10 @@ class SpeedMeter:
         try:
             with self._repeated if version.pause_s else Cancellation():
                 if version.is_check and version.fastest is not None:
-                    speed = check_speed(version.engine, version.fastest, self._tier)
+                    speed = check_speed(version.engine, version.fastest)
                 else:
                     version.engine.preload(self._tier)
-                    speed = measure_speed(version.engine, self._tier)
+                    speed = measure_speed(version.engine)
         except UnknownModel as exc:
             log.warning("a part of the model cannot be loaded: %s", exc)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests

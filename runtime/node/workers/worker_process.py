@@ -121,7 +121,9 @@ class _Worker:
         config = self._config
         manifest = call.manifest
         source = Path(call.folder) if call.folder else StoredModel(manifest, config.open_store())
-        engine = Engine(source, config.machine.provider_order, config.machine.choose_threads(count_usable_cores()), config.backend)
+        max_threads = config.machine.choose_threads(count_usable_cores())
+        engine = self._engines.get(call.key) or Engine(source, config.machine.provider_order, max_threads, config.backend)
+        engine.variants = call.variants or engine.variants
         if engine.manifest.version != manifest.version:
             raise UnknownModel(f"{call.folder} no longer has version {manifest.version}; restart the node")
         if manifest.pictures is not None:
@@ -131,17 +133,18 @@ class _Worker:
             self._prepare_trial(engine)()
             return {}
         if call.is_hurried:
-            engine.load(manifest.full_variant, *manifest.find_largest_segment(config.tier))
+            for variant in engine.variants:
+                engine.load(variant, *manifest.whole_segment)
         elif config.preload:
             engine.preload(config.tier)
-        fractions = find_fixed_fractions(engine, config.machine.batching, config.tier)
+        fractions = find_fixed_fractions(engine, config.machine.batching)
         self._engines[call.key] = engine
         return fractions
 
     def _prepare_trial(self, engine: Engine) -> Callable[[], object]:
         manifest = engine.manifest
         inputs = make_random_inputs(manifest.variants[manifest.full_variant], 0, np.random.default_rng(0))
-        return partial(engine.run, manifest.full_variant, *manifest.find_largest_segment(self._config.tier), inputs)
+        return partial(engine.run, manifest.full_variant, *manifest.whole_segment, inputs)
 
     def _start(self, call: StartSlots) -> WorkerStatus:
         config = self._config

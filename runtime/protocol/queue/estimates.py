@@ -37,7 +37,7 @@ class PayloadSizes:
         """Expected size of the message at this cut: an average of earlier ones, at first the codec's estimate."""
         manifest = request.hosted.manifest
         # An image file is sent as it is, unless the codec is one for images.
-        if request.is_file and (cut == 0 or manifest.is_input(cut)) and (decision.codec == IDENTITY or not is_for_pictures(decision.codec)):
+        if request.is_file and cut == 0 and (decision.codec == IDENTITY or not is_for_pictures(decision.codec)):
             return request.input_bytes + HEADER_BYTES
         key = (request.hosted.key, decision.variant, cut, decision.codec)
         if key not in self._known:

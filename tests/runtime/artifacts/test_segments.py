@@ -29,4 +29,4 @@ def test_a_node_fetches_the_whole_graph_which_is_faster_than_its_stages(digits_m
     for limit in ("SMALL_WEIGHTS_BYTES", "LARGE_WEIGHTS_BYTES"):
         monkeypatch.setattr(f"drlctl.runtime.artifacts.manifest.{limit}", 1)
     manifest = load_manifest(digits_model)
-    assert manifest.variants["fp32"].segments[name_segment(*manifest.find_largest_segment("edge"))] in list_files(manifest, "edge")
+    assert manifest.variants["fp32"].segments[name_segment(*manifest.whole_segment)] in list_files(manifest, "edge")

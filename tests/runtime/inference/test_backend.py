@@ -127,7 +127,7 @@ def engine(model: Path, server: Server) -> Engine:
 
 
 def run(engine: Engine, x: np.ndarray) -> np.ndarray:
-    return engine.run("fp32", *engine.manifest.find_largest_segment("edge"), [x])[0]
+    return engine.run("fp32", *engine.manifest.whole_segment, [x])[0]
 
 
 def is_remote(engine: Engine, x: np.ndarray = X) -> bool:
@@ -201,7 +201,7 @@ def test_an_answer_that_hangs_on_rounding_does_not_count_against_the_server(engi
 
 
 def test_the_server_gets_the_rows_of_a_batch_one_by_one(engine: Engine) -> None:
-    rows = engine.run_batch("fp32", *engine.manifest.find_largest_segment("edge"), [[X], [X]])
+    rows = engine.run_batch("fp32", *engine.manifest.whole_segment, [[X], [X]])
     np.testing.assert_array_equal(rows, [[MARK * (X - 10)]] * 2)
 
 

@@ -61,7 +61,7 @@ def test_each_exit_answers_like_its_model_from_any_cut(folder: Path) -> None:
         alone = Engine(ensure_model(name, folder))
         for index in range(3):
             inputs = load_examples(ensure_model(name, folder), "test").inputs(index)
-            expected = read_class_probabilities(alone.manifest, alone.run("fp32", *alone.manifest.find_largest_segment("edge"), inputs))
+            expected = read_class_probabilities(alone.manifest, alone.run("fp32", *alone.manifest.whole_segment, inputs))
             given = load_examples(ensure_model("large", folder), "test").inputs(index)
             for cut, tensors in enumerate(task.run_to_cuts("fp32", given)[: exit + 1]):
                 np.testing.assert_allclose(softmax(task.run("fp32", cut, exit + 1, exit, tensors)[0][0]), expected, atol=1e-5)
