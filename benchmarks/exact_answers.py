@@ -4,8 +4,8 @@
     pip install --no-deps nudenet ddddocr rapidocr-onnxruntime silero-vad magika
     python -m benchmarks.exact_answers WORK INPUTS [NAME ...]
 
-A joined device answers over HTTP under the default policy, first calmly and then under overload.  A second site allows 1 % of changed
-answers, for which the sample is no evidence.  The exit code is 1 after a difference, a lossy choice, an error, or a load without an answer.
+A joined device answers over HTTP under the default policy, first calmly and then under overload.  A second site may degrade,
+but its requests demand exact responses.  The exit code is 1 after a difference, a lossy choice, an error, or a load without an answer.
 WORK keeps the logs and the added models; delete WORK/NAME to add one again.  docs/reference/networks.md describes the folder INPUTS.
 """
 
@@ -43,7 +43,7 @@ from benchmarks.real_models import DRLCTL, MODELS, Model, examples
 from benchmarks.untouched import Tensors
 from drlctl.operate.local_site import find_free_port
 
-SETTINGS = {"default": "", "1%": "--set goals.changed_answers=0.01"}
+SETTINGS = {"default": "", "degrade": "--set goals.degrade=true"}
 TOLERANCE = 1e-3
 """A value may differ by this share of 1 + its own magnitude.  So scores count beside coordinates in the same tensor."""
 LARGE_SIDE = 2400
@@ -207,7 +207,7 @@ def start_site(name: str, setting: str, folder: Path) -> Iterator[str]:
         )
         token = next(word for word in printed.split() if word.startswith("device."))
         start(f"join {token} --name asked --folder device --listen tcp://{device} --http {http}", '"ready"')
-        yield f"http://{http}/v2/models/{name}/infer"
+        yield f"http://{http}/v2/models/{name}/infer" + ("?exact=true" if setting == "degrade" else "")
 
 
 def ask(url: str, question: Question, deadline_s: float = PATIENCE_S, **options: str) -> Reply | None:

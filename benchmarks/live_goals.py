@@ -4,9 +4,9 @@
 
     quiet     a request every ten seconds, which the device answers itself
     budget    four requests a second on a slow device, which is killed once and gets a release; two periods
-    shift     a limit on changed answers, and then pictures that are grey and blurred
+    shift     an SLO that only degraded responses meet, and then noisy images
 
-The classifier needs ImageNet's preprocessing, and few classes.
+The classifier needs ImageNet's preprocessing.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ import urllib.request
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 import psutil
-from PIL import Image, ImageFilter
+from PIL import Image
 
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.systems import DrlctlSystem
@@ -53,7 +54,8 @@ def ask(picture: bytes) -> dict[str, Any]:
 
 def spoil(picture: bytes) -> bytes:
     file = io.BytesIO()
-    Image.open(io.BytesIO(picture)).convert("L").filter(ImageFilter.GaussianBlur(2)).convert("RGB").save(file, "JPEG")
+    image = Image.open(io.BytesIO(picture)).convert("RGB").resize((224, 224))
+    Image.blend(image, Image.effect_noise(image.size, 100).convert("RGB"), 0.7).save(file, "JPEG")
     return file.getvalue()
 
 
@@ -116,7 +118,9 @@ def measure_budget(site: Site) -> None:
 
 
 def measure_shift(site: Site) -> None:
-    site.release("workload.max_similarity=1", "goals.changed_answers=0.03")
+    site.release("workload.max_similarity=1")
+    exact_s = median(answer["parameters"]["latency_s"] for *_, answer in site.play(5, 0.5))
+    site.release("goals.degrade=true", f"workload.deadline_s={0.7 * exact_s}")
     site.play(60, 0.15)
     print("usual pictures:", site.read_goals())
     site.pictures = map(spoil, site.pictures)

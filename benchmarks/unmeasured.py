@@ -28,7 +28,6 @@ from drlctl.envs.workload import WorkloadConfig
 from drlctl.policy.generalist import pack_generalist, restrict_to_profile
 from drlctl.runtime.artifacts.losses import PICTURE_CODECS
 from drlctl.runtime.messages import Speed, Tier
-from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.topology import LinkConfig, Topology
@@ -72,8 +71,10 @@ def draw_world(reference: Profile, rng: np.random.Generator) -> World:
     )
     per_s = between(0.5, 30)
     deadline_s = 2.0 if rng.random() < 2 / 3 else between(0.15, 0.75)
-    workload = WorkloadConfig(num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s)
-    scenario = restrict_to_profile(Scenario(name="random", topology=topology, workload=workload, goals=Goals(changed_answers=1)), profile)
+    workload = WorkloadConfig(
+        num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s, allow_lossy=("all",)
+    )
+    scenario = restrict_to_profile(Scenario(name="random", topology=topology, workload=workload), profile)
     others = max(0.0, rng.uniform(-0.9, 0.9))
     return World(replace(scenario, background=scale_background(scenario, profile, others)), profile, speeds, per_s * device_s)
 
@@ -108,7 +109,7 @@ def main() -> None:
     worlds, rows = [], []
     for model_dir in given.model_dirs:
         reference = build_reference_profile(model_dir, PICTURE_CODECS)
-        bundle = pack_generalist(reference, load_scenario("local", settings=["goals.changed_answers=1"]))
+        bundle = pack_generalist(reference, load_scenario("local", settings=['workload.allow_lossy=["all"]']))
         for _ in range(given.worlds):
             worlds.append(draw_world(reference, rng))
             rows.append(costs_in(worlds[-1], bundle))

@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import JobView, Observation, Trends
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.protocol.reports.trends import advance_trends
 
 JOB_ROWS = ("num_rounds", "tau", "num_steps", "since_s", "last_round_s", "loss", "loss_drop", "drift", "outstanding_bytes", "tau_due")
@@ -65,9 +66,21 @@ class RawState:
     `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
     `prices` is float64 [3, N], the prices that goals add to a miss, a byte and a joule, in multiples of a miss; None without goals.
     `input_scale` is float64 [N], the sizes of the inputs relative to the typical one; None if all are 1.
+    `max_loss` is float64 [N], the values of `Observation.max_loss`; None if all accept a degraded response.
     """
 
-    __slots__ = ("contention", "file_bytes", "input_scale", "job", "machines", "matrix", "max_similarity", "prices", "tensor_bytes")
+    __slots__ = (
+        "contention",
+        "file_bytes",
+        "input_scale",
+        "job",
+        "machines",
+        "matrix",
+        "max_loss",
+        "max_similarity",
+        "prices",
+        "tensor_bytes",
+    )
 
     # The rows in their order. Those that envs/cost/latency.py uses together are adjacent.
     device_backlog_s = _RawField()
@@ -96,6 +109,7 @@ class RawState:
     edge_num_waiting = _RawField()
     cloud_num_waiting = _RawField()
     uplink_overdue_s = _RawField()
+    waited_s = _RawField()
     radio_idle_s = _RawField()
     neighbours_load = _RawField()
     mean_neighbours_load = _RawField()
@@ -116,6 +130,7 @@ class RawState:
         machines: FloatArray | None = None,
         prices: FloatArray | None = None,
         input_scale: FloatArray | None = None,
+        max_loss: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -126,6 +141,7 @@ class RawState:
         self.contention = contention
         self.machines = machines
         self.prices = prices
+        self.max_loss = max_loss
         self.input_scale = None if input_scale is None else input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
 
     @classmethod
@@ -155,7 +171,8 @@ class RawState:
         machines = np.array(own).reshape(-1, 1) if own != USUAL_MACHINES else None
         prices = np.array(observation.prices).reshape(-1, 1) if any(observation.prices) else None
         scale = np.array([observation.input_scale]) if observation.input_scale != 1 else None
-        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices, scale)
+        max_loss = np.array([observation.max_loss], float) if observation.max_loss < LossLevel.DEGRADED else None
+        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices, scale, max_loss)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -175,6 +192,7 @@ class RawState:
         limits = np.array([observation.max_similarity for observation in observations])
         contention = np.array(others).T
         scales = np.array([observation.input_scale for observation in observations])
+        max_loss = np.array([observation.max_loss for observation in observations], float)
         prices = np.array([observation.prices for observation in observations]).T
         return cls(
             matrix,
@@ -186,6 +204,7 @@ class RawState:
             machines=np.array(machines).T if set(machines) - {USUAL_MACHINES} else None,
             prices=prices if prices.any() else None,
             input_scale=scales if (scales != 1).any() else None,
+            max_loss=max_loss if (max_loss < LossLevel.DEGRADED).any() else None,
         )
 
     def part(self, columns: slice | np.ndarray) -> RawState:
@@ -246,6 +265,7 @@ def _list_values(observation: Observation) -> tuple[tuple[float, ...], ...]:
         edge.num_waiting,
         cloud.num_waiting,
         uplink.overdue_s,
+        observation.waited_s,
         observation.radio_idle_s,
         observation.neighbours_load,
         *list_trend_rows(trends),

@@ -36,8 +36,7 @@ class Techniques(Config, kw_only=True):
     """Formats in which the device may encode a picture before it sends it: avif, jpeg or webp with a quality of 1 to 100. `webp30/2` also
     halves both sides. They have no effect on models whose input is no picture. A site replaces the default by jpeg75 and webp30."""
     early_exit: bool = False
-    """Whether a request may leave the network at the first exit that is confident enough.
-    That may change answers, within `goals.changed_answers` if you set it."""
+    """Whether a request may leave the network at the first exit that is confident enough, at any time. That is lossy."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -185,8 +184,8 @@ class Scenario(Config, kw_only=True):
 
     @property
     def allowance(self) -> Allowance:
-        """The lossy techniques that the scenario allows, and its limit on changed answers."""
-        return Allowance(self.goals.changed_answers, self.workload.allow_lossy, self.techniques.early_exit)
+        """The lossy techniques that the scenario allows."""
+        return Allowance(self.goals.degrade, self.workload.allow_lossy, self.techniques.early_exit)
 
     @property
     def episode_goals(self) -> Goals:

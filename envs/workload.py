@@ -13,7 +13,7 @@ import numpy as np
 
 from drlctl.envs.arrivals import replay_arrival_times
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
-from drlctl.runtime.artifacts.losses import EXITS, name_codec
+from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, EXITS, name_codec
 from drlctl.runtime.config import Config, FilePath
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
@@ -47,7 +47,7 @@ class WorkloadConfig(Config, kw_only=True):
     """Limit for what can be rebuilt of a picture from the data that leave the device, as a structural similarity (SSIM). 0 keeps everything
     on the device, 1 is no limit. A release or `drlctl profile --privacy` measures the cuts; until then they exceed every limit."""
     allow_lossy: tuple[str, ...] = ()
-    """Techniques allowed even if they change answers: variants such as `int8`, `exits`, and codecs such as `webp30` or `fp16-codec`."""
+    """Lossy techniques allowed at any time: variants such as `int8`, `exits`, codecs such as `webp30` or `fp16-codec`, or `all`."""
     inputs: InputsConfig = InputsConfig()
     """Pictures that the requests carry."""
     arrivals: FilePath = ""
@@ -58,7 +58,7 @@ class WorkloadConfig(Config, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        known = {EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS)}
+        known = {ALL_TECHNIQUES, EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS)}
         for name in self.allow_lossy:
             is_known = known.issuperset(name.split("+")) or is_for_pictures(name)
             require(is_known, f"allow_lossy must have variants like int8, exits, or codecs like webp30 and fp16-codec; got {name!r}")

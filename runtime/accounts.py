@@ -90,11 +90,15 @@ class Accounts:
     energy: Budget = field(default_factory=Budget)
     request_joules: float = 0.0
     """The recent mean energy of a computed answer; 0 before the first one."""
+    responses: Window = field(default_factory=Window)
+    degraded: Window = field(default_factory=Window)
+    """The degraded ones among the responses.  Both are counted while `goals.degrade` is on."""
 
 
 def is_sound(accounts: Accounts) -> bool:
     """Whether accounts from a file have windows of the right length, and shares between 0 and 1."""
-    windows = (accounts.requests, accounts.misses, accounts.dear_misses, accounts.traffic.spent, accounts.energy.spent)
+    counts = (accounts.requests, accounts.misses, accounts.dear_misses, accounts.responses, accounts.degraded)
+    windows = (*counts, accounts.traffic.spent, accounts.energy.spent)
     shares = (accounts.slot_left, accounts.miss_debt / MOST_MISSES, accounts.traffic.unknown_share, accounts.energy.unknown_share)
     has_slots = accounts.slot_left > 0 and all(len(window.slots) == NUM_SLOTS + 2 for window in windows)
     return has_slots and all(0 <= share <= 1 for share in shares)
@@ -129,6 +133,8 @@ def advance(accounts: Accounts, duration_s: float) -> None:
         _fade(accounts.requests, step / accounts.slot_left)
         _fade(accounts.misses, step / accounts.slot_left)
         _fade(accounts.dear_misses, step / accounts.slot_left)
+        _fade(accounts.responses, step / accounts.slot_left)
+        _fade(accounts.degraded, step / accounts.slot_left)
         _fade(accounts.traffic.spent, step / accounts.slot_left)
         _fade(accounts.energy.spent, step / accounts.slot_left)
         accounts.slot_left = accounts.slot_left - step or 1.0  # at 0, `_fade` has begun a new slot
@@ -192,6 +198,12 @@ def count_request(accounts: Accounts, is_missed: bool) -> None:
         _add(accounts.dear_misses, 1.0 if is_missed and accounts.miss_debt >= HIGH_DEBT * MOST_MISSES else 0.0)
         debt = accounts.miss_debt + is_missed - AIMED_MISSES * (1 - accounts.in_time)
         accounts.miss_debt = min(max(0.0, debt), MOST_MISSES)
+
+
+def count_response(accounts: Accounts, is_degraded: bool) -> None:
+    """Count a response for `goals.max_degraded`."""
+    _add(accounts.responses, 1.0)
+    _add(accounts.degraded, 1.0 if is_degraded else 0.0)
 
 
 def measure_reserve(budget: Budget) -> float:

@@ -22,7 +22,7 @@ from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.accounts import view_goals
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.messages.goals import Goals, GoalViews
+from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.profiling.profile import Profile
 
 NUM_REQUESTS = 3000
@@ -71,4 +71,4 @@ def fix_prices(scenario: Scenario, profile: Profile, decisions: Sequence[Decisio
     for views in zip(*run.devices, strict=True):  # one goal, on all devices
         name = {"in_time": "miss", "traffic_bytes": "uplink_per_byte", "energy_joules": "energy_per_joule"}[views[0].name]
         weights = replace(weights, **{name: getattr(weights, name) + miss_cost * float(np.median([view.price for view in views]))})
-    return replace(scenario, objective=weights, goals=Goals(changed_answers=scenario.goals.changed_answers))
+    return replace(scenario, objective=weights, goals=replace(scenario.goals, in_time=None, traffic_bytes=None, energy_joules=None))

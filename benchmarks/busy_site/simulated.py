@@ -4,6 +4,7 @@
 
 WORK is a folder that benchmarks.busy_site has filled.  The state machines and the pretrained policy are those of a real site.
 SIMULATED: compute times scatter by NOISE, the uplink is a queue without TCP, and handling a request takes no CPU time.
+Agreement is that of each response's lossy choice in the build, and 0 for a miss.  `--without` removes actions, for an ablation.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import argparse
 import json
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -20,21 +21,25 @@ from statistics import fmean
 import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.busy_site.situations import DEADLINE_S, SERVER_S, SITUATIONS, STEP_S, Arrival, Fault, Situation
+from benchmarks.busy_site.situations import DEADLINE_S, SERVER_S, SITUATIONS, STEP_S, TEN_ROWS, Arrival, Fault, Situation
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.generalist import SCENARIO, make_general_policy, measure_reference
-from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.artifacts.losses import EXITS, estimate_agreement, find_techniques, name_choice
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
-from drlctl.runtime.messages import Outcome, Speed, Submit
+from drlctl.runtime.messages import Decision, Outcome, Speed, Submit
 from drlctl.runtime.node.build import Equipment, Machine, build_machine
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.node.workers.speed_meter import CHECK_S
 from drlctl.runtime.protocol.events import CancelRun, Computed, ConnectionChanged, Event, Instruction, Note, Run, Send, Tick
 from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.policy import RequestLimits
+from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 NOISE = 0.07
@@ -45,16 +50,32 @@ HANDLING_S = 0.002
 CHORES_S = 0.2
 SLICE_S = 0.01
 """Time for which a machine or the link keeps its speed."""
+ACTIONS: dict[str, Callable[[Manifest, Decision], bool]] = {
+    "partition": lambda manifest, decision: 0 < decision.cuts[0] < manifest.end(decision),
+    "exit": lambda manifest, decision: EXITS in find_techniques(manifest, decision),
+    "variant": lambda manifest, decision: decision.variant != manifest.full_variant,
+    "compression": lambda _, decision: decision.codec != "identity",
+}
+"""Whether a decision uses each kind of action."""
 
 
 class SiteModel:
     """A model in the work folder, with its pretrained policy."""
 
-    def __init__(self, work: Path, name: str) -> None:
+    def __init__(self, work: Path, name: str, degrades: bool, without: Sequence[str]) -> None:
         (folder,) = (work / "first/.local/share/drlctl/models").glob(f"{name}-*")
-        self.scenario = load_scenario(SCENARIO)
+        self.scenario = load_scenario(SCENARIO, settings=["goals.degrade=true"] * degrades)
         self.manifest = load_manifest(folder)
-        self.policy = make_general_policy(measure_reference(folder, self.scenario), self.scenario)
+        self.profile = measure_reference(folder, self.scenario)
+        self.policy = make_general_policy(self.profile, self.scenario)
+        costs = self.policy.cost_model
+        kept = [each for each in costs.decisions if not any(ACTIONS[action](self.manifest, each) for action in without)]
+        self.policy = ModelPolicy(self.policy.bundle.replace_cost_model(costs.restrict(kept)))
+        # Withdrawing them takes the lossy ones from the device's backups too.
+        before, after = ({name_choice(find_techniques(self.manifest, each)) for each in part} for part in (costs.decisions, kept))
+        self.limits = RequestLimits(
+            allowance=replace(self.scenario.allowance, withdrawn=frozenset(before - after)), goals=self.scenario.goals
+        )
 
 
 class Host(VirtualNode):
@@ -79,7 +100,9 @@ class Host(VirtualNode):
             return build_machine(NodeConfig(name=self._name, tier="edge", topology=model.scenario.topology), Equipment(models=models))
         config = NodeConfig(name=self._name, tier="device", topology=model.scenario.topology, upstream=servers[0], other_edges=servers[1:])
         release = HeldRelease(None, models.in_use, {model.manifest.model: RunningPolicy(model.policy)})
-        return build_machine(config, Equipment(models=models, release=release))
+        device = build_machine(config, Equipment(models=models, release=release))
+        device.node.limits = replace(model.limits, max_similarity=self._site.situation.max_similarity)
+        return device
 
     def handle(self, event: Event) -> None:
         fault = self._site.find_fault(self._name, self._clock.now_s)
@@ -118,11 +141,15 @@ class Host(VirtualNode):
         reference_s = run.scale * manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
         if manifest.pictures is not None and run.start == 0:
             reference_s += manifest.pictures.estimate_reference_s(len(run.payload.frames[0]))
+        if run.stop == 0 and is_for_pictures(run.codec):
+            reference_s += self._site.model.profile.variants[run.variant].codecs[run.codec].encode_s["device"][0]
         work_s = self._slowdown * reference_s * self._site.rng.lognormvariate(0, NOISE)
         end_s = find_end_s(partial(self._site.find_cpu_share, self._name), now_s, work_s)
         variant = manifest.variants[run.variant]
         specs = variant.cuts[run.stop] if run.exit is None else variant.outputs[run.exit]
         payload = pack([np.zeros(spec.shape, spec.dtype) for spec in specs])
+        if run.stop == 0 and is_for_pictures(run.codec):
+            payload = pack([manifest.decode(np.frombuffer(run.payload.frames[0], np.uint8))], run.codec)
         self._running = Computed(
             request_id=run.request_id, payload=payload, exit=run.exit, started_at_s=now_s, finished_at_s=end_s, at_s=end_s
         )
@@ -220,14 +247,19 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("work", type=Path)
     parser.add_argument("--traces", type=Path, help="measured uplinks with outages [default: no row mobile]")
-    parser.add_argument("--situations", nargs="+", choices=SITUATIONS, default=[name for name in SITUATIONS if name != "detector"])
+    parser.add_argument("--situations", nargs="+", choices=SITUATIONS, default=TEN_ROWS)
     parser.add_argument("--seeds", nargs="+", type=int, default=[41, 42, 43, 44, 45])
+    parser.add_argument("--degrade", action="store_true", help="turn on graceful degradation")
+    parser.add_argument("--without", nargs="+", choices=ACTIONS, default=[])
     given = parser.parse_args()
-    models = {name: SiteModel(given.work, name) for name in {"classifier", *(SITUATIONS[row].model for row in given.situations)}}
+    models = {
+        name: SiteModel(given.work, name, given.degrade, given.without)
+        for name in {"classifier", *(SITUATIONS[row].model for row in given.situations)}
+    }
     manifest = models["classifier"].manifest
     assert manifest.pictures is not None
     slowdown = SERVER_S / (manifest.full_reference_s + manifest.pictures.estimate_reference_s((given.work / "small/0.jpg").stat().st_size))
-    print(f"{'SIMULATED, %':14}  on time   urgent  offloaded  failover")
+    print(f"{'SIMULATED, %':14}  on time   urgent  offloaded  failover   exact  agreement")
     for row in given.situations:
         situation = SITUATIONS[row]
         if situation.uplink_mbit is None and given.traces is None:
@@ -239,7 +271,12 @@ def main() -> None:
         urgent = count_on_time([one for one in outcomes if one.deadline_s == DEADLINE_S])
         offloaded = 100 * fmean(one.status == "ok" and bool(one.route) for one in outcomes)
         failover = 100 * fmean(one.status == "ok" and one.first_decision is not None for one in outcomes)
-        print(f"{row:14}{count_on_time(outcomes):9.1f}{urgent:9.1f}{offloaded:11.1f}{failover:10.1f}", flush=True)
+        exact = 100 * fmean(one.status == "ok" and not one.losses for one in outcomes)
+        decisions = [one.decision for one in outcomes if one.status == "ok" and one.decision is not None]
+        agreement = 100 * sum(estimate_agreement(site.model.manifest, each) or 0 for each in decisions) / len(outcomes)
+        print(
+            f"{row:14}{count_on_time(outcomes):9.1f}{urgent:9.1f}{offloaded:11.1f}{failover:10.1f}{exact:8.1f}{agreement:11.1f}", flush=True
+        )
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ SERVER_S = 0.095
 On a slower host, every time in this module lasts `Machines.stretch` times as long."""
 SPEEDS = {"first": 1.0, "second": 0.45, "camera0": 0.25, "camera1": 0.25, "camera2": 0.25}
 """Machine -> its speed, relative to the first server."""
+CAPACITY_PER_S = (SPEEDS["first"] + SPEEDS["camera0"]) / SERVER_S
 STEP_S = 0.5
 """The time for which an uplink keeps a rate."""
 OUTAGE_MBIT = 0.1
@@ -78,6 +79,8 @@ class Situation(NamedTuple):
     faults: tuple[Fault, ...] = ()
     speeds: dict[str, float] = SPEEDS
     patient_share: float = 0.0
+    max_similarity: float = 1.0
+    """The privacy limit.  Below 1, raw images may not leave the device."""
 
     @property
     def devices(self) -> list[str]:
@@ -118,7 +121,14 @@ SITUATIONS = {
     "fast-device": Situation(20, 10, Tuning(1, 3, 550), speeds=SPEEDS | {"first": 0.25, "camera0": 0.75}),
     "mixed": Situation(30, 11, Tuning(2, 1, 3800), inputs="sequences", model="encoder", patient_share=0.7),
     "detector": Situation(15, 4, Tuning(5, 1, 200), uplink_mbit=1000, round_trip_s=0.001, inputs="scenes", model="detector"),
+    "detector-1x": Situation(15, CAPACITY_PER_S, Tuning(5, 1, 350), inputs="scenes", model="detector"),
+    "detector-2x": Situation(10, 2 * CAPACITY_PER_S, Tuning(5, 1, 350), inputs="scenes", model="detector"),
+    "2x": Situation(15, 2 * CAPACITY_PER_S, Tuning(5, 1, 350)),
+    "3x": Situation(15, 3 * CAPACITY_PER_S, Tuning(5, 1, 350)),
+    "private": Situation(20, 4, max_similarity=0.4),
 }
+TEN_ROWS = tuple(SITUATIONS)[:10]
+"""The rows over which graceful degradation is averaged."""
 
 
 @cache

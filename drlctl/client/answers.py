@@ -60,8 +60,10 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     """The parts of the input that the model did not get, such as the sides of a cropped picture."""
     model: str
     """Name of the model that was asked."""
-    answered_by: str
-    """Name of the model that gave the answer: the same, or one of a task's models.  Empty if there is no answer."""
+    exact: bool
+    """Whether the full model computed the response from this input, without any lossy technique."""
+    produced_by: str
+    """`full model`, or the lossy techniques, such as `int8-160, webp30`, `exit 0` or `cache-similar`.  Empty if there is no response."""
     version: str
     """The version of `model`.  All nodes that computed the answer have that one."""
     computed_on: str
@@ -134,7 +136,8 @@ def read_answer(
             tensors={} if has_objects else _name_outputs(outputs, manifest),
             notes=sent.notes,
             model=manifest.model,
-            answered_by=_name_answering_model(outcome, manifest),
+            exact=outcome.status in ANSWERED and not outcome.losses,
+            produced_by=(outcome.losses or "full model") if outcome.status in ANSWERED else "",
             version=manifest.version,
             computed_on=_describe_tiers(outcome.decision, outcome.exit, manifest.exit_ends) if outcome.reused == "no" else "",
             emulated=emulated,
@@ -145,14 +148,6 @@ def read_answer(
     if outcome.status not in ANSWERED:
         raise _ERRORS[outcome.status](answer)
     return answer
-
-
-def _name_answering_model(outcome: Outcome, manifest: Manifest) -> str:
-    if outcome.exit is None:
-        return ""
-    if manifest.models:
-        return manifest.models[outcome.exit]
-    return manifest.model
 
 
 @lru_cache(maxsize=256)

@@ -63,6 +63,8 @@ class RequestOptions(TypedDict, total=False):
     """Privacy limit, 0 to 1: how much of the picture may be rebuilt from what leaves the device.  With 0, nothing leaves it."""
     decision: str
     """Like 'int8 x1 d2-e5'; by default the system decides."""
+    exact: bool
+    """Demand an exact response, whatever losses the site allows.  It may then be late.  Implies `fresh`."""
     fresh: bool
     """Use no cached result."""
     tensors: bool
@@ -141,6 +143,7 @@ def prepare_request(
             tenant=options.get("tenant", ""),
             stream=options.get("stream", ""),
             frame_at_s=options.get("frame_at_s"),
+            exact=options.get("exact", False),
             fresh=options.get("fresh", False),
             max_similarity=options.get("max_similarity", 1.0),
             with_output=True,

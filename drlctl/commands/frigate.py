@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import DeviceOption, MaxSimilarityOption, TenantOption
+from drlctl.commands.options import DeviceOption, ExactOption, MaxSimilarityOption, TenantOption
 from drlctl.console.output import print_line
 
 
@@ -22,6 +22,7 @@ def command(
     ] = 0.2,
     tenant: TenantOption = "",
     max_similarity: MaxSimilarityOption = 1.0,
+    exact: ExactOption = False,
     accept_models: Annotated[
         Path | None,
         typer.Option(
@@ -49,6 +50,7 @@ def command(
         timeout_s=timeout,
         tenant=tenant,
         max_similarity=max_similarity,
+        exact=exact,
         received=accept_models,
     )
     with Client(address) as client:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import msgspec
 import typer
 
-from drlctl.commands.options import DeviceOption, JsonOption, MaxSimilarityOption, TenantOption
+from drlctl.commands.options import DeviceOption, ExactOption, JsonOption, MaxSimilarityOption, TenantOption
 from drlctl.console.output import ProgressLine, note, print_json, print_line, print_table, print_text
 
 if TYPE_CHECKING:
@@ -45,6 +45,7 @@ def command(
     model: Annotated[str, typer.Option(help="One of the device's models [default: its first].")] = "",
     tenant: TenantOption = "",
     max_similarity: MaxSimilarityOption = 1.0,
+    exact: ExactOption = False,
     fresh: Annotated[bool, typer.Option("--fresh", help="Compute every answer: use neither the frame filter nor a cache.")] = False,
     decision: Annotated[
         str,
@@ -100,7 +101,15 @@ def command(
     from drlctl.runtime.video import is_video
 
     options = RequestOptions(
-        model=model, tenant=tenant, max_similarity=max_similarity, decision=decision, deadline_s=deadline, index=index, ink=ink, fresh=fresh
+        model=model,
+        tenant=tenant,
+        max_similarity=max_similarity,
+        decision=decision,
+        deadline_s=deadline,
+        index=index,
+        ink=ink,
+        exact=exact,
+        fresh=fresh,
     )
     if rate is not None and output is not None:
         raise typer.BadParameter("--rate keeps no answers; leave out one of the two", param_hint="--output")
@@ -233,8 +242,8 @@ def _show(answer: Answer) -> None:
         print_text(f"output      {name}: {tensor.dtype}{list(tensor.shape)}  {_format_values(tensor)}")
     for left_out in answer.notes:
         print_text(f"note        {left_out}")
-    if answer.answered_by not in ("", answer.model):
-        print_text(f"model       {answer.answered_by}")
+    if answer.produced_by:
+        print_text(f"produced by {answer.produced_by}  ({'exact' if answer.exact else 'not exact'})")
     if outcome.reused != "no":
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.decision is not None:

@@ -101,6 +101,7 @@ DeviceOption = Annotated[
     str, typer.Option("--address", help="Address of the device, as it prints it when it starts [default: the one that runs on this host].")
 ]
 TenantOption = Annotated[str, typer.Option("--tenant", help="Tenant whose share of the nodes requests use [default: the first].")]
+ExactOption = Annotated[bool, typer.Option("--exact", help="Demand exact responses, whatever losses the site allows.")]
 MaxSimilarityOption = Annotated[
     float,
     typer.Option(

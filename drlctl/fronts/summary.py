@@ -30,7 +30,8 @@ def report_computation(answer: Answer) -> dict[str, str | float | bool]:
     decision = outcome.decision
     return {
         "status": outcome.status,
-        "answered_by": answer.answered_by,
+        "exact": answer.exact,
+        "produced_by": answer.produced_by,
         "computed_on": answer.computed_on,
         "variant": decision.variant if decision is not None else "",
         "decision": decision.label() if decision is not None else "",

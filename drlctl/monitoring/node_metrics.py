@@ -27,7 +27,7 @@ EVENTS: dict[str, str] = {
     "loss_not_allowed": "A decision could have changed more answers than the owner allows, and was replaced.",
     "decided_again": "A node above lost, refused or failed a request, which was then decided again.",
     "overdue": "The answer from above was overdue, so the device began to compute the request too.",
-    "audits": "The device computed a request again, to see whether a lossy choice changes its answer.",
+    "audits": "The device computed a degraded response again exactly, and compared the two.",
     "edge_changes": "The device went to another edge, because its edge was lost, stopped or moved.",
     "refused_wait": "A request was refused or dropped, because the answer would have been late after waiting.",
     "refused_deadline": "A request was refused, because its deadline was too short even without waiting.",

@@ -277,7 +277,6 @@ def _choose_policies(
     for model in draft.models:
         name = model.model
         manifest = folder.manifest(model)
-        scenario.allowance.check(manifest)
         if name in given:
             policy = follow_prices(given[name], scenario, tell)
             if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):

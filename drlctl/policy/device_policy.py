@@ -15,6 +15,7 @@ An `Allowance` says which lossy choices the owner permits.  These are variants, 
 
 from __future__ import annotations
 
+import itertools
 import logging
 import time
 from collections import deque
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_rule
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.observation_batch import RawState
 from drlctl.policy.choosers import Chooser, ChooserProcess, find_allowed
 from drlctl.policy.drift import MAX_DRIFT, DriftWatch
 from drlctl.policy.model_policy import ModelPolicy, open_policy
@@ -36,6 +38,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision, InvalidInput
 from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.protocol.policy import OwnDecision
@@ -57,6 +60,7 @@ class RunningPolicy:
         self._policy = policy
         self._max_drift = max_drift
         self._allowance: Allowance | None = None
+        self._degraded: set[Decision] = set()
         self._network = BundlePolicy(policy.bundle)
         self._chooser = chooser
         self._errors: deque[str] = deque(maxlen=NUM_RECENT)
@@ -75,9 +79,11 @@ class RunningPolicy:
         if allowance == self._allowance:
             return
         self._allowance = allowance
+        self._degraded = {each for each in self._policy.cost_model.decisions if allowance.classify(manifest, each) == LossLevel.DEGRADED}
         with suppress(InvalidInput):  # the policy needs a choice that is no longer allowed, so the device replaces its decisions
             catalogue = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
-            if catalogue.decisions != self.fallback.cost_model.decisions:
+            present = self.fallback.cost_model
+            if (catalogue.decisions, catalogue.loss_levels) != (present.decisions, present.loss_levels):
                 self.fallback = DriftWatch(catalogue, self._max_drift)
                 if isinstance(self._chooser, Chooser):
                     self._chooser = Chooser(self._policy.chooser, _keep_allowed(self._policy.cost_model, manifest, allowance), catalogue)
@@ -116,13 +122,21 @@ class RunningPolicy:
     def _choose(self, observation: Observation) -> tuple[Decision, Reason]:
         watch = self.fallback
         if self._chooser is not None:
-            return self._chooser.decide(observation, watch.speeds), "policy"
+            decision = self._chooser.decide(observation, watch.speeds)
+            if decision.to_candidate() in self._degraded and not self._may_degrade(observation):
+                raise InvalidDecision(f"{decision.label()} is degraded, which goals.degrade does not allow for this request")
+            return decision, "policy"
         # `beyond` has the tiers, links and other parts whose drift is beyond the limit.
         if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
             return watch(observation), "drift"
         if self._network.bundle.manifest.cost_model is not watch.cost_model:  # the speeds or the allowed decisions have changed
             self._refit_network()
         return self._network.decide(observation), "policy"
+
+    def _may_degrade(self, observation: Observation) -> bool:
+        rule = self.fallback.rule
+        (allowed,) = rule.predictor.find_allowed(RawState.from_observation(observation))
+        return not self._degraded.isdisjoint(itertools.compress(rule.decisions, allowed))
 
     def _refit_network(self) -> None:
         self._network = BundlePolicy(self._network.bundle.replace_cost_model(self.fallback.cost_model))
@@ -183,7 +197,8 @@ class PolicyLoader:
 
 def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowance) -> CostModel:
     """The cost model with only the allowed decisions.  A network scores each candidate, so it can choose among those that remain."""
-    allowed = [decision for decision in cost_model.decisions if allowance.allows(manifest, decision)]
-    if len(allowed) == cost_model.num_decisions:
+    levels = tuple(allowance.classify(manifest, decision) for decision in cost_model.decisions)
+    if not any(levels):
         return cost_model
-    return cost_model.restrict(allowed)
+    allowed = [decision for decision, level in zip(cost_model.decisions, levels, strict=True) if level < LossLevel.FORBIDDEN]
+    return replace(cost_model, loss_levels=levels).restrict(allowed)

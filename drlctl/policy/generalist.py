@@ -7,10 +7,6 @@ The generalist's bundle has the model's reference times.  Each device fits them 
 A reference profile has those times, which the host that built the model has measured.  A bundle is a network with the cost model of its
 candidate decisions, the catalogue.  So this module trains nothing: it combines the shipped weights with a catalogue for the model.
 A chooser is a rule, class or agent that decides in place of the network.
-
-An Allowance says which lossy choices may be used: variants, exits and codecs that can change an answer.  In an audit, a device computes
-a request again to see whether its answer was changed.  `watched_share` is the limit on changed answers that the audits watch.
-It is 0 if no answer may change, or all may.
 """
 
 from __future__ import annotations
@@ -28,10 +24,10 @@ from drlctl.agents.heuristics.generalist import build_generalist
 from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
 from drlctl.agents.own_policies import find_rule
 from drlctl.envs.cost.catalogue import build_general_catalogue
-from drlctl.envs.cost.model import CostModel, build_cost_model, list_allowed_decisions
+from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.artifacts.losses import EXITS, PICTURE_CODECS, Allowance, find_techniques
+from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, EXITS, PICTURE_CODECS, find_techniques
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.transport.codecs import is_for_pictures
@@ -74,14 +70,8 @@ def pack_generalist(profile: Profile, scenario: Scenario | None = None, created_
 
 
 def build_general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
-    """The cost model of a reference profile, with a catalogue for any machines and any result of the audits."""
-    every = build_all_decisions(profile, scenario)
-    if scenario.allowance.watched_share:
-        allowances = [Allowance(0.0), scenario.allowance]  # audits may narrow what is allowed, so each of these needs candidates
-    else:
-        allowances = []
-    subsets = [[index for index, one in enumerate(every.decisions) if allowance.allows(profile, one)] for allowance in allowances]
-    return build_general_catalogue(every, subsets)
+    """The cost model of a reference profile, with a catalogue for any machines."""
+    return build_general_catalogue(build_all_decisions(profile, scenario))
 
 
 def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:
@@ -131,14 +121,15 @@ def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str],
 
 
 def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
-    """The cost model of a reference profile, with all decisions that the scenario allows, or that a device's audits may allow."""
-    within = restrict_to_profile(scenario, profile)
-    built = build_cost_model(profile, within, list_allowed_decisions(profile, within, within.allowance.add_unrefuted(profile)))
+    """The cost model of a reference profile, with all decisions that the scenario allows."""
+    built = build_cost_model(profile, restrict_to_profile(scenario, profile))
     every = replace(built, link_ranges=(), shortest_gap_s=0.0)  # without ranges of a training, no link or load counts as drift
     # A decision is useful unless its answers are always wrong.  The warnings name the settings that no useful decision follows.
     useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
+    if scenario.goals.degrade and not any(find_techniques(profile, decision) for decision in useful):
+        log.warning("goals.degrade has no effect on %s, which has no measured variant; add it again with --unlabelled", profile.model)
     for name in scenario.workload.allow_lossy:
-        if not any(name in find_techniques(profile, decision) for decision in useful):
+        if name != ALL_TECHNIQUES and not any(name in find_techniques(profile, decision) for decision in useful):
             log.warning("workload.allow_lossy has %r, but the policy for %s cannot use that technique", name, profile.model)
     techniques = scenario.techniques
     named = set(techniques.codecs)
@@ -156,9 +147,7 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
 def restrict_to_profile(scenario: Scenario, profile: Profile) -> Scenario:
     """The scenario with the model of a reference profile, and only the techniques that such a profile measures."""
     full = profile.variants[profile.full_variant]
-    wants_exits = (
-        scenario.techniques.early_exit or profile.models or scenario.allowance.watched_share or EXITS in scenario.workload.allow_lossy
-    )
+    wants_exits = scenario.techniques.early_exit or scenario.goals.degrade or EXITS in scenario.workload.allow_lossy
     techniques = Techniques(
         codecs=("identity", *itertools.filterfalse(is_for_pictures, full.codecs)),
         picture_codecs=tuple(filter(is_for_pictures, full.codecs)),

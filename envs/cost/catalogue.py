@@ -34,6 +34,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.accounts import BYTE_PRICE, BYTE_RANGE, MISS_RANGE
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.profiling.profile import Profile
 
 MAX_DECISIONS = 64
@@ -81,25 +82,15 @@ def _choose_decisions(cost_model: CostModel, limit: int, samples: int) -> tuple[
     return tuple(cost_model.decisions[index] for index in indices)
 
 
-def build_general_catalogue(cost_model_all: CostModel, subsets: Sequence[Sequence[int]] = (), samples: int = 100) -> CostModel:
-    """Build a catalogue for unknown machine speeds and picture sizes, from `samples` states for each of many combinations of them.
-
-    `subsets`: growing sets of decision indices.  A device may be limited to one of them, so each gets a share of the catalogue.
-    """
+def build_general_catalogue(cost_model_all: CostModel, samples: int = 100) -> CostModel:
+    """Build a catalogue for unknown machine speeds and picture sizes, from `samples` states for each of many combinations of them."""
     if cost_model_all.num_decisions <= MAX_DECISIONS:
         return cost_model_all
     relative = [
         _sample_regrets(cost_model_all.slowed(dict(zip(TIERS, slowdowns, strict=True))), samples, seed, larger)
         for seed, (larger, *slowdowns) in enumerate(itertools.product(_LARGER_FILES, *_SLOWDOWNS))
     ]
-    regrets = np.concatenate(relative, axis=1)
-    indices = list_always_included(cost_model_all)
-    for number, subset in enumerate(filter(None, subsets), 1):
-        # `within` holds the positions in the subset of the decisions chosen so far.  `room` is the most that the subset may have.
-        within = [place for place, index in enumerate(subset) if index in indices]
-        room = number * MAX_DECISIONS // (len(subsets) + 1) - len(indices) + len(within)
-        indices = sorted({*indices, *(subset[place] for place in _cover(regrets[subset], within, room))})
-    indices = _cover(regrets, indices, MAX_DECISIONS)
+    indices = _cover(np.concatenate(relative, axis=1), list_always_included(cost_model_all), MAX_DECISIONS)
     return cost_model_all.restrict([cost_model_all.decisions[index] for index in indices])
 
 
@@ -120,6 +111,7 @@ def list_always_included(cost_model: CostModel) -> list[int]:
     """Rising indices of the decisions that every catalogue contains, without codec and early exit.
 
     These are the full reference model on each tier, and each of its early exits on the device.
+    Graceful degradation adds each of its variants on each tier.
     """
     variants = {decision.variant for decision in cost_model.decisions}
     if REFERENCE_VARIANT in variants:
@@ -127,10 +119,16 @@ def list_always_included(cost_model: CostModel) -> list[int]:
     else:
         reference = cost_model.decisions[0].variant
     ends = cost_model.exit_ends
-    # Pairs of exit and cuts: each exit on the device, and then the last exit on the edge and in the cloud.
-    wanted = {(exit, (end, end)) for exit, end in enumerate(ends)} | {(len(ends) - 1, (0, ends[-1])), (len(ends) - 1, (0, 0))}
-    plain = [i for i, d in enumerate(cost_model.decisions) if d.variant == reference and d.codec == "identity" and not d.early_exit]
-    return [i for i in plain if (cost_model.decisions[i].exit, cost_model.decisions[i].cuts) in wanted]
+    last = len(ends) - 1
+    whole = {(last, cuts) for cuts in ((ends[-1], ends[-1]), (0, ends[-1]), (0, 0))}
+    wanted = whole | {(exit, (end, end)) for exit, end in enumerate(ends)}
+    degraded = {index for index, level in enumerate(cost_model.loss_levels) if level == LossLevel.DEGRADED}
+    return [
+        index
+        for index, each in enumerate(cost_model.decisions)
+        if each.codec == "identity" and not each.early_exit
+        if (each.variant == reference and (each.exit, each.cuts) in wanted) or (index in degraded and (each.exit, each.cuts) in whole)
+    ]
 
 
 # ---------------------------------------------------------------- sampled states and prices

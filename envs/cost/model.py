@@ -32,15 +32,18 @@ from drlctl.envs.cost.ranges import LinkRange, compute_link_range, compute_short
 from drlctl.envs.cost.training_job import JobTraits, build_training_job
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario, Techniques
-from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.artifacts.losses import estimate_agreement
 from drlctl.runtime.artifacts.manifest import look_up_similarity
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
 """The fields of CostModel that have one entry for each exit path."""
+PER_DECISION = ("similarity", "loss_levels")
+"""Those with one entry for each decision, or none."""
 
 
 def _are_amounts(values: Sequence[float]) -> bool:
@@ -92,7 +95,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """[V] bytes from the device on the wire, header included; 0 if nothing leaves it."""
     wan_bytes: tuple[float, ...]
     expected_error: tuple[float, ...]
-    """[V] 1 - accuracy, measured on `split`.  Changes within `goals.changed_answers` do not count."""
+    """[V] 1 - accuracy, measured on `split`.  For your own model, policies count each disagreement with it as an error."""
     leakage: tuple[float, ...]
     """[V] 1 if the raw input leaves the device, 0 if nothing does, else the distance correlation of the sent tensors with it."""
     memory_bytes: tuple[float, ...]
@@ -147,6 +150,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Variant -> reference seconds of each stage and then of each head.  Needed to fit the times to the speeds of single stages."""
     has_prices: bool = False
     """Whether goals add prices to the objective, so that a catalogue needs frugal decisions too."""
+    loss_levels: tuple[LossLevel, ...] = ()
+    """[D] when the owner allows each decision; empty: at any time."""
 
     def __post_init__(self) -> None:
         if sorted(set(self.exit_path_decision)) != list(range(len(self.decisions))) or not self.decisions:
@@ -171,10 +176,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         for _, times_s in self.reference_s:
             if len(times_s) != self.exit_ends[-1] + len(self.exit_ends) or not _are_amounts(times_s):
                 raise InvalidProfile("cost model: reference_s must be finite and >= 0, one for each stage and each exit")
-        if len(self.similarity) not in (0, len(self.decisions)):
-            raise InvalidProfile(
-                f"cost model: similarity has {len(self.similarity)} entries for {len(self.decisions)} decisions, needs one each or none"
-            )
+        for name in PER_DECISION:
+            if (length := len(getattr(self, name))) not in (0, len(self.decisions)):
+                raise InvalidProfile(f"cost model: {name} has {length} entries for {len(self.decisions)} decisions, needs one each or none")
         if not 0 < self.deadline_s < math.inf:
             raise InvalidProfile(f"cost model: deadline_s must be finite and > 0, got {self.deadline_s}")
         for name, value in (("result_bytes", self.result_bytes), *msgspec.structs.asdict(self.overheads).items()):
@@ -320,8 +324,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         exit_paths = [(new, exit_path) for new, old in enumerate(keep) for exit_path in np.flatnonzero(owners == old).tolist()]
         per_exit_path = (*PER_EXIT_PATH[1:], *(name for name in ("joules", "late_error") if getattr(self, name)))
         columns = {name: tuple([getattr(self, name)[exit_path] for _, exit_path in exit_paths]) for name in per_exit_path}
-        if self.similarity:
-            columns["similarity"] = tuple(self.similarity[index] for index in keep)
+        columns |= {name: tuple(values[index] for index in keep) for name in PER_DECISION if (values := getattr(self, name))}
         return msgspec.structs.replace(self, decisions=tuple(decisions), exit_path_decision=tuple(new for new, _ in exit_paths), **columns)
 
     @cached_property
@@ -334,10 +337,9 @@ def remove_tuning(cost_model: CostModel) -> CostModel:
     return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)
 
 
-def list_allowed_decisions(profile: Profile, scenario: Scenario, allowance: Allowance | None = None) -> tuple[Decision, ...]:
-    """The valid decisions that change no more answers, and send no more of a picture, than the scenario allows.  Raises InvalidConfig."""
-    allowance = allowance or scenario.allowance
-    allowance.check(profile)
+def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
+    """The valid decisions whose losses the scenario allows, and that keep its privacy limit."""
+    allowance = scenario.allowance
     valid = tuple(each for each in list_valid_decisions(profile, scenario.techniques) if allowance.allows(profile, each))
     limit = scenario.workload.max_similarity
     if limit >= 1:
@@ -401,9 +403,12 @@ def build_cost_model(
     exit_paths = [(index, *exit_path) for index, decision in enumerate(chosen) for exit_path in list_exit_paths(profile, decision, split)]
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
     per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, columns, strict=True))
-    # Changes within `goals.changed_answers` are free, so every exit path gets the error of the full model.
-    if scenario.allowance.watched_share and not scenario.workload.allow_lossy:
-        per_exit_path["expected_error"] = (1 - profile.variants[profile.full_variant].accuracy[split][-1],) * len(exit_paths)
+    if profile.evidence and split == "validation":
+        # Measured accuracies of a few hundred examples would rank the choices by chance, and some above the full model.
+        accuracy = profile.variants[profile.full_variant].accuracy[split][-1]
+        agreements = [estimate_agreement(profile, chosen[owner]) for owner in per_exit_path["exit_path_decision"]]
+        errors = zip(per_exit_path["expected_error"], agreements, strict=True)
+        per_exit_path["expected_error"] = tuple(error if agreement is None else 1 - accuracy * agreement for error, agreement in errors)
     topology = scenario.topology
     job = build_training_job(scenario, profile)
     return CostModel(
@@ -413,6 +418,7 @@ def build_cost_model(
         speeds=profile.speeds,
         reference_s=tuple(_find_reference_times(profile).items()),
         exit_ends=profile.exit_ends,
+        loss_levels=tuple(scenario.allowance.classify(profile, each) for each in chosen) if scenario.goals.degrade else (),
         decisions=chosen,
         **per_exit_path,
         split=split,

@@ -51,6 +51,7 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.buffers import BySize
+from drlctl.envs.cost.degradation import DegradationMask
 from drlctl.envs.cost.delay_price import DelayPrice, price_delay
 from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, compute_margin, estimate_crowd
 from drlctl.envs.cost.latency import (
@@ -70,6 +71,7 @@ from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 from drlctl.runtime.energy.model import estimate_request_joules
 from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.telemetry import NO_PRICES
 
 BoolArray = npt.NDArray[np.bool_]
@@ -120,7 +122,7 @@ class Prediction(msgspec.Struct, frozen=True, kw_only=True):
     cost: FloatArray
     """Expected price."""
     allowed: BoolArray
-    """False if the decision needs an unreachable tier, whose predictions are meaningless, or sends more than the request allows."""
+    """False if the decision needs an unreachable tier, whose predictions are meaningless, or breaks a limit on privacy or losses."""
     device_s: FloatArray
     uplink_s: FloatArray
     """Waiting, sending, delay in both directions, overhead, and sending the result; wan_s likewise."""
@@ -208,6 +210,8 @@ class Predictor:
         self._miss_prices = (objective.miss + objective.error * (1 - cost_model.mean("expected_error"))).astype(dtype)[:, None]
         """[D, 1] what a miss adds to the cost: its own weight, and that of the right answer which is lost."""
         self.price_of_miss = price_miss(objective, cost_model.deadline_s)
+        self._loss_levels = np.array(cost_model.loss_levels or [LossLevel.EXACT])[:, None]
+        self._degradation = DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _find_unused_links(cost_model)
@@ -357,21 +361,36 @@ class Predictor:
             expected.wan_bytes[:] *= scale
         return expected
 
-    def find_allowed(self, raw: RawState) -> BoolArray:
-        """bool [N, D]: whether the tiers that the decision needs are reachable, and what it sends is within the request's limit."""
+    def find_allowed(self, raw: RawState, timeline: Timeline | None = None) -> BoolArray:
+        """bool [N, D]: whether the tiers that the decision needs are reachable, and it keeps the request's limits on privacy and losses.
+
+        `timeline`: the result of the last call, `run(raw)`.  Graceful degradation needs it, and otherwise makes that call.
+        """
         edge = raw.matrix[ROW["edge_reachable"]] > 0
         cloud = raw.matrix[ROW["cloud_reachable"]] > 0
-        allowed: BoolArray = ((edge | self._without_uplink) & (cloud | self._without_wan)).T
-        if raw.max_similarity is None:
-            return allowed
-        return allowed & (self.cost_model.known_similarity <= raw.max_similarity[:, None])
+        allowed: BoolArray = (edge | self._without_uplink) & (cloud | self._without_wan)
+        if raw.max_similarity is not None:
+            allowed &= self.cost_model.known_similarity[:, None] <= raw.max_similarity
+        if raw.max_loss is not None:
+            allowed &= self._loss_levels <= raw.max_loss
+        if self._degradation is not None:
+            timeline = timeline or self.run(raw)
+            risk = timeline.miss if raw.prices is None else timeline.miss + self._price_budgets(self._exit_paths[len(raw)])
+            link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
+            allowed = self._degradation.apply(allowed, timeline.inputs, risk, timeline.latency_s, timeline.wait_s, link_s)
+        return allowed.T
+
+    def _price_budgets(self, exit_paths: Timeline) -> FloatArray:
+        """[D, N] the price of each decision's bytes and joules, in misses."""
+        prices = (self.price_goals(exit_paths) - exit_paths.goal_prices[0] * exit_paths.miss) / self.price_of_miss
+        return self.cost_model.mixture @ prices
 
     def find_sensible(self, raw: RawState, timeline: Timeline) -> BoolArray:
         """bool [D, N]: the allowed decisions, without detours and hopeless ones.  At least one allowed decision remains.
 
         A detour computes a part or encodes on the device, although sending the plain input is faster and costs no more in other respects.
         """
-        allowed = self.find_allowed(raw).T
+        allowed = self.find_allowed(raw, timeline).T
         time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline.uplink_s + timeline.wan_s)
         per_miss = self._miss_prices + timeline.goal_prices[0]
         # `rest` is the cost without latency and misses.  `_plain` maps a decision to the one that sends the plain input instead.

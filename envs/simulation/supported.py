@@ -24,6 +24,8 @@ from drlctl.runtime.transport.codecs import is_lossless
 def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
     features = [text for tier in TIERS for text in _list_tier_features(scenario, tier)]
+    if scenario.goals.degrade and scenario.goals.max_degraded < 1:
+        features.append("goals.max_degraded (the count of degraded responses)")
     if not has_numba():
         features.append("a missing package (numba, of the extra `site`)")
     return tuple(features)
@@ -47,6 +49,8 @@ def choose_training_steps(scenario: Scenario) -> int:
 def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that no simulator models."""
     features = []
+    if scenario.goals.degrade:
+        features.append("goals.degrade (the load of a site's audits)")
     inputs = scenario.workload.inputs
     if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
         features.append("workload.inputs.perturbation (its effect on answers)")

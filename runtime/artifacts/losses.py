@@ -1,4 +1,4 @@
-"""Lossy choices: the evidence of how many answers each one changes, and the owner's allowance for them.
+"""Lossy choices: their measured agreement with the full model, and when the owner allows them.
 
 A decision is exact if it runs the full variant to the last exit, and sends its tensors without loss.  Its cuts do not matter.
 Every other decision is a lossy choice, which combines up to three techniques: a variant, an exit and a codec.
@@ -6,17 +6,20 @@ Every other decision is a lossy choice, which combines up to three techniques: a
 
 from __future__ import annotations
 
+import math
 from typing import Protocol
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.messages.common import Fraction
+from drlctl.runtime.messages.common import Fraction, LossLevel
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 
 EXITS = "exits"
 """The name of the technique that answers before the last exit."""
+ALL_TECHNIQUES = "all"
+MIN_AGREEMENT = 1 / 3
+"""Graceful degradation never uses a choice that agrees with the full model less often.  A late response is worth more."""
 CODEC_SUFFIX = "-codec"
 """Suffix that distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
 PICTURE_CODECS = ("jpeg75", "webp30")
@@ -63,66 +66,50 @@ class JudgedModel(Protocol):
 
 
 class Allowance(msgspec.Struct, frozen=True):
-    """The losses that an owner allows: a scenario's `goals.changed_answers` and `workload.allow_lossy`."""
+    """The losses that an owner allows: a scenario's `goals.degrade`, `workload.allow_lossy` and `techniques.early_exit`."""
 
-    share: Fraction | None = None
-    """The largest share of answers that may change in any class.  None: the owner has set no limit."""
+    degrades: bool | None = None
+    """Whether graceful degradation is on.  None: the owner has not said."""
     techniques: tuple[str, ...] = ()
-    """The techniques that the owner allows by name, whatever their evidence says."""
+    """The techniques that the owner has named, which are allowed at any time."""
     confident_exits: bool = False
-    """Whether the owner has turned on `techniques.early_exit`.  Without a share, that allows confident requests to leave early."""
-    trusted: frozenset[str] = frozenset()
-    """The choices that are allowed whatever their bound is.  A device's audits have proved them, or `add_unrefuted` added them."""
+    """Whether confident requests may leave at an early exit at any time."""
     withdrawn: frozenset[str] = frozenset()
-    """The choices for which a device's audits overrule the evidence of the build (runtime/node/features/audits.py)."""
+    """The choices that have collapsed in a device's audits (runtime/node/features/audits.py)."""
 
-    @property
-    def watched_share(self) -> float:
-        """The limit that audits watch; 0 if no answer may change, or all may."""
-        if self.share is not None and self.share < 1:
-            return self.share
-        return 0.0
-
-    def add_unrefuted(self, model: JudgedModel) -> Allowance:
-        """A copy that trusts the choices whose share of changed answers in the build was within the limit.  Audits may yet prove them."""
-        evidence = (model.evidence or {}) if self.watched_share else {}
-        names = [name for name, one in evidence.items() if one.num_changed <= self.watched_share * one.num_examples]
-        return msgspec.structs.replace(self, trusted=frozenset(names))
+    def classify(self, model: JudgedModel, decision: Decision) -> LossLevel:
+        """When a policy, a fallback or a hedge may take a decision.  By default, a model that comes with drlctl may use any."""
+        used = find_techniques(model, decision)
+        if not used:
+            return LossLevel.EXACT
+        if ALL_TECHNIQUES in self.techniques or (model.evidence is None and self.degrades is None and not self.techniques):
+            return LossLevel.NAMED
+        may_exit = self.confident_exits and decision.early_exit and decision.exit == len(model.exit_ends) - 1
+        if all(name in self.techniques or (name == EXITS and may_exit) for name in used):
+            return LossLevel.NAMED
+        is_withdrawn = any(set(name.split(", ")) <= set(used.values()) for name in self.withdrawn)
+        if self.degrades and not is_withdrawn and (estimate_agreement(model, decision) or 1) >= MIN_AGREEMENT:
+            return LossLevel.DEGRADED
+        return LossLevel.FORBIDDEN
 
     def allows(self, model: JudgedModel, decision: Decision) -> bool:
-        """Whether a policy, a fallback or a hedge may take the decision.
-
-        It may in each of these cases:
-        1. All answers may change.  Or the model comes with drlctl, and the owner has set neither a share nor techniques.
-        2. The owner allows every technique that the decision uses.  An exact decision uses none.
-           An owner who combines models into a task thereby allows its exits, which are the smaller models.
-        3. The decision's lossy choice is trusted.
-        4. The choice's bound is within the share, and audits have withdrawn neither the choice nor a part of it.
-        """
-        evidence = model.evidence
-        is_shipped = evidence is None and not model.models  # no task comes with drlctl, and an earlier drlctl kept no evidence for one
-        if self.share == 1 or (is_shipped and self.share is None and not self.techniques):
-            return True
-        used = find_techniques(model, decision)
-        leaves_if_confident = decision.early_exit and decision.exit == len(model.exit_ends) - 1
-        may_exit = model.models or (leaves_if_confident and self.confident_exits and self.share is None)
-        if all(name in self.techniques or (name == EXITS and may_exit) for name in used):
-            return True
-        choice = name_choice(used)
-        found = (evidence or {}).get(choice)
-        has_failed_part = any(set(name.split(", ")) <= set(used.values()) for name in self.withdrawn)
-        return choice in self.trusted or (found is not None and found.bound <= (self.share or 0) and not has_failed_part)
-
-    def check(self, model: JudgedModel) -> None:
-        """Raise InvalidConfig for a share that a task cannot keep."""
-        if model.models and self.share not in (None, 1) and EXITS not in self.techniques:
-            raise InvalidConfig(
-                "goals.changed_answers cannot limit a task, whose devices have only the smallest model; serve the largest model"
-                " alone, or accept the answers of the smaller ones with --set 'workload.allow_lossy=[\"exits\"]'"
-            )
+        """Whether a decision may ever be taken."""
+        return self.classify(model, decision) < LossLevel.FORBIDDEN
 
 
 DEFAULT_ALLOWANCE = Allowance()
+
+
+def estimate_agreement(model: JudgedModel, decision: Decision) -> float | None:
+    """The share of a decision's predictions that equal the full model's; None unless the build has measured all its techniques.
+
+    Techniques count as independent.  Each gets half a disagreement more (Jeffreys' prior), so that none ranks with the full model.
+    """
+    names = find_techniques(model, decision).values()
+    evidence = model.evidence
+    if evidence is None or any(name not in evidence for name in names):
+        return None
+    return math.prod(1 - (evidence[name].num_changed + 0.5) / (evidence[name].num_examples + 1) for name in names)
 
 
 def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from enum import IntEnum
 from typing import Annotated, Literal, dataclass_transform
 
 import msgspec
@@ -75,6 +76,17 @@ NOBODY = -1
 
 
 @dataclass_transform(frozen_default=True)
+class LossLevel(IntEnum):
+    """When a decision may be taken (`Allowance.classify`).  A request that accepts one level also accepts the lower ones."""
+
+    EXACT = 0
+    NAMED = 1
+    """Lossy, and allowed at any time."""
+    DEGRADED = 2
+    """Lossy, and allowed only if nothing more accurate meets the SLO and the budgets."""
+    FORBIDDEN = 3
+
+
 class Tagged(msgspec.Struct, frozen=True, tag=True):
     """The base of all messages: immutable, and encoded with the name of its class, by which the receiver tells them apart."""
 

@@ -1,6 +1,6 @@
 """The goals of a device's owner, and how well the device meets each.
 
-The owner sets `Goals`: a share of requests in time, a limit on changed answers, and budgets for traffic and energy.  A device turns the
+The owner sets `Goals`: a share of requests in time, graceful degradation, and budgets for traffic and energy.  A device turns the
 share in time and the budgets into prices (runtime/accounts.py).  A price is an extra cost that its policy sees, and it rises while the
 device falls short of the goal.  Its unit is the cost of one missed deadline.
 
@@ -18,9 +18,10 @@ from drlctl.runtime.messages.common import Count, Fraction, NotNegative, Positiv
 
 GoalState = Literal["met", "at risk", "out of reach"]
 GOAL_STATES: tuple[GoalState, ...] = get_args(GoalState)
-GoalName = Literal["in_time", "changed_answers", "traffic_bytes", "energy_joules"]
+GoalName = Literal["in_time", "max_degraded", "traffic_bytes", "energy_joules"]
 GOAL_NAMES: tuple[GoalName, ...] = get_args(GoalName)
 MAX_NOTE_CHARS = 200
+MAX_AUDIT_VIEWS = 8
 
 
 class Goals(Config, kw_only=True):
@@ -28,15 +29,22 @@ class Goals(Config, kw_only=True):
 
     in_time: Annotated[float, msgspec.Meta(gt=0, lt=1)] | None = None
     """Share of the requests that get an answer within their deadline, such as 0.99."""
-    changed_answers: Fraction | None = None
-    """Share of the answers of each class that may differ from those of the untouched model. A variant, exit or codec is used only with
-    evidence that it keeps this limit; 1 allows all. Default: 0, but 1 for the models that come with drlctl."""
+    degrade: bool | None = None
+    """Graceful degradation: if the full model cannot meet the SLO or the budgets, serve the best variant, exit or compression that can.
+    Default: your model is exact, and the models that come with drlctl use all techniques at any time."""
+    max_degraded: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
+    """Largest share of a device's responses in a period that `degrade` may affect."""
     traffic_bytes: Positive | None = None
     """Bytes that a device may exchange with its servers and its controller in a period, with heartbeats, reports and packet headers."""
     energy_joules: Positive | None = None
     """Modelled energy that a device may spend on requests in a period, above its idle power. Beyond it, the device refuses requests."""
     period_s: Positive = 30 * 86_400.0
-    """The period of the budgets, and of the share in time. The default is 30 days."""
+    """The period of the budgets, and of both shares. The default is 30 days."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.max_degraded < 1 and self.degrade is None:
+            raise ValueError("goals.max_degraded limits graceful degradation, which is off; also set goals.degrade=true")
 
     @property
     def has_prices(self) -> bool:
@@ -47,6 +55,27 @@ class Goals(Config, kw_only=True):
 NO_GOALS = Goals()
 
 
+class AuditView(msgspec.Struct, frozen=True):
+    """What the recent audits of one lossy choice have measured."""
+
+    model: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)]
+    choice: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)]
+    num_audited: Count
+    num_agreed: Count
+    """The audited responses with the full model's prediction."""
+    confidence_error: Fraction | None
+    """Mean absolute difference between their confidence and the full model's; None if they have no confidence."""
+    is_withdrawn: bool
+
+    def describe(self) -> str:
+        """The figures in words."""
+        state = "is withdrawn, and " if self.is_withdrawn else ""
+        text = f"{self.choice} of {self.model} {state}agreed in {self.num_agreed} of {self.num_audited} audits"
+        if self.confidence_error is None:
+            return text
+        return f"{text} (confidence off by {self.confidence_error:.2f} on average)"
+
+
 class GoalView(msgspec.Struct, frozen=True, array_like=True):
     """How well a device meets one goal."""
 
@@ -54,25 +83,24 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
     state: GoalState
     limit: NotNegative
     value: NotNegative
-    """The value reached in the last period.  For changed answers, it is the highest audited share of a choice in use."""
+    """The value reached in the last period."""
     price: NotNegative = 0.0
     """The goal's price in deadline misses: the extra weight of a miss, or the cost of a byte or a joule."""
     note: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)] = ""
+    audits: Annotated[tuple[AuditView, ...], msgspec.Meta(max_length=MAX_AUDIT_VIEWS)] = ()
 
     def describe(self) -> str:
         """The figures, and what the goal costs, in words."""
         if self.name == "in_time":
             price = _describe_price(self.price, f"a miss weighs {1 + self.price:.3g} times as much")
             text = f"{self.value:.2%} of at least {self.limit:.2%}; {price}"
-        elif self.name == "changed_answers":
-            text = f"{self.value:.2%} of at most {self.limit:.2%}"
+        elif self.name == "max_degraded":
+            text = f"{self.value:.2%} of the responses were degraded, of at most {self.limit:.2%}"
         else:
             unit, size = ("MB", 1e6) if self.name == "traffic_bytes" else ("J", 1.0)
             price = _describe_price(self.price * size, f"1 {unit} weighs as much as {self.price * size:,.2f} misses")
             text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit}; {price}"
-        if self.note:
-            return f"{text}; {self.note}"
-        return text
+        return "; ".join(filter(None, (text, self.note, *map(AuditView.describe, self.audits))))
 
     @property
     def severity(self) -> tuple[int, float]:

@@ -107,6 +107,8 @@ class Submit(Tagged, kw_only=True):
     """Time from the deadline to the timeout. 0 makes the deadline hard. Otherwise it is an SLO, and a later response has status `late`."""
     is_second_choice: bool = False
     """Whether the input did not fit the version that the device had asked for, so that `version` is another one."""
+    exact: bool = False
+    """Use no lossy technique, whatever the owner allows. It implies `fresh`."""
 
     def __post_init__(self) -> None:
         # The fast comparison runs for every message. The slower call only names the wrong field.
@@ -330,3 +332,5 @@ class Outcome(Tagged, kw_only=True):
     """The site's deadline for the client's next requests that name none; 0 if there is no site."""
     next_timeout_s: NotNegative = 0.0
     """The site's timeout for those requests."""
+    losses: str = ""
+    """The lossy techniques that produced the response, such as "int8, exit 0" or "cache-similar"; empty if it is exact."""

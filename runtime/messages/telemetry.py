@@ -12,7 +12,7 @@ from typing import Annotated
 
 import msgspec
 
-from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Tagged, Tier, Version
+from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, LossLevel, Name, NotNegative, Tagged, Tier, Version
 
 MAX_MEASURED_VARIANTS = 16
 NO_CONTENTION = NO_PRICES = (0.0, 0.0, 0.0)
@@ -283,3 +283,7 @@ class Observation(Tagged, kw_only=True):
     """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the cost of a miss (runtime/accounts.py)."""
     input_scale: NotNegative = 1.0
     """Size of the input relative to the model's typical one. Compute times and tensor sizes are assumed to be proportional to it."""
+    waited_s: NotNegative = 0.0
+    """Time since the request's arrival."""
+    max_loss: LossLevel = LossLevel.DEGRADED
+    """0 if the caller demands an exact response, 1 while `goals.max_degraded` is used up, and otherwise 2."""

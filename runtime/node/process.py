@@ -474,7 +474,7 @@ class NodeLoop:
 
     def _save_ledger(self, save: Callable[[dict[str, object]], None]) -> None:
         self._ledger.has_news = False
-        if self._config.ledger and (self.machine.node.limits.goals.has_prices or self._ledger.tallies):
+        if self._config.ledger and self._ledger.is_needed:
             save(msgspec.to_builtins(self._ledger))
 
     def publish_status(self) -> None:

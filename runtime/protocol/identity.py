@@ -11,12 +11,13 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance, find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import MAX_NAME_CHARS, TIERS, Decision, Tier
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 
@@ -65,6 +66,8 @@ class Plan(msgspec.Struct, frozen=True):
     """A valid decision, with what it asks of each tier."""
 
     decision: Decision
+    losses: str
+    """The name of its lossy choice; empty if it is exact."""
     top: int
     """The tier that computes the exit."""
     has_stages: tuple[bool, bool, bool]
@@ -88,16 +91,16 @@ class HostedModel:
     """On a device: the losses that its owner and its audits allowed at the last request."""
 
     _plans: dict[Decision, Plan] = field(default_factory=dict)
-    _allowed: dict[tuple[Allowance, Decision], bool] = field(default_factory=dict)
+    _levels: dict[tuple[Allowance, Decision], LossLevel] = field(default_factory=dict)
 
-    def allows(self, decision: Decision) -> bool:
-        """Whether the present allowance permits a valid decision."""
+    def classify(self, decision: Decision) -> LossLevel:
+        """The level of a valid decision under the present allowance."""
         key = self.allowance, decision
-        if key not in self._allowed:
-            if len(self._allowed) >= MAX_PLANS:
-                self._allowed.clear()
-            self._allowed[key] = self.allowance.allows(self.manifest, decision)
-        return self._allowed[key]
+        if key not in self._levels:
+            if len(self._levels) >= MAX_PLANS:
+                self._levels.clear()
+            self._levels[key] = self.allowance.classify(self.manifest, decision)
+        return self._levels[key]
 
     def plan(self, decision: Decision) -> Plan:
         """The plan of a decision. Raises InvalidInput if the model cannot carry it out."""
@@ -110,6 +113,7 @@ class HostedModel:
             end = self.manifest.end(decision)
             plan = self._plans[decision] = Plan(
                 decision=replace(decision, route=""),
+                losses=name_choice(find_techniques(self.manifest, decision)),
                 top=(p < end) + (q < end),
                 has_stages=(p > 0, q > p, end > q),
                 reference_s=tuple(self.manifest.expected_s(decision, tier) for tier in TIERS),

@@ -59,7 +59,7 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
         return msgspec.structs.replace(
             known,
             max_similarity=0.0,
-            allowance=Allowance(0.0),
+            allowance=Allowance(degrades=False),
             has_private_data=True,
             max_distances=dict.fromkeys(TIERS, -1),
             filter_threshold=-1,

@@ -7,7 +7,6 @@ from pathlib import Path
 import gymnasium
 import numpy as np
 import pytest
-from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -20,11 +19,7 @@ from drlctl.envs.make import resolve
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario, override_settings
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
-from drlctl.experiments.studies.policies.goals import report_goals
 from drlctl.runtime.accounts import view_goals
-from drlctl.runtime.progress import ignore_progress
-from drlctl.workflows.comparison.simulation import evaluate_simulated
-from tests.drlctl.policy.test_allowance import EVIDENCE
 
 pytestmark = pytest.mark.slow
 
@@ -91,23 +86,3 @@ def test_an_evaluation_says_that_a_goal_is_out_of_reach(tmp_path: Path) -> None:
     done = CliRunner().invoke(app, ["evaluate", "--simulated", "--policy", "greedy", "--episodes", "2", "--out", str(tmp_path), *settings])
     assert "in_time is out of reach on 4 of 4 simulated devices" in done.output, done.exception
     assert list(tmp_path.glob("*/plots/goals.png"))
-
-
-def test_an_evaluation_shows_what_the_limit_on_changed_answers_gains(tmp_path: Path) -> None:
-    """The evidence allows int8 from a limit of 1 %."""
-    scenario, profile = resolve(load_scenario("grocery", settings=["goals.changed_answers=0.01", NO_TUNING]), None)
-    profile = replace(profile, evidence={"int8": EVIDENCE})
-    _, summary = evaluate_simulated(scenario, profile, names=["greedy"], num_episodes=2, root=tmp_path, progress=ignore_progress)
-    latency_s = {row.factor: row.latency_s for row in summary.goals}
-    assert latency_s[4] == latency_s[1] < latency_s[0.5] == latency_s[0]
-    assert "changed_answers is met on 4 of 4 simulated devices; it changes the latency by -" in report_goals(summary.goals)[0].lines[1]
-
-
-@pytest.mark.long
-def test_a_loss_that_is_allowed_by_name_puts_the_limit_at_risk(tmp_path: Path) -> None:
-    settings = ["goals.changed_answers=0.005", 'workload.allow_lossy=["int8"]', NO_TUNING]
-    scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
-    profile = replace(profile, evidence={"int8": EVIDENCE})
-    _, summary = evaluate_simulated(scenario, profile, names=["greedy"], num_episodes=2, root=tmp_path, progress=ignore_progress)
-    at_risk = {row.factor: row.states["changed_answers"]["at risk"] for row in summary.goals if row.factor}
-    assert at_risk == {0.25: 4, 0.5: 4, 1: 4, 2: 0, 4: 0}

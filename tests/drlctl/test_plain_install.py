@@ -62,7 +62,7 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     assert added["version"] in output("models", "list", "--wide")
     with up(tmp_path, "calm", "--model", "net"):
         answer = json.loads(output("infer", f"{pictures}/red/0.png", "--deadline", "30", "--json"))
-    assert (answer["answer"], answer["answered_by"]) == ("red", "net")
+    assert (answer["answer"], answer["exact"], answer["produced_by"]) == ("red", True, "full model")
 
 
 @pytest.mark.live

@@ -212,8 +212,8 @@ def received(
     return Received(source=source, message=message, payload=pack(tensors or []), num_bytes=100, at_s=at_s, peer=named)
 
 
-def submit(request_id: int, at_s: float, given: Decision | None = None, deadline_s: float = 1.0) -> Received:
-    return received(Submit(request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given), [image()], at_s=at_s)
+def submit(request_id: int, at_s: float, given: Decision | None = None, deadline_s: float = 1.0, **fields: Any) -> Received:
+    return received(Submit(request_id=request_id, model="tiny", deadline_s=deadline_s, decision=given, **fields), [image()], at_s=at_s)
 
 
 def work(request_id: int, at_s: float, cuts: tuple[int, int], stage: int, budget_s: float = 1.0, peer: bytes = b"client") -> Received:

@@ -15,9 +15,10 @@ from pathlib import Path, PurePosixPath
 import msgspec
 import numpy as np
 
+from drlctl.client.answers import Answer
 from drlctl.client.client import Client
 from drlctl.fronts.frigate.decoding import LAYOUTS_OF_TYPE, decode_outputs, select_objects
-from drlctl.fronts.frigate.protocol import READY, Header, encode_status, to_picture, to_rows
+from drlctl.fronts.frigate.protocol import READY, Header, describe_losses, encode_status, to_picture, to_rows
 from drlctl.fronts.frigate.received import ReceivedModels
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, PeerLost, UnknownModel
@@ -39,6 +40,7 @@ class FrigateConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Frigate's `request_timeout_ms`."""
     tenant: str = ""
     max_similarity: float = 1.0
+    exact: bool = False
     received: Path | None = None
     """Folder for the model files that Frigate sends; None: it may send none."""
 
@@ -89,8 +91,8 @@ class Detector:
         self._received.add(file_name, bytes(content), self._choose_model(file_name))
         return encode_status(model_saved=True, model_loaded=True)
 
-    def detect(self, file_name: str, header: Header, content: Frame, deadline_at_s: float) -> bytes:
-        """The objects in a frame.  `file_name`: the model file that the connection named in its handshake."""
+    def detect(self, file_name: str, header: Header, content: Frame, deadline_at_s: float) -> list[bytes]:
+        """The parts of the reply to a frame.  `file_name`: the model file that the connection named in its handshake."""
         with self._client.count_refusal():
             if len(content) != math.prod(header.shape) * np.dtype(header.dtype).itemsize:
                 raise InvalidTensor(f"expected the bytes of {header.dtype}{list(header.shape)}, got {len(content)} bytes")
@@ -100,11 +102,12 @@ class Detector:
             except UnknownModel:
                 if self._received is None or not self._received.has(file_name):
                     raise
-                return to_rows(*self._received.detect(tensor, header.model_type))
+                return [to_rows(*self._received.detect(tensor, header.model_type))]
             picture = to_picture(tensor, manifest)
-        return to_rows(self._find_objects(picture, manifest, header.model_type, deadline_at_s), *picture.shape[:2])
+        found, answer = self._find_objects(picture, manifest, header.model_type, deadline_at_s)
+        return [*describe_losses(answer.outcome.losses), to_rows(found, *picture.shape[:2])]
 
-    def _find_objects(self, picture: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float) -> np.ndarray:
+    def _find_objects(self, picture: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float) -> tuple[np.ndarray, Answer]:
         """The objects that Frigate would find.  If the model is not of `model_type`, the objects that drlctl's own decoding finds."""
         height, width, _ = picture.shape
         ask = partial(
@@ -115,19 +118,22 @@ class Detector:
             bgr=manifest.frame.spec.colours == "bgr",  # Frigate is configured for the model, and sends its order
             tenant=self._config.tenant,
             max_similarity=self._config.max_similarity,
+            exact=self._config.exact,
         )
         layout = manifest.reading.boxes
         is_of_type = layout in LAYOUTS_OF_TYPE.get(model_type, ())
         if is_of_type and model_type == "rfdetr":  # Frigate computes other scores than its maker
-            outputs = list(ask(tensors=True).tensors.values())
+            answer = ask(tensors=True)
+            outputs = list(answer.tensors.values())
             logits, boxes = (outputs[index] for index in manifest.reading.outputs)
             found = decode_outputs([boxes, logits], model_type, manifest.frame[:2])
             found[:, :4] = manifest.frame.to_picture(found[:, :4], width, height, clip=False)
-            return found
-        found = np.array([(*one.corners, one.number, one.probability) for one in ask(duplicates=is_of_type).objects]).reshape(-1, 6)
+            return found, answer
+        answer = ask(duplicates=is_of_type)
+        found = np.array([(*one.corners, one.number, one.probability) for one in answer.objects]).reshape(-1, 6)
         if is_of_type:
-            return select_objects(found, layout, (height, width))
-        return found
+            found = select_objects(found, layout, (height, width))
+        return found, answer
 
     def _choose_model(self, file_name: str) -> str:
         return self._config.model or PurePosixPath(file_name).stem or "(no name)"

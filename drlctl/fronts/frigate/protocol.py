@@ -4,6 +4,8 @@
     model_data, model_name, and the file -->  JSON: model_saved, model_loaded
     shape, dtype, model_type, and a tensor -> float32 [20, 6]: class, score, y1, x1, y2, x2 in 0..1; the best first, then zeros
 
+The rows of a response that is not exact follow a JSON header, which says what produced them.
+
 Source: frigate/detectors/plugins/zmq_ipc.py of Frigate 0.18.
 """
 
@@ -47,6 +49,13 @@ def read_message(parts: list[Frame]) -> tuple[Header, Frame]:
 def encode_status(**flags: bool) -> bytes:
     """The reply to a handshake or to a model's file."""
     return msgspec.json.encode(flags)
+
+
+def describe_losses(losses: str) -> list[bytes]:
+    """The parts of a reply before its rows."""
+    if not losses:
+        return []
+    return [msgspec.json.encode({"shape": (NUM_ROWS, 6), "dtype": "float32", "exact": False, "produced_by": losses})]
 
 
 def to_picture(tensor: np.ndarray, manifest: Manifest) -> np.ndarray:

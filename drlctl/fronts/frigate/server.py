@@ -45,7 +45,7 @@ class _OpenRequest(NamedTuple):
     due_at_s: float
     otherwise: bytes
     """The reply if the work fails, or is not done by then."""
-    work: Future[bytes]
+    work: Future[list[bytes]]
     num_bytes: int
 
 
@@ -106,12 +106,12 @@ class FrigateServer:
         self._open.append(_OpenRequest(peer, now_s + limit_s, otherwise, self._threads.submit(work), len(content)))
         self._open[-1].work.add_done_callback(lambda _: self._waker.wake())
 
-    def _plan_work(self, file_name: str, header: Header, content: Frame, now_s: float) -> tuple[Callable[[], bytes], float, bytes]:
+    def _plan_work(self, file_name: str, header: Header, content: Frame, now_s: float) -> tuple[Callable[[], list[bytes]], float, bytes]:
         """The function that makes the reply, its time limit, and the reply to send if it fails or is late."""
         if header.model_request:
-            return partial(self._detector.handshake, file_name), HANDSHAKE_S, self._detector.answer_without_device(file_name)
+            return lambda: [self._detector.handshake(file_name)], HANDSHAKE_S, self._detector.answer_without_device(file_name)
         if header.model_data:
-            return partial(self._detector.receive, file_name, content), FILE_S, encode_status(model_saved=False, model_loaded=False)
+            return lambda: [self._detector.receive(file_name, content)], FILE_S, encode_status(model_saved=False, model_loaded=False)
         deadline_at_s = now_s + DEADLINE_SHARE * self._timeout_s
         return partial(self._detector.detect, file_name, header, content, deadline_at_s), LAST_SHARE * self._timeout_s, NO_OBJECTS
 
@@ -121,7 +121,7 @@ class FrigateServer:
         self._open = []
         for request in requests:
             if request.work.done() and request.work.exception() is None:
-                self._router.send(request.peer, [b"", request.work.result()])
+                self._router.send(request.peer, [b"", *request.work.result()])
             elif request.work.done():
                 self._fail(request.peer, request.otherwise, str(request.work.exception()))
             elif now_s >= request.due_at_s:

@@ -45,7 +45,7 @@ from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, p
 
 JSON_LENGTH = "inference-header-content-length"
 """The header with the length of the JSON before binary tensors."""
-OPTIONS = ("deadline_s", "tenant", "stream", "frame_at_s", "max_similarity", "decision", "fresh", "bgr")
+OPTIONS = ("deadline_s", "tenant", "stream", "frame_at_s", "max_similarity", "decision", "exact", "fresh", "bgr")
 """The names in RequestOptions that a query or the parameters of a request may have."""
 TRITON_PARAMETERS = ("binary_data_output", "priority", "timeout")
 MAX_BODY_BYTES = MAX_TENSOR_BYTES

@@ -33,7 +33,8 @@ function decisionText({ model_version, parameters: how }) {
   const where = how.reused === "no" ? ["Computed on ", html("b", "", how.computed_on)] : [html("b", "", "Reused an earlier answer")];
   return html("div", "",
     html("p", "", where, ` in ${(how.latency_s * 1e3).toFixed(1)} ms`, how.emulated && ", with emulated speeds or links", "."),
-    html("p", "soft", how.decision && `Decision ${how.decision}, by the ${how.decided_by}. `,
+    html("p", "soft", how.exact ? "Exact. " : `Not exact: ${how.produced_by}. `,
+      how.decision && `Decision ${how.decision}, by the ${how.decided_by}. `,
       `${how.uplink_bytes.toLocaleString("en")} bytes left the device. Version ${model_version}.`));
 }
 

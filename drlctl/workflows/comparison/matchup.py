@@ -142,7 +142,7 @@ def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> Co
     if others := set[Decision]().union(*trained) - set(all_decisions.decisions):
         raise InvalidDecision(
             f"a bundle has decisions that the scenario does not allow, such as {min(each.label() for each in others)}; give the settings"
-            " of its training, such as --set goals.changed_answers=0.01"
+            " of its training, such as --set goals.degrade=true"
         )
     if len(trained) == 1:
         return all_decisions.restrict(trained.pop())

@@ -127,7 +127,7 @@ def evaluate_simulated(
     save_profile(profile, folder.profile)
     simulator, results = simulate_parts(_split_episodes(whole) if ray else [whole], ray=ray, progress=progress)
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
-    if scenario.goals.has_prices or scenario.allowance.watched_share:
+    if scenario.goals.has_prices:
         make_policy = partial(_make_released_policy, next(iter(whole.bundles.values()), None), profile)
         summary = msgspec.structs.replace(summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress)))
     write_json(folder.summary, summary)

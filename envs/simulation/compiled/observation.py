@@ -31,8 +31,8 @@ from drlctl.runtime.protocol.reports.trends import advance_averages
     DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_ANSWER, WAN_ANSWER,
     UPLINK_DELAY, WAN_DELAY, CLOUD_BACKLOG, EDGE_BACKLOG, CLOUD_AGE, EDGE_AGE, WAN_BYTES, UPLINK_BYTES,
     UPLINK_RATE, WAN_RATE, EDGE_REACHABLE, CLOUD_REACHABLE, DEADLINE, UPLINK_AGE, WAN_AGE, NUM_IN_FLIGHT, DEVICE_OWN, EDGE_OWN, CLOUD_OWN,
-    EDGE_WAITING, CLOUD_WAITING, UPLINK_OVERDUE, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG, UPLINK_SPREAD,
-    MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
+    EDGE_WAITING, CLOUD_WAITING, UPLINK_OVERDUE, WAITED, RADIO_IDLE, NEIGHBOURS_LOAD, MEAN_NEIGHBOURS_LOAD, MEAN_EDGE_BACKLOG,
+    UPLINK_SPREAD, MEAN_UPLINK_RATE, MEAN_GAP, RECENT_GAP,
 ) = range(len(RAW_FIELDS))  # fmt: skip
 """Row indices of an observation, in the order of RAW_FIELDS."""
 CONTENTION, MACHINES, PRICES, MAY_SEND, OF_JOB, SIZE = (len(RAW_FIELDS) + before for before in (0, 5, 9, 12, 13, 15))
@@ -53,6 +53,7 @@ def observe(world: World, request: SimulatedRequest, raw: MutableSequence[float]
     state = world.devices[node]
     hop = world.hops[request.hop]
     raw[DEADLINE] = request.due_at_s - env.now_s
+    raw[WAITED] = max(0.0, env.constants.deadline_s - raw[DEADLINE])
     raw[ARRIVAL_RATE] = state.arrivals_per_s
     raw[DEVICE_BACKLOG] = dispatcher.estimate_device_wait_s(world, request)
     raw[DEVICE_OWN] = world.nodes[node].num_wanted

@@ -1,6 +1,6 @@
 """The check of goals in the simulator: whether a policy meets them, and what each goal costs.
 
-A goal is a promise for each device: a share of requests in time (`in_time`), or one of the `LIMITS` on changed answers, traffic and energy.
+A goal is a promise for each device: a share of requests in time (`in_time`), or one of the `LIMITS` on traffic and energy.
 At the end of an episode, each goal is "met", "at risk" or "out of reach" on each device.  Its cost is the change in latency and misses.
 The caller supplies the policy: a trained one (a bundle), or else the pretrained agent that comes with drlctl (the generalist).
 
@@ -22,15 +22,14 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.goal_prices import run_goals
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Block, Grid, Plot, Text
-from drlctl.runtime.artifacts.losses import Allowance
-from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, GoalView, GoalViews, summarise_goals
+from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, summarise_goals
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-LIMITS = ("changed_answers", "traffic_bytes", "energy_joules")
+LIMITS = ("traffic_bytes", "energy_joules")
 FACTORS = (0.25, 0.5, 2.0, 4.0)
 FIRST_SEED = 750_000
 
@@ -56,31 +55,16 @@ def check_goals(scenario: Scenario, profile: Profile, make_policy: Callable[[Sce
         progress("checking the goals", len(rows) / len(cases))
         policy = make_policy(changed)
         run = run_goals(changed, profile, policy, FIRST_SEED)
-        judged = _judge_changed_answers(changed.allowance.watched_share, profile, policy)
-        summaries = summarise_goals({str(index): views + judged for index, views in enumerate(run.devices)})
+        summaries = summarise_goals({str(index): views for index, views in enumerate(run.devices)})
         rows.append(GoalRow(*change, run.latency_s, run.in_time, {one.worst.name: one.num_devices for one in summaries}))
     return rows
-
-
-def _judge_changed_answers(limit: float, profile: Profile, policy: BatchPolicy) -> GoalViews:
-    """The state of the goal `changed_answers`, which is judged without simulation.  Empty without a limit.
-
-    The build of a model measures how many answers each lossy choice, such as int8, changes.  The goal is at risk if the policy has a
-    decision that the limit alone would not allow by those measurements.  `workload.allow_lossy` can give it such decisions.
-    """
-    if not limit:
-        return ()
-    is_kept = all(Allowance(limit).allows(profile, decision) for decision in policy.decisions)
-    return (GoalView("changed_answers", "met" if is_kept else "at risk", limit, 0.0),)
 
 
 def _vary_goals(scenario: Scenario) -> dict[tuple[str, float], Scenario]:
     # (Goal, factor) -> the scenario with that goal multiplied by the factor.  The factor 0 leaves the goal out.
     cases = {}
     for name, factor in (("in_time", 0.0), *itertools.product(LIMITS, (*FACTORS, 0.0))):
-        limit = getattr(scenario.goals, name)
-        # A share of 1 lets all answers change, so it is no limit.
-        if limit and (name != "changed_answers" or max(limit, factor * limit) < 1):
+        if limit := getattr(scenario.goals, name):
             cases[name, factor] = replace(scenario, goals=replace(scenario.goals, **{name: factor * limit or None}))
     return cases
 

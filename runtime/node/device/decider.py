@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision, Observation, Reason
+from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.failover import decide_device_only
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
 from drlctl.runtime.node.machine import NodeMachine
@@ -19,10 +20,11 @@ class Decider:
     `fallback`: the fallback for the first model of a device without releases. `budget_s`: the longest wait for a client's decision.
     """
 
-    def __init__(self, node: NodeMachine, fallback: Fallback | None, budget_s: float) -> None:
+    def __init__(self, node: NodeMachine, limiter: LossLimiter, fallback: Fallback | None, budget_s: float) -> None:
         self.fallback = fallback
         self.budget_s = budget_s
         self._node = node
+        self._limiter = limiter
 
     def decide(self, request: DeviceRequest, observation: Observation) -> Decision:
         """The decision of the request's policy, or else of the fallback."""
@@ -68,11 +70,11 @@ class Decider:
 
     def _is_valid(self, request: DeviceRequest, decision: Decision) -> bool:
         try:
-            check_decision(request.hosted, decision, request.max_similarity, self._node.counters)
+            plan = check_decision(request.hosted, decision, request.max_similarity, self._node.counters)
         except InvalidInput:
             self._node.counters["bad_decisions"] += 1
             return False
-        if not request.hosted.allows(decision):
+        if plan.losses and request.hosted.classify(decision) > self._limiter.find_max_loss(request):
             self._node.counters["loss_not_allowed"] += 1
             return False
         return True

@@ -20,6 +20,7 @@ from operator import attrgetter
 from drlctl.runtime.accounts import is_used_up
 from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.messages import TIERS
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -161,7 +162,7 @@ class Dispatcher:
         limit = self._node.limits.find_max_similarity(request.tenant)
         if limit < 1 and request.hosted.manifest.get_similarity(attempt.plan.decision) > limit:
             return False
-        return request.submit.decision is not None or request.hosted.allows(attempt.plan.decision)
+        return request.submit.decision is not None or request.hosted.classify(attempt.plan.decision) < LossLevel.FORBIDDEN
 
     def _choose_hedge_at_s(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float) -> float:
         if peer is None or attempt.plan.top == DEVICE:

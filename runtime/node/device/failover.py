@@ -15,13 +15,15 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance, estimate_agreement
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.latency import choose_backup
 from drlctl.runtime.messages import TIERS, Decision
+from drlctl.runtime.messages.common import LossLevel
+from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, HostedModel, Plan
+from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, Plan
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
 
@@ -37,17 +39,21 @@ def decide_device_only(manifest: Manifest) -> Decision:
     return decide_on_device(manifest, manifest.full_variant, manifest.find_largest_segment("device")[2])
 
 
-def list_backup_decisions(manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE) -> tuple[Decision, ...]:
+def list_backup_decisions(
+    manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE, max_loss: LossLevel = LossLevel.DEGRADED
+) -> tuple[Decision, ...]:
     """The allowed variants and exits on the device, from the most accurate to the fastest. Without accuracies: the whole network."""
-    accuracies = {
-        decide_on_device(manifest, name, exit): accuracy
-        for name, info in sorted(manifest.variants.items())
-        for exit, accuracy in enumerate(info.accuracy.get("validation", ()))
-        if exit <= decide_device_only(manifest).exit and allowance.allows(manifest, decide_on_device(manifest, name, exit))
-    }
+    accuracies = {}
+    for name, info in sorted(manifest.variants.items()):
+        for exit, accuracy in enumerate(info.accuracy.get("validation", ())):
+            decision = decide_on_device(manifest, name, exit)
+            if allowance.classify(manifest, decision) <= max_loss:
+                accuracies[decision] = estimate_agreement(manifest, decision) or accuracy
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
     backups: list[Decision] = []
-    for each in sorted(times_s, key=lambda each: (-accuracies[each], times_s[each])):
+    for each in sorted(
+        times_s, key=lambda each: (allowance.classify(manifest, each) == LossLevel.DEGRADED, -accuracies[each], times_s[each])
+    ):
         # Each further backup must be faster than the one before it, and nearly as accurate as the first.
         if not backups or (times_s[each] < times_s[backups[-1]] and accuracies[each] >= LEAST_ACCURACY_SHARE * accuracies[backups[0]]):
             backups.append(each)
@@ -63,10 +69,11 @@ def decide_on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
 class Failover:
     """Lists the further attempts of a device's requests. If `hedges` is false, they get one only after an error or a lost server."""
 
-    def __init__(self, node: NodeMachine, *, hedges: bool) -> None:
+    def __init__(self, node: NodeMachine, limiter: LossLimiter, *, hedges: bool) -> None:
         self._hedges = hedges
         self._node = node
-        self._backups: dict[tuple[str, Allowance], list[Plan]] = {}
+        self._limiter = limiter
+        self._backups: dict[tuple[str, Allowance, LossLevel], list[Plan]] = {}
 
     def list_options(self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float) -> list[Attempt]:
         """The attempts that a request may add to its waiting ones. `tried`: its attempts so far, first the one that was decided."""
@@ -87,9 +94,11 @@ class Failover:
 
     def _make_backup(self, request: DeviceRequest, at_s: float) -> Attempt:
         scheduler = self._node.scheduler
-        backups = self._get_backups(request.hosted)
+        backups = self._get_backups(request)
         times_s = [scheduler.pace.estimate(at_s) * scheduler.estimate_s(request, plan) for plan in backups]
-        return Attempt(request, backups[choose_backup(times_s, scheduler.estimate_wait_s(request, at_s), request.due_at_s - at_s)])
+        plan = backups[choose_backup(times_s, scheduler.estimate_wait_s(request, at_s), request.due_at_s - at_s)]
+        self._limiter.reserve(request, plan)
+        return Attempt(request, plan)
 
     def _list_servers(self, request: DeviceRequest, tried: Sequence[Attempt]) -> Iterator[Attempt]:
         peers = self._node.peers
@@ -121,12 +130,14 @@ class Failover:
     def estimate_backup_s(self, request: DeviceRequest, at_s: float) -> float:
         """The time of a request's fastest backup, without waiting."""
         scheduler = self._node.scheduler
-        return scheduler.pace.estimate(at_s) * scheduler.estimate_s(request, self._get_backups(request.hosted)[-1])
+        return scheduler.pace.estimate(at_s) * scheduler.estimate_s(request, self._get_backups(request)[-1])
 
-    def _get_backups(self, hosted: HostedModel) -> list[Plan]:
-        key = hosted.key, hosted.allowance
+    def _get_backups(self, request: DeviceRequest) -> list[Plan]:
+        hosted = request.hosted
+        max_loss = self._limiter.find_max_loss(request)
+        key = hosted.key, hosted.allowance, max_loss
         if key not in self._backups:
-            self._backups[key] = list(map(hosted.plan, list_backup_decisions(hosted.manifest, hosted.allowance)))
+            self._backups[key] = list(map(hosted.plan, list_backup_decisions(hosted.manifest, hosted.allowance, max_loss)))
         return self._backups[key]
 
     # ------------------------------------------------------------ the health of servers

@@ -77,7 +77,9 @@ class Intake:
         if payload.codec != IDENTITY:
             raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}), got codec {payload.codec}")
         if submit.decision is not None:
-            check_decision(hosted, submit.decision, self.find_max_similarity(submit, with_budget=False), self._node.counters)
+            plan = check_decision(hosted, submit.decision, self.find_max_similarity(submit, with_budget=False), self._node.counters)
+            if submit.exact and plan.losses:
+                raise InvalidInput(f"the request demands an exact response, but its decision uses {plan.losses}; leave out one of them")
         hosted.allowance = self._node.limits.allowance
         left_s = submit.deadline_s - submit.waited_s
         return DeviceRequest(
@@ -88,7 +90,8 @@ class Intake:
             is_file=is_file,
             scale=1.0 if is_file else manifest.measure_scale(variant, 0, payload.specs),
             tenant=submit.tenant,
-            fresh=submit.fresh,
+            fresh=submit.fresh or submit.exact,
+            wants_exact=submit.exact,
             wants_objects=submit.wants_objects,
             sender=event.peer,
             arrived_at_s=event.at_s,

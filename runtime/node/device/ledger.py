@@ -15,7 +15,7 @@ from pathlib import Path
 from drlctl.runtime import accounts
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import encode_json, read_with_spare, write_with_spare
-from drlctl.runtime.inference.tally import Tally
+from drlctl.runtime.inference.audit_log import AuditLog
 from drlctl.runtime.messages.goals import Goals
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ class Ledger:
 
     balance: accounts.Accounts = field(default_factory=accounts.Accounts)
     """The accounts of all goals."""
-    tallies: dict[str, dict[str, Tally]] = field(default_factory=dict)
+    audits: dict[str, dict[str, AuditLog]] = field(default_factory=dict)
     """Results of the audits, by model version and by lossy choice."""
 
     def __post_init__(self) -> None:
@@ -37,6 +37,7 @@ class Ledger:
         """The time to which the accounts were last advanced, on the node's clock."""
         self.goals: Goals | None = None
         self.has_prices = False
+        self.is_needed = False
         """Whether the goals need accounts."""
         self._charged_bytes = 0.0
         """The bytes charged since the process began."""
@@ -51,6 +52,7 @@ class Ledger:
         if goals is not self.goals:
             self.goals = goals
             self.has_prices = goals.has_prices
+            self.is_needed = goals.has_prices or bool(goals.degrade)
             self.has_news = True
             accounts.set_goals(self.balance, goals)
 

@@ -20,6 +20,7 @@ from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.messages import StartEpisode, StatusReport, Submit, Trends, Work, make_local_id
 from drlctl.runtime.node.device.decider import Decider
+from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.dispatcher import Dispatcher
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.intake import Assigner, Intake
@@ -56,21 +57,22 @@ class DeviceMachine:
         ledger: Ledger | None = None,
     ) -> None:
         radio = Radio(topology.radio_power)
-        failover = Failover(node, hedges=topology.hedge)
         self.node = node
         self.edges = edges
         self.assigner = assigner
         self.requests = cast(dict[int, DeviceRequest], node.pipeline.requests)
         self.ledger = ledger or Ledger()
+        self._limiter = LossLimiter(node, self.ledger)
+        failover = Failover(node, self._limiter, hedges=topology.hedge)
         self.intake = Intake(node, assigner, topology.max_in_flight, self.ledger)
         self.dispatcher = Dispatcher(node, failover, self.ledger)
         routes = Routes(node, topology, self.dispatcher, failover)
         self.observer = Observer(node, topology, self.dispatcher, routes, radio, self.ledger)
-        self.decider = Decider(node, fallback, topology.decision_budget_s)
+        self.decider = Decider(node, self._limiter, fallback, topology.decision_budget_s)
         self.outcomes = Outcomes(node, topology.compute_power, radio, self.ledger)
         self.own_requests: deque[DeviceRequest] = deque()
         """Requests that features have made, such as audits. They start at the end of the event, and get no Outcome."""
-        self._flow = RequestFlow(node, self.intake, self.dispatcher, self.observer, self.decider, failover, read)
+        self._flow = RequestFlow(node, self.intake, self.dispatcher, self.observer, self.decider, failover, self._limiter, read)
         self._idle_after_s = topology.idle_after_s
         self._period_s = topology.telemetry_period_s
         self._used_at_s: float | None = None
@@ -86,7 +88,7 @@ class DeviceMachine:
         node = self.node
         at_s = self._flow.now_s = event.at_s
         try:
-            if self.ledger.has_prices or self.ledger.goals is not node.limits.goals:
+            if self.ledger.is_needed or self.ledger.goals is not node.limits.goals:
                 self.ledger.advance(node.limits.goals, at_s)
             if at_s >= node.pipeline.next_timeout_at_s:
                 for expired, failed in node.pipeline.take_expired(at_s):
@@ -153,6 +155,7 @@ class DeviceMachine:
         request.caller.questions.discard(request.request_id)
         self._used_at_s = at_s
         self.dispatcher.forget(request)
+        self._limiter.count(request)
         self.node.pipeline.finish(request, request.computed, at_s)
         if end is None or not request.sender:
             accounts.spend(self.ledger.balance.energy, self.outcomes.measure_joules(request))

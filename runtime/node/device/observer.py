@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from drlctl.runtime.accounts import compute_prices
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.messages import JobView, NodeView, Observation, Trends
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.telemetry import NO_PRICES
 from drlctl.runtime.node.device.dispatcher import Dispatcher
 from drlctl.runtime.node.device.ledger import Ledger
@@ -59,7 +60,7 @@ class Observer:
         self._arrived_at_s = at_s
         return gap_s
 
-    def observe(self, request: DeviceRequest, at_s: float) -> tuple[bytes | None, Observation]:
+    def observe(self, request: DeviceRequest, max_loss: LossLevel, at_s: float) -> tuple[bytes | None, Observation]:
         """The route that a request takes unless its decision names another, and its observation."""
         node = self._node
         scheduler = node.scheduler
@@ -108,4 +109,6 @@ class Observer:
             num_other_devices=route.num_other_devices,
             prices=compute_prices(self._ledger.balance) if self._ledger.has_prices else NO_PRICES,
             input_scale=request.scale,
+            waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
+            max_loss=max_loss,
         )

@@ -10,7 +10,10 @@ from collections import Counter
 from collections.abc import Callable
 from operator import attrgetter
 
+from msgspec.structs import replace
+
 from drlctl.runtime import accounts
+from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.energy.radio import Radio, Transmission
@@ -84,6 +87,16 @@ def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload)
         return has_declared_types(manifest, variant, exit, unpack(logits).tensors)
     except MalformedMessage:
         return False
+
+
+def name_losses(manifest: Manifest, plan: Plan | None, response: Response) -> str:
+    """The lossy techniques that produced a response; empty if it is exact. Of the exits, only the one that was taken counts."""
+    used = {}
+    if plan is not None and (plan.losses or response.exit != plan.decision.exit):
+        used = find_techniques(manifest, replace(plan.decision, exit=response.exit, early_exit=False))
+    if response.reused not in ("no", "cache-exact"):
+        used[response.reused] = response.reused
+    return name_choice(used) if used else ""
 
 
 class Outcomes:
@@ -201,6 +214,7 @@ class Outcomes:
             down_bytes=(sum(map(attrgetter("returned_bytes"), request.attempts)), edge.returned_bytes),
             leakage=1.0 if sent_bytes else 0.0,  # envs/live/system.py replaces it by the profile's measurement
             memory_bytes=(node.memory_bytes, servers.get("edge", NO_SERVER).memory_bytes, servers.get("cloud", NO_SERVER).memory_bytes),
+            losses=request.losses,
             reused=response.reused,
             reused_at=response.reused_at,
             tenant=request.tenant,

@@ -39,6 +39,8 @@ class DeviceRequest(Request, kw_only=True):
 
     It is the strictest of the limits of the device, the tenant and the request, and 0 while the traffic budget is used up.
     """
+    wants_exact: bool = False
+    """Whether only exact decisions are allowed."""
     flow: Flow[Response | Failed] | None = None
     """None once the request has ended."""
 
@@ -59,6 +61,8 @@ class DeviceRequest(Request, kw_only=True):
     """The attempt whose response the client gets."""
     response: Response | None = None
     answer: ExitAnswer | None = None
+    losses: str = ""
+    """The lossy techniques that produced the response; empty if it is exact."""
 
     heartbeat_joules: float = 0.0
     """Energy of the heartbeats since the previous request. The device's accounts were charged with it when they were sent."""

@@ -12,14 +12,16 @@ from dataclasses import dataclass
 from drlctl.runtime.latency import OVERDUE_S
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.node.device.decider import Decider
+from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.dispatcher import Dispatcher
 from drlctl.runtime.node.device.failover import Failover, decide_on_device
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
-from drlctl.runtime.node.device.outcomes import ReadAnswer, is_well_formed, read_objects
+from drlctl.runtime.node.device.outcomes import ReadAnswer, is_well_formed, name_losses, read_objects
 from drlctl.runtime.node.device.request import DeviceRequest, Flow
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Send
+from drlctl.runtime.protocol.identity import Plan
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
 from drlctl.runtime.transport.codecs.payload import Payload
 
@@ -38,6 +40,7 @@ class RequestFlow:
     observer: Observer
     decider: Decider
     failover: Failover
+    limiter: LossLimiter
     read: ReadAnswer
     now_s: float = 0.0
     """The time of the present event, which the state machine sets."""
@@ -50,11 +53,12 @@ class RequestFlow:
         if request.inspected is not None and request.inspected.error:
             return Failed("bad_input", request.inspected.error)
         if pipeline.hooks.answering and (reused := pipeline.recall(request, None, self.now_s)) is not None:
-            return self._read(request, request.hosted.manifest.full_variant, reused)
+            return self._read(request, None, reused)
         while True:
             first = request.first = yield from self._decide(request)
+            self.limiter.reserve(request, first.plan)
             if pipeline.hooks.answering and (reused := pipeline.recall(request, first.plan.decision, self.now_s)) is not None:
-                return self._read(request, first.plan.decision.variant, reused)
+                return self._read(request, first.plan, reused)
             end = yield from self._attempt(request, first)
             if isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:
                 return end
@@ -77,7 +81,7 @@ class RequestFlow:
                 yield
                 self.dispatcher.forget(request)
             request.max_similarity = self.intake.find_max_similarity(request.submit, with_budget=True)
-            route, observation = self.observer.observe(request, self.now_s)
+            route, observation = self.observer.observe(request, self.limiter.find_max_loss(request), self.now_s)
             request.observation = observation
             self.observer.trends = observation.trends
             if request.caller.decides:
@@ -134,7 +138,7 @@ class RequestFlow:
         end = attempt.end
         assert end is not None, "cancelled attempts signal nothing"
         if isinstance(end, Response):
-            end = attempt.end = self._read(request, attempt.plan.decision.variant, end)
+            end = attempt.end = self._read(request, attempt.plan, end)
             self.failover.judge(request, attempt, self.now_s)
         if isinstance(end, Response):
             request.computed = attempt
@@ -144,14 +148,16 @@ class RequestFlow:
         """End a cascade with a second attempt that needs no computing. Caches do not keep its response."""
         decision = decide_on_device(request.hosted.manifest, first.plan.decision.variant, 0)
         request.attempts.append(Attempt(request, request.hosted.plan(decision), state="ended"))
-        return self._read(request, decision.variant, Response(logits, 0))
+        return self._read(request, request.hosted.plan(decision), Response(logits, 0))
 
-    def _read(self, request: DeviceRequest, variant: str, response: Response) -> Response | Failed:
+    def _read(self, request: DeviceRequest, plan: Plan | None, response: Response) -> Response | Failed:
         manifest = request.hosted.manifest
+        variant = manifest.full_variant if plan is None else plan.decision.variant
         read = read_objects if request.wants_objects else self.read
         request.answer = read(manifest, variant, response.exit, response.outputs)
         if request.answer is not None:
             request.response = response
+            request.losses = name_losses(manifest, plan, response)
             return response
         # Floats for a user's network are not checked on arrival, because NaN may stand for a missing value.
         has_own_floats = manifest.own_inputs and any(spec.dtype.startswith("float") for spec in request.payload.specs)

@@ -26,7 +26,6 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.site.description import read_description
 from drlctl.site.releases import ReleaseFolder
-from tests.envs.profiles import make_task_profile
 from tests.runtime.protocol_helpers import (
     decision,
     make_device,
@@ -47,7 +46,7 @@ OWN = replace(
 """A user's model whose int8 is tempting: ten times as fast, and as accurate."""
 EXACT = decision((3, 3))
 INT8 = replace(EXACT, variant="int8")
-ALLOWED_VARIANTS = [(Allowance(), "fp32"), (Allowance(0.009), "fp32"), (Allowance(0.01), "int8"), (Allowance(None, ("int8",)), "int8")]
+ALLOWED_VARIANTS = [(Allowance(), "fp32"), (Allowance(degrades=False), "fp32"), (Allowance(techniques=("int8",)), "int8")]
 
 
 def scenario_of(settings: list[str]) -> Scenario:
@@ -68,17 +67,17 @@ def start_device(allowance: Allowance, **options: Any) -> DeviceMachine:
         (replace(INT8, codec="jpeg75"), ("int8", "jpeg75")),
     ],
 )
-def test_a_choice_without_evidence_needs_all_its_names(lossy: Decision, names: tuple[str, ...]) -> None:
-    assert not Allowance(0.99, ("int8",)).allows(OWN, lossy)
+def test_a_choice_needs_all_its_names(lossy: Decision, names: tuple[str, ...]) -> None:
+    assert not Allowance(None, ("int8",)).allows(OWN, lossy)
     assert Allowance(None, names).allows(OWN, lossy)
-    assert Allowance(1).allows(OWN, lossy)
+    assert Allowance(None, ("all",)).allows(OWN, lossy)
 
 
 def test_only_a_shipped_model_is_lossy_by_default() -> None:
     shipped = replace(OWN, lossy_choices=None)
     added_earlier = replace(shipped, own_inputs=(TensorType(name="x", dtype="float32", shape=(1, 4)),))
     assert [Allowance().allows(model, INT8) for model in (shipped, added_earlier, OWN)] == [True, False, False]
-    assert not Allowance(0).allows(shipped, INT8)
+    assert not Allowance(degrades=False).allows(shipped, INT8)
     assert Allowance().allows(OWN, replace(EXACT, cuts=(1, 2), codec="identity+zstd"))
 
 
@@ -99,15 +98,15 @@ def test_it_binds_an_episodes_client_and_the_fallback(allowance: Allowance, vari
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
     device = start_device(allowance, fallback=lambda _: decision((0, 3)))
-    device.handle(submit(1, 1.0, deadline_s=0.5))
-    (run,) = runs(pass_time(device, 1.0, 1.45))
+    device.handle(submit(1, 1.0, deadline_s=0.12))
+    (run,) = runs(pass_time(device, 1.0, 1.11))
     assert (run.variant, device.requests[1].first.state) == (variant, "upstream")
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
     """The device would also replace its decisions, but it could then no longer offload."""
-    bundle = pack_generalist(build_manifest_profile(OWN), load_scenario("local", settings=["goals.changed_answers=1"]))
+    bundle = pack_generalist(build_manifest_profile(OWN), load_scenario("local", settings=['workload.allow_lossy=["all"]']))
     loader = PolicyLoader(NodeConfig(name="device", tier="device"))
     for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0, allowance)):
         device = start_device(allowance, policy=policy, upstream=False)
@@ -116,24 +115,17 @@ def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowanc
     assert not device.node.counters["fallbacks"]
 
 
-@pytest.mark.parametrize("setting", ['workload.allow_lossy=["int9"]', "goals.changed_answers=5"])
+@pytest.mark.parametrize("setting", ['workload.allow_lossy=["int9"]', "goals.max_degraded=0.5", "goals.changed_answers=0.05"])
 def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> None:
     with pytest.raises(InvalidConfig):
         scenario_of([setting])
 
 
-def test_a_task_refuses_a_share_that_its_small_model_would_ignore() -> None:
-    task = build_manifest_profile(replace(OWN, models=("small", "large")))
-    with pytest.raises(InvalidConfig, match="cannot limit a task"):
-        list_allowed_decisions(task, scenario_of(["goals.changed_answers=0"]))
-    assert {each.variant for each in list_allowed_decisions(task, scenario_of([]))} == {"fp32"}
-
-
 @pytest.mark.parametrize(
     ("settings", "is_allowed"),
-    [([], False), (["techniques.early_exit=true"], True), (["techniques.early_exit=true", "goals.changed_answers=0.001"], False)],
+    [([], False), (["techniques.early_exit=true"], True)],
 )
-def test_the_switch_for_confident_exits_allows_only_those_and_keeps_to_a_share(settings: list[str], is_allowed: bool) -> None:
+def test_the_switch_for_confident_exits_allows_only_those(settings: list[str], is_allowed: bool) -> None:
     profile = build_manifest_profile(OWN)
     variants = {name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50)) for name, info in profile.variants.items()}
     decisions = pack_generalist(replace(profile, variants=variants), scenario_of(settings)).manifest.cost_model.decisions
@@ -158,34 +150,20 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
     monkeypatch.setattr("drlctl.operate.services.run_units", lambda prepare, *_: prepare())
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     releases = ReleaseFolder(tmp_path)
-    changes = [("goals.changed_answers=0", {"fp32"}), ('workload.allow_lossy=["int8"]', {"fp32", "int8"})]
+    changes = [("goals.degrade=false", {"fp32"}), ('workload.allow_lossy=["int8"]', {"fp32", "int8"})]
     for number, (setting, variants) in enumerate(changes, 1):
         done = CliRunner().invoke(app, ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", setting])
         assert done.exit_code == 0, done.exception
         release = releases.read(number).release
         decisions = releases.policy(release, release.models[0].model).bundle.manifest.cost_model.decisions
         assert {(each.variant, each.exit, each.codec) for each in decisions} == {(name, 2, "identity") for name in variants}
-    assert SiteConfigurator.read_limits(read_description(tmp_path)).allowance == Allowance(0, ("int8",))
+    assert SiteConfigurator.read_limits(read_description(tmp_path)).allowance == Allowance(False, ("int8",))
 
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, variant: str) -> None:
-    wide = make_general_policy(build_manifest_profile(OWN), load_scenario("local", settings=["goals.changed_answers=1"]), "greedy")
+    wide = make_general_policy(build_manifest_profile(OWN), load_scenario("local", settings=['workload.allow_lossy=["all"]']), "greedy")
     policy = PolicyLoader(NodeConfig(name="device", tier="device")).load("greedy", pack_policy(wide)[1], OWN, 2.0, allowance)
     device = start_device(allowance, policy=policy, upstream=False)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
     assert (run.variant, device.node.counters["fallbacks"]) == (variant, 0)
-
-
-@pytest.mark.parametrize("changes", [{"dataset": "/home/ada/photos"}, {"models": ("small", "large")}])
-def test_models_that_an_earlier_drlctl_trained_or_combined_are_exact(changes: dict[str, object]) -> None:
-    shipped = replace(OWN, lossy_choices=None)
-    assert Allowance().allows(shipped, INT8)
-    assert not Allowance().allows(replace(shipped, **changes), INT8)
-
-
-def test_the_earlier_profile_of_a_task_has_no_choice_that_its_device_refuses() -> None:
-    scenario = scenario_of(['techniques.picture_codecs=["webp30"]'])
-    profile = make_task_profile(scenario)
-    assert profile.evidence is None
-    assert {choice.codec for choice in list_allowed_decisions(profile, scenario)} == {"identity"}

@@ -17,41 +17,42 @@ from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.energy.radio_presets import RADIOS
-from drlctl.runtime.inference.tally import Tally
+from drlctl.runtime.inference.audit_log import WITHDRAWN_S, AuditLog
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
-from drlctl.runtime.messages.goals import GoalView
+from drlctl.runtime.messages.goals import AuditView, GoalView
 from drlctl.runtime.node.features.audits import Auditor, _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.protocol.events import CancelRun, Instruction
+from drlctl.runtime.protocol.events import CancelRun, Instruction, Tick
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scenario_of
 from tests.runtime.node.device.test_idle import run
 from tests.runtime.protocol_helpers import computed, decision, make_device, make_identity, runs, sent, submit
 
-AUDITED = ("goals.changed_answers=0.05", "workload.max_similarity=0")
+AUDITED = ("goals.degrade=true", "workload.max_similarity=0")
+TIGHT_S = 0.02
+"""A deadline that only int8 meets."""
 
 
 class Camera:
-    """Its pictures show the three classes in turn.  `bound`: the build's evidence for int8."""
+    """Its pictures show the three classes in turn."""
 
-    def __init__(self, *settings: str, bound: float = 0.01, **options: Any) -> None:
-        manifest = replace(OWN, lossy_choices={"int8": replace(EVIDENCE, bound=bound)})
+    def __init__(self, *settings: str, **options: Any) -> None:
         scenario = scenario_of(list(settings))
         limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
         without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
-        policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(manifest), without_privacy).as_rule()))
-        self.device = make_device(manifest=manifest, limits=limits, policy=policy, controller=True, **options)
+        policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(OWN), without_privacy).as_rule()))
+        self.device = make_device(manifest=OWN, limits=limits, policy=policy, controller=True, **options)
         self.auditor = self.device.node.get_feature(Auditor)
         self.auditor._random.seed(0)
         self.messages = Counter[type]()
         self.ids = itertools.count()
         self.now_s = 1.0
 
-    def ask(self, number: int, int8: Callable[[int], int] = int, gap_s: float = 0.1) -> list[Outcome]:
+    def ask(self, number: int, int8: Callable[[int], int] = int, gap_s: float = 0.1, **fields: Any) -> list[Outcome]:
         outcomes = []
         for request_id in itertools.islice(self.ids, number):
-            out = self.device.handle(submit(request_id, self.now_s))
+            out = self.device.handle(submit(request_id, self.now_s, **fields))
             while out:
                 outcomes += sent(out, "down")
                 self.messages.update(map(type, sent(out, "up")))
@@ -65,7 +66,14 @@ class Camera:
         for job in runs(out):
             answer, took_s = (int8(shown), 0.004) if job.variant == "int8" else (shown, 0.031)
             self.now_s += took_s
-            return self.device.handle(computed(job.request_id, self.now_s - took_s, self.now_s, [np.eye(3, dtype=np.float32)[[answer]]]))
+            return self.device.handle(
+                computed(
+                    job.request_id,
+                    self.now_s - took_s,
+                    self.now_s,
+                    [np.eye(3, dtype=np.float32)[[answer]] * (2 if job.variant == "int8" else 1)],
+                )
+            )
         return []
 
     @property
@@ -73,60 +81,57 @@ class Camera:
         return self.device.status(0, self.now_s).goals[0]
 
 
+def mistake(shown: int) -> int:
+    return (shown + 1) % 3
+
+
 def variants(outcomes: list[Outcome]) -> set[str]:
     return {outcome.decision.variant for outcome in outcomes}
 
 
-def test_a_variant_that_begins_to_lose_a_class_is_withdrawn_and_the_audits_keep_the_privacy_limit() -> None:
+@pytest.mark.slow
+def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_privacy_limit() -> None:
     camera = Camera(*AUDITED)
-    assert variants(camera.ask(100)) == {"int8"}
-    assert camera.goal.state == "met"
-    assert 10 < camera.device.node.counters["audits"] < 40
-    outcomes = camera.ask(200, lambda shown: min(shown, 1))
-    assert len(outcomes) == 200
-    assert variants(outcomes[100:]) == {"fp32"}
-    assert {outcome.decided_by for outcome in outcomes} == {"policy"}
-    assert (camera.goal.state, camera.goal.note) == ("at risk", "int8 of tiny is withdrawn, because it changed too many answers of c")
+    camera.auditor._random.random = lambda: 1.0  # only urgent audits, as on a device that is never idle
+    assert variants(camera.ask(80, deadline_s=TIGHT_S)) == {"int8"}
+    assert (camera.goal.state, camera.device.node.counters["audits"]) == ("met", 2)
+    outcomes = camera.ask(80, mistake, deadline_s=TIGHT_S)
+    assert sum(bool(each.losses) for each in outcomes) == 40 + 11 + 3
+    assert camera.goal.state == "at risk"
+    assert "int8 of tiny is withdrawn, and agreed in 2 of 7 audits" in camera.goal.describe()
     assert not camera.messages[Work]
-    (hosted,) = camera.device.node.models.in_use.values()
-    assert camera.auditor.find_allowance(hosted).withdrawn == {"int8"}
-    camera.device.node.limits = RequestLimits(allowance=Allowance(0.5))
-    assert not camera.auditor.find_allowance(hosted).withdrawn
-
-
-@pytest.mark.long
-@pytest.mark.parametrize(("int8", "expected"), [(int, "int8"), (lambda shown: min(shown, 1), "fp32")])
-def test_a_variant_without_evidence_is_used_only_when_audits_have_proven_each_class(int8: Callable[[int], int], expected: str) -> None:
-    camera = Camera(*AUDITED, bound=1.0)
-    outcomes = camera.ask(1800, int8)
-    assert (variants(outcomes[:900]), variants(outcomes[-50:])) == ({"fp32"}, {expected})
-    assert camera.goal.state == "met"
+    camera.now_s += WITHDRAWN_S
+    camera.device.handle(Tick(at_s=camera.now_s))
+    assert [each.losses for each in camera.ask(3, mistake, deadline_s=TIGHT_S)] == ["int8", "", ""]
 
 
 def test_a_withdrawn_choice_takes_its_combinations_with_it() -> None:
-    manifest = replace(OWN, lossy_choices={"int8, jpeg75": EVIDENCE, "jpeg75": EVIDENCE})
-    allowance = Allowance(0.05, withdrawn=frozenset(["int8"]))
+    manifest = replace(OWN, lossy_choices={"int8": EVIDENCE, "jpeg75": EVIDENCE})
+    allowance = Allowance(degrades=True, withdrawn=frozenset(["int8"]))
     assert [allowance.allows(manifest, replace(each, codec="jpeg75")) for each in (INT8, EXACT)] == [False, True]
 
 
 def test_an_audit_gives_way_to_a_request() -> None:
     camera = Camera(*AUDITED)
     camera.auditor._random.random = lambda: 0.0
-    (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s))))
+    (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))))
     assert CancelRun in map(type, camera.device.handle(submit(99, camera.now_s)))
     stopped = replace(computed(audit.request_id, camera.now_s, camera.now_s, []), error="cancelled")
     assert [job.request_id for job in runs(camera.device.handle(stopped))] == [99]
 
 
-@pytest.mark.slow
-def test_a_choice_at_the_limit_is_rarely_trusted_and_a_good_one_rarely_withdrawn() -> None:
-    rng, num_trusted, num_failed = np.random.default_rng(0), 0, 0
-    for _ in range(200):
-        poor, good = Tally(), Tally()
-        num_trusted += any(not poor.add([0], changed, 0.05) and poor.proves([0], 0.05) for changed in (rng.random(500) < 0.05).tolist())
-        num_failed += any(good.add([0], changed, 0.05) for changed in (rng.random(500) < 0.02).tolist())
-    assert num_trusted <= 16
-    assert num_failed <= 1
+@pytest.mark.parametrize("expected", [0.4, 0.7, 0.99])
+def test_a_choice_is_withdrawn_if_its_agreement_collapses_and_seldom_otherwise(expected: float) -> None:
+    rng = np.random.default_rng(0)
+
+    def is_withdrawn(agreement: float) -> bool:
+        log = AuditLog()
+        for agrees in (rng.random(200) < agreement).tolist():
+            log.add(agrees, None, expected)
+        return log.withdrawn_s > 0
+
+    assert sum(is_withdrawn(expected) for _ in range(25)) <= 1
+    assert all(is_withdrawn(expected / 4) for _ in range(25))
 
 
 def test_a_device_without_energy_refuses_requests_until_it_has_some_again() -> None:
@@ -157,12 +162,16 @@ def test_heartbeats_and_reports_follow_the_requests_and_the_budget(setting: str,
     assert 10 <= camera.messages[DeviceReport] <= most
 
 
-def test_the_goal_is_at_risk_while_more_audited_answers_differ_than_it_allows() -> None:
+def test_the_goal_reports_the_counted_share_and_the_measured_agreement() -> None:
+    """The largest of three logits is 2 with int8, and 1 with the full model."""
     camera = Camera(*AUDITED)
     camera.auditor._random.random = lambda: 0.0
-    camera.ask(1, lambda shown: shown + 1)
-    assert variants(camera.ask(9)) == {"int8"}
-    assert (camera.goal.state, camera.goal.value) == ("at risk", 0.1)
+    camera.ask(1, mistake, deadline_s=TIGHT_S)
+    camera.ask(3, deadline_s=TIGHT_S)
+    camera.ask(6)
+    confidence_error = np.e**2 / (np.e**2 + 2) - np.e / (np.e + 2)
+    assert camera.goal.value == 0.4
+    assert camera.goal.audits == (AuditView("tiny", "int8", 4, 3, pytest.approx(confidence_error), is_withdrawn=False),)
 
 
 def test_every_example_of_a_batch_can_be_audited() -> None:
@@ -171,17 +180,7 @@ def test_every_example_of_a_batch_can_be_audited() -> None:
         SimpleNamespace(request_id=number, hosted=SimpleNamespace(manifest=OWN), wants_objects=False, payload=batch) for number in range(3)
     ]
     logits = pack([np.diag(np.float32([1, 9, 1]))])
-    assert [_summarise(request, logits) for request in requests] == [0, 1, 2]
-
-
-def test_one_poor_class_shows_among_good_ones_and_after_a_long_clean_time() -> None:
-    """Every tenth answer of class 1 changes, which is too few for a withdrawal at a limit of 5 %."""
-    tally = Tally()
-    for _ in range(10_000):
-        tally.add([1], False, 0.05)
-    for number in range(15_000):
-        assert not tally.add([int(number % 10 == 0)], number % 100 == 0, 0.05)
-    assert 0.09 < tally.find_highest_share(0.05) < 0.11
+    assert [_summarise(request, logits).prediction for request in requests] == [0, 1, 2]
 
 
 def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
@@ -199,7 +198,7 @@ def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
 def test_a_request_gets_its_own_worker_while_an_audit_goes_on() -> None:
     camera = Camera(*AUDITED, identity=replace(make_identity("device"), cores=2))
     camera.auditor._random.random = lambda: 0.0
-    (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s))))
+    (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))))
     out = camera.device.handle(submit(99, camera.now_s))
     assert CancelRun(audit.worker) not in out
     assert [job.worker for job in runs(out)] == [1 - audit.worker]

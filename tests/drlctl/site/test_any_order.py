@@ -41,8 +41,8 @@ DESCRIPTIONS = (
     "",
     "workload.max_similarity = 0.0",
     "workload.max_similarity = 0.5\ngoals.traffic_bytes = 1e9",
-    "goals.changed_answers = 0.01\ngoals.traffic_bytes = 1e8",
-    "goals.changed_answers = 0.0\nfit.data.private = true",
+    "goals.degrade = true\ngoals.max_degraded = 0.01\ngoals.traffic_bytes = 1e8",
+    "goals.degrade = false\nfit.data.private = true",
 )
 
 

@@ -288,7 +288,7 @@ def look_up(config: Any, key: str) -> Any:
 @pytest.mark.long
 def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> None:
     usual = read_site_scenario(site)
-    usual = replace(usual, goals=replace(usual.goals, changed_answers=1))
+    usual = replace(usual, goals=replace(usual.goals, degrade=True))
     first, _ = publish(site, description=usual)
     usual_costs = read_policy(site).cost_model
     reference = measure_reference(versions[0], usual)
@@ -353,7 +353,7 @@ def test_the_owner_prints_edits_releases_and_rolls_back_the_description(site: Pa
 
 @pytest.mark.parametrize(
     ("setting", "mode"),
-    [("workload.max_similarity=0", "direct"), ("goals.changed_answers=0", "direct"), ("queue_factors=[1,1,1]", "trial")],
+    [("workload.max_similarity=0", "direct"), ("goals.degrade=false", "direct"), ("queue_factors=[1,1,1]", "trial")],
 )
 def test_a_limit_has_no_trial_that_could_withdraw_it(site: Path, setting: str, mode: str) -> None:
     assert publish(site, settings=[setting])[1].mode == mode
@@ -382,16 +382,9 @@ def test_each_version_gets_its_own_measurements_of_privacy(site: Path, versions:
     assert max(costs.similarity) <= 0.5
 
 
-def test_a_share_is_refused_if_a_model_that_stays_cannot_keep_it(site: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    read = ReleaseFolder.manifest
-    monkeypatch.setattr(ReleaseFolder, "manifest", lambda *given: replace(read(*given), models=("small",)))
-    with pytest.raises(InvalidConfig, match="cannot limit a task"):
-        publish(site, settings=["goals.changed_answers=0.1"])
-
-
 CHOICES = {
     "workload.max_similarity": [0.0],
-    "goals.changed_answers": [0.0, 0.5],
+    "goals.in_time": [0.9, 0.5],
     "objective.uplink_per_byte": [1.0, 2.0],
     "topology.compute_power.busy_watts": [50.0],
     "topology.edge.cores": [2, 3],

@@ -206,10 +206,9 @@ def test_thousands_of_decisions_are_few_enough() -> None:
 
 
 @pytest.mark.slow
-def test_exact_decisions_keep_places_beside_lossy_ones_that_seem_free() -> None:
+def test_degradation_keeps_each_variant_and_exact_partitions_although_losses_seem_free() -> None:
     scenario, profile = resolve("congested", None)
-    every = build_cost_model(profile, scenario)
-    every = msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths)
-    exact = {index: one for index, one in enumerate(every.decisions) if not find_techniques(profile, one)}
-    plain, shared = (set(build_general_catalogue(every, subsets, 10).decisions) for subsets in ([], [list(exact)]))
-    assert len(plain & set(exact.values())) < len(shared & set(exact.values())) < len(shared) <= 64
+    every = build_cost_model(profile, msgspec.structs.replace(scenario, goals=msgspec.structs.replace(scenario.goals, degrade=True)))
+    chosen = build_general_catalogue(msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths), 10).decisions
+    assert {each.variant for each in chosen if each.cuts == (0, profile.num_stages)} == set(profile.variants)
+    assert sum(not find_techniques(profile, each) for each in chosen) > 3

@@ -16,7 +16,6 @@ from drlctl.envs.workload import draw_requests
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import Decision, Outcome
-from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
@@ -47,10 +46,10 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     directory = build_spec(add_spec("tests.runtime.models.answering_networks:Segmenter", options), tmp_path / "cache")
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").replace_model(manifest.model)
-    workload = msgspec.structs.replace(scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0)
-    scenario = msgspec.structs.replace(
-        scenario, workload=workload, goals=Goals(changed_answers=1), techniques=Techniques(codecs=("identity", CODEC))
+    workload = msgspec.structs.replace(
+        scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0, allow_lossy=("all",)
     )
+    scenario = msgspec.structs.replace(scenario, workload=workload, techniques=Techniques(codecs=("identity", CODEC)))
     with launch_nodes(scenario.topology, directory, limits=RequestLimits(allowance=scenario.allowance)) as nodes:
         profile = build_reference_profile(directory, (CODEC,), is_for_experiments=True)
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:

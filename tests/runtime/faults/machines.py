@@ -8,6 +8,7 @@ from collections.abc import Callable
 import msgspec
 import numpy as np
 
+from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
@@ -112,8 +113,8 @@ def every_machine() -> dict[str, Machine]:
 class Worker:
     """Carries out the instructions that take time on a real node. Results have the right shapes."""
 
-    def __init__(self, tier: Tier, rng: random.Random) -> None:
-        self._tier, self._rng, self._manifest = tier, rng, tiny_manifest()
+    def __init__(self, tier: Tier, rng: random.Random, manifest: Manifest | None = None) -> None:
+        self._tier, self._rng, self._manifest = tier, rng, manifest or tiny_manifest()
         self._inspector = Inspector()
 
     def perform(self, instruction: Instruction, at_s: float) -> Event | None:

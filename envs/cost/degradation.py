@@ -1,0 +1,48 @@
+"""The contract of graceful degradation, as part of the action mask: a degraded decision is allowed only if nothing better suffices.
+
+A decision suffices if it is very likely on time, is cheap at the present prices of the budgets, and leaves time for the next requests.
+About `arrival rate * wait` requests arrive while this one waits (Little's law).  Each of them would occupy the decision's bottleneck
+as long as it does.  So under lasting overload the wait settles where the best variant that keeps up is just sufficient.
+
+All decisions that are at least as accurate as the best sufficient one stay allowed, and the policy chooses among them.
+The constants were chosen with `python -m benchmarks.busy_site.simulated --degrade`.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import numpy.typing as npt
+
+from drlctl.envs.cost.latency import Inputs
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.observation_batch import FloatArray
+from drlctl.runtime.latency import SAFETY_SHARE
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.messages.common import LossLevel
+
+MAX_RISK = 0.05
+"""Limit of a sufficient decision's probability of a miss, plus the budgets' price of it in misses."""
+FOLLOWING_SHARE = 0.5
+"""The share of the next requests for which time is reserved.  They have later deadlines, and may use other machines."""
+
+
+class DegradationMask:
+    """The mask for the D decisions of a cost model with loss levels."""
+
+    def __init__(self, cost_model: CostModel) -> None:
+        is_degraded = np.array(cost_model.loss_levels) == LossLevel.DEGRADED
+        self._errors = np.where(is_degraded, cost_model.mean("expected_error"), -1.0)[:, None]
+        self._loads_s = {tier: cost_model.mean(f"{tier}_s")[:, None] * cost_model.cores(tier).load_factor for tier in TIERS}
+
+    def apply(
+        self, allowed: npt.NDArray[np.bool_], state: Inputs, risk: FloatArray, latency_s: FloatArray, wait_s: FloatArray, link_s: FloatArray
+    ) -> npt.NDArray[np.bool_]:
+        """`allowed` without the needlessly degraded decisions.  All arrays are [D, N].  `link_s`: the time on the slower link."""
+        bottleneck_s = link_s
+        for tier, load_s in self._loads_s.items():
+            bottleneck_s = np.maximum(bottleneck_s, load_s * state[f"{tier}_time"])
+        num_following = state["arrival_rate_per_s"] * (state["waited_s"] + wait_s)
+        reserve_s = FOLLOWING_SHARE * num_following * bottleneck_s + SAFETY_SHARE * (state["waited_s"] + state.deadline_s)
+        suffices = allowed & (risk <= MAX_RISK) & (latency_s + reserve_s <= state.deadline_s)
+        needed: npt.NDArray[np.bool_] = self._errors <= np.where(suffices, self._errors, np.inf).min(axis=0)
+        return allowed & needed

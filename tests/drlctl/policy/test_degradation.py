@@ -1,0 +1,156 @@
+"""The contract of graceful degradation, on a device with the pretrained policy and an edge in virtual time."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.envs.cost.predictor import Predictor
+from drlctl.policy.device_policy import PolicyLoader
+from drlctl.policy.generalist import build_all_decisions, make_general_policy
+from drlctl.policy.model_policy import pack_policy
+from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.messages import Outcome
+from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.device.outcomes import name_losses
+from drlctl.runtime.profiling.reference import build_manifest_profile
+from drlctl.runtime.protocol.identity import HostedModel
+from drlctl.runtime.protocol.policy import RequestLimits
+from drlctl.runtime.protocol.request import Response
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
+from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, FULL, INT8, OWN, scenario_of
+from tests.runtime.exact_site import DEVICE, JOB_S, ON_EDGE, ExactSite
+from tests.runtime.protocol_helpers import make_device, make_identity, pass_time, runs, submit
+
+TIMES_S = {"fp32": JOB_S, "int8": JOB_S / 2, "pruned": JOB_S / 5}
+LADDER = replace(
+    OWN,
+    variants={name: replace(FULL, stage_reference_s=(time_s / 3,) * 3, head_reference_s=(0.0, 0.0)) for name, time_s in TIMES_S.items()},
+    lossy_choices={name: replace(EVIDENCE, num_changed=number) for name, number in (("int8", 0), ("pruned", 60), ("exit 0", 500))},
+)
+"""By the default weights, both variants would always be cheaper than the full model."""
+CAPACITY_PER_S = 2 / JOB_S
+DEGRADE = "goals.degrade=true"
+
+
+class DegradingSite(ExactSite):
+    def __init__(self, *settings: str, chooser: str = "") -> None:
+        scenario = scenario_of([DEGRADE, "workload.deadline_s=1", *settings])
+        files = pack_policy(make_general_policy(build_manifest_profile(LADDER), scenario, chooser))[1]
+        self.policy = PolicyLoader(NodeConfig(name="device", tier="device")).load(chooser, files, LADDER, 2.0, scenario.allowance)
+        self._limits = RequestLimits(allowance=scenario.allowance, goals=scenario.goals)
+        super().__init__(ON_EDGE, has_cloud=False, manifest=LADDER)
+
+    def make(self, name: str) -> Machine:
+        if name != DEVICE:
+            return super().make(name)
+        identity = replace(make_identity(name, max_waiting=64), has_fixed_times=True, slowdowns_above=(1.0, 1.0))
+        return make_device(policy=self.policy, limits=self._limits, identity=identity, max_in_flight=64, manifest=LADDER)
+
+    def play(self, load: float, **fields: Any) -> list[Outcome]:
+        """Four seconds of requests, at this multiple of the exact capacity."""
+        for _ in range(round(4 * load * CAPACITY_PER_S)):
+            self.request(1.0, **fields)
+            self.wait(1 / (load * CAPACITY_PER_S))
+        return self.finish()
+
+
+@pytest.mark.parametrize("chooser", ["", "greedy"])
+@pytest.mark.parametrize(("deadline_s", "losses"), [(10.0, ""), (0.13, ""), (0.09, "int8"), (0.04, "pruned")])
+def test_an_idle_site_serves_the_best_variant_that_meets_the_deadline(chooser: str, deadline_s: float, losses: str) -> None:
+    site = DegradingSite(chooser=chooser)
+    site.request(deadline_s)
+    assert [(each.status, each.losses, each.decided_by) for each in site.finish()] == [("ok", losses, "policy")]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("load", "variants"), [(0.9, {""}), (1.5, {"", "int8"}), (3.0, {"", "int8", "pruned"})])
+def test_a_busy_site_degrades_only_as_far_as_it_must_and_recovers(load: float, variants: set[str]) -> None:
+    site = DegradingSite()
+    assert {(each.status, each.losses) for each in site.play(load)} == {("ok", name) for name in variants}
+    site.request(1.0)
+    assert not site.finish()[-1].losses
+
+
+@pytest.mark.slow
+def test_the_cap_holds_after_every_response_and_is_used() -> None:
+    site = DegradingSite("goals.max_degraded=0.2")
+    site.play(3.0)
+    ended = sorted((answers[0] for answers in site.outcomes.values()), key=lambda answer: answer[0])
+    counts = itertools.accumulate(bool(outcome.losses) for _, outcome in ended if outcome.status == "ok")
+    shares = [count / number for number, count in enumerate(counts, 1)]
+    assert 0.15 < max(shares) <= 0.2
+    assert site.device.status(0, site.clock.now_s).goals[0].value == shares[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("settings", [(), ('workload.allow_lossy=["all"]',)])
+def test_a_caller_that_demands_exact_responses_gets_them_late_and_still_offloads(settings: tuple[str, ...]) -> None:
+    site = DegradingSite(*settings)
+    outcomes = site.play(1.5, exact=True, grace_s=30.0)
+    assert {(each.status, each.losses) for each in outcomes} == {("ok", ""), ("late", "")}
+    assert Counter(each.decision for each in outcomes)[ON_EDGE] > 20
+    assert not site.device.node.counters["loss_not_allowed"]
+
+
+def test_a_named_technique_is_used_at_any_time_and_outside_the_cap() -> None:
+    site = DegradingSite('workload.allow_lossy=["int8"]', "goals.max_degraded=0.01")
+    site.request(10.0)
+    assert [each.losses for each in site.finish()] == ["int8"]
+
+
+def test_a_custom_policy_cannot_degrade_without_need() -> None:
+    site = DegradingSite(chooser="greedy")
+    site.policy._chooser.decide = lambda *_: INT8
+    site.request(10.0)
+    assert [(each.losses, each.decided_by) for each in site.finish()] == [("", "fallback")]
+
+
+def test_a_lossy_decision_contradicts_the_demand_for_an_exact_response() -> None:
+    site = DegradingSite()
+    site.request(given=INT8, exact=True)
+    assert [each.status for each in site.finish()] == ["bad_input"]
+
+
+@pytest.mark.parametrize(("cap", "exact", "variant"), [(1.0, False, "int8"), (1.0, True, "fp32"), (0.5, False, "fp32")])
+def test_a_hedge_keeps_the_cap_and_the_demand(cap: float, exact: bool, variant: str) -> None:
+    scenario = scenario_of([DEGRADE, f"goals.max_degraded={cap}"])
+    device = make_device(manifest=LADDER, limits=scenario.episode_limits, fallback=lambda _: ON_EDGE)
+    device.handle(submit(1, 1.0, deadline_s=0.4, exact=exact))
+    assert [run.variant for run in runs(pass_time(device, 1.0, 1.35))] == [variant]
+
+
+def test_a_tight_energy_budget_is_a_reason_to_degrade() -> None:
+    site = ExactSite(EXACT, manifest=LADDER)
+    site.request(max_similarity=0.0)
+    site.finish()
+    predictor = Predictor(build_all_decisions(build_manifest_profile(LADDER), scenario_of([DEGRADE])))
+    exact_joules = predictor.predict_one(site.seen[0]).energy_joules[predictor.cost_model.find(EXACT)]
+    for misses, variants in ((0.04, {"fp32"}), (0.08, {"fp32", "int8"}), (0.2, set(TIMES_S))):
+        allowed = predictor.predict_one(replace(site.seen[0], prices=(0.0, 0.0, misses / exact_joules))).allowed
+        assert {each.variant for each in itertools.compress(predictor.cost_model.decisions, allowed)} == variants
+
+
+def test_a_lucky_accuracy_does_not_rank_a_variant_above_the_full_model() -> None:
+    unlucky = replace(FULL, accuracy=dict.fromkeys(FULL.accuracy, (0.5, 0.8)))
+    costs = build_all_decisions(build_manifest_profile(replace(OWN, variants=OWN.variants | {"fp32": unlucky})), scenario_of([DEGRADE]))
+    assert costs.expected_error[costs.find(EXACT)] < costs.expected_error[costs.find(INT8)]
+
+
+def test_a_choice_that_mostly_disagrees_is_no_way_to_degrade() -> None:
+    assert not Allowance(degrades=True).allows(LADDER, replace(EXACT, exit=0))
+
+
+@pytest.mark.parametrize(
+    ("exit", "reused", "losses"),
+    [(1, "no", ""), (0, "no", "exit 0"), (1, "cache-exact", ""), (0, "cache-similar", "exit 0, cache-similar")],
+)
+def test_a_response_names_the_exit_that_was_taken_and_inexact_reuse(exit: int, reused: Any, losses: str) -> None:
+    manifest = replace(OWN, variants={"fp32": replace(FULL, exit_thresholds=(0.5,), exit_shares=(0.5, 0.5))})
+    plan = HostedModel("tiny", manifest, "").plan(replace(EXACT, early_exit=True))
+    assert name_losses(manifest, plan, Response(NO_PAYLOAD, exit, reused)) == losses
