@@ -138,7 +138,7 @@ class Scenario(Config, kw_only=True):
     background: BackgroundConfig = BackgroundConfig()
     """Requests that other users send to the edge."""
     goals: Goals = NO_GOALS
-    """The share of requests in time, the limit on changed answers, and budgets."""
+    """The share of requests in time, graceful degradation, and budgets."""
     objective: Objective = Objective()
     """Weights of the cost, which policies minimise within the goals."""
     queue_factors: QueueFactors | None = None

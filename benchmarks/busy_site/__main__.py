@@ -20,14 +20,15 @@ from statistics import median
 
 import msgspec
 
-from benchmarks.busy_site.inputs import count_probes, prepare_inputs
+from benchmarks.busy_site.inputs import add_pair, count_probes, find_model_folder, prepare_inputs
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.play import play
 from benchmarks.busy_site.quotas import time_probe
-from benchmarks.busy_site.results import SiteRun, print_table, print_targets, print_verdict, read_runs
+from benchmarks.busy_site.results import SiteRun, print_degradation, print_table, print_targets, print_verdict, read_runs
 from benchmarks.busy_site.situations import SERVER_S, SITUATIONS, compute_bound
-from benchmarks.busy_site.systems import LOSSY, RIVALS, SYSTEMS, DrlctlSystem, RivalSystem, System
+from benchmarks.busy_site.systems import FIXED_CUTS, GROUPS, SYSTEMS, DrlctlSystem, RivalSystem, System
 from benchmarks.network import become_device
+from drlctl.runtime.artifacts.manifest import load_manifest
 
 TRAINING = ("quiet", "near", "over")
 """The situations whose records `drlctl-trained` learns from, with the seed 0."""
@@ -39,8 +40,12 @@ def read_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("work", type=Path)
     parser.add_argument("classifier", type=Path, help="such as ResNet-50, with a fixed size and ImageNet's normalisation")
-    parser.add_argument("photos", type=Path, help="folder with about 700 photographs of the classifier's classes")
+    parser.add_argument(
+        "photos", type=Path, help="about 1,200 photographs; for true labels, in folders that are named by their class numbers"
+    )
     parser.add_argument("--detector", type=Path, help="with a fixed size [default: no row detector]")
+    for model in ("classifier", "detector"):
+        parser.add_argument(f"--small-{model}", type=Path, help=f"a cheaper {model} with the same preprocessing, for the systems *-small")
     parser.add_argument("--traces", type=Path, help="measured uplinks with outages [default: no row mobile]")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=SYSTEMS)
     parser.add_argument("--situations", nargs="+", choices=SITUATIONS, default=list(SITUATIONS))
@@ -51,11 +56,16 @@ def read_arguments() -> argparse.Namespace:
 
 
 def takes_part(system: str, situation: str, given: argparse.Namespace) -> bool:
-    if system in LOSSY:
-        return situation in ("over", "thin")
-    if system == "drlctl-trained" and situation in ("fast-device", "mixed", "detector"):  # these get a new site
+    model = SITUATIONS[situation].model
+    if situation == "private" or system in FIXED_CUTS:
+        return situation == "private" and system in (*FIXED_CUTS, "drlctl", "drlctl-degrade")
+    if system == "drlctl-trained" and (situation == "fast-device" or model != "classifier"):  # these get a new site
         return False
-    if situation == "detector":
+    if system.endswith("-small") and getattr(given, f"small_{model}", None) is None:
+        return False
+    if system in ("script-shrink", "haproxy-overflow", "drlctl-degrade") and model != "classifier":
+        return False
+    if model == "detector":
         return given.detector is not None
     return situation != "mobile" or given.traces is not None
 
@@ -69,15 +79,22 @@ def choose_stretch(work: Path) -> float:
     return float(kept.read_text())
 
 
-def run_systems(names: list[str], machines: Machines, given: argparse.Namespace) -> None:
+def run_systems(names: tuple[str, ...], machines: Machines, given: argparse.Namespace) -> None:
     """Play the runs that the folder lacks.  The systems take turns, because a shared host changes its speed.  The last is a site."""
     work = machines.work
     site = DrlctlSystem(names[-1], machines)
 
     def run(name: str, system: System, row: str, seed: int) -> SiteRun:
         situation = SITUATIONS[row]
+        if situation.model == "detector":  # its rates are those for a model as fast as the classifier
+            situation = situation._replace(
+                rate_per_s=situation.rate_per_s * count_probes(work, "classifier") / count_probes(work, "detector")
+            )
         rates_mbit = situation.draw_rates(given.traces, seed)
         arrivals = (situation._replace(duration_s=2) if given.short else situation).draw_arrivals(work, seed)
+        if name in FIXED_CUTS:
+            ends = load_manifest(find_model_folder(work, situation.model)).exit_ends
+            arrivals = [each._replace(decision=f"fp32 x{len(ends) - 1} d{FIXED_CUTS[name]}-e{ends[-1]}") for each in arrivals]
         bound = 1.0
         if not situation.patient_share:
             server_s = SERVER_S * count_probes(work, situation.model) / count_probes(work, "classifier")
@@ -100,6 +117,8 @@ def run_systems(names: list[str], machines: Machines, given: argparse.Namespace)
             done = run(name, site, row, seed)
             if given.predict and seed == given.seeds[-1]:
                 done.predicted = site.predict()
+        elif name in FIXED_CUTS:
+            done = run(name, site, row, seed)
         else:
             with machines.set_aside():
                 done = run(name, RivalSystem(name, machines), row, seed)
@@ -115,12 +134,15 @@ def main() -> None:
     (work / "runs").mkdir(parents=True, exist_ok=True)
     models = {name: file for name in ("classifier", "detector") if (file := getattr(given, name))}
     prepare_inputs(work, given.photos, models, with_encoder="mixed" in given.situations)
+    for name in models:
+        if small := getattr(given, f"small_{name}"):
+            add_pair(work, name, small)
     stretch = choose_stretch(work)
     print(f"All times last {stretch:g} times as long on this host.  Latencies are given without that factor.")
     probes_per_s = 0.0 if given.short else count_probes(work, "classifier") / (SERVER_S * stretch)
     with ExitStack() as stack:
         machines = Machines(stack, work, probes_per_s, stretch)
-        for names in ([*RIVALS, "drlctl"], ["drlctl-trained"], [*LOSSY]):
+        for names in GROUPS:
             run_systems(names, machines, given)
     runs = [run for run in read_runs(work / "runs") if run.seed in given.seeds]
     print("Percent of the requests with the untouched model's answer in time")
@@ -135,6 +157,7 @@ def main() -> None:
     print_table([run for run in runs if run.situation == "faults"], SiteRun.find_restart_s)
     print_verdict(runs)
     print_targets(runs)
+    print_degradation(runs)
 
 
 if __name__ == "__main__":

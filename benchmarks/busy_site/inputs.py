@@ -11,22 +11,23 @@ import time
 import timeit
 from pathlib import Path
 from statistics import median
-from types import SimpleNamespace
 
-from onnxruntime import quantization
+import onnx
+import safetensors.numpy
 from PIL import Image
 
 from benchmarks.busy_site.machines import make_environment
 from benchmarks.busy_site.quotas import time_probe
 from benchmarks.busy_site.rival import PlainModel, load_model
 from benchmarks.busy_site.sequences import LENGTHS, write_encoder, write_sequences
+from drlctl.runtime.artifacts.manifest import load_manifest, name_segment, read_stored
 from drlctl.runtime.pictures import find_all_pictures
 
-PICTURES = {"small": (200, 256, 85), "large": (60, 768, 80), "scenes": (300, 256, 85), "examples": (100, 256, 85)}
+PICTURES = {"small": (600, 256, 85), "large": (200, 768, 80), "scenes": (300, 256, 85), "examples": (100, 256, 85)}
 """Folder -> the number of its pictures, their side and their JPEG quality."""
 PREPROCESSING = "--unlabelled examples --fit stretch --interpolation bilinear"
 OPTIONS = {
-    "classifier": f"{PREPROCESSING} --variants fp32,int8",
+    "classifier": PREPROCESSING,
     "detector": f"{PREPROCESSING} --variants fp32 --boxes yolov8 --mean 0 --std 1",
     "encoder": f"--input 1x{LENGTHS[1]} --variants fp32 --answer embedding",
 }
@@ -51,39 +52,74 @@ def prepare_inputs(work: Path, photos: Path, models: dict[str, Path], *, with_en
 
 
 def write_pictures(work: Path, photos: Path) -> None:
-    """The folders share photographs only if there are too few."""
+    """The folders share photographs only if there are too few.  A photograph in a folder that is named by a number has that label."""
     files = find_all_pictures(photos)
     random.Random(0).shuffle(files)
+    labels = {}
     for folder, (count, side, quality) in PICTURES.items():
         (work / folder).mkdir(parents=True, exist_ok=True)
         for index, file in enumerate(files[:count]):
             with Image.open(file) as photo:
                 photo.convert("RGB").resize((side, side), Image.Resampling.LANCZOS).save(work / folder / f"{index}.jpg", quality=quality)
+            if file.parent.name.isdecimal():
+                labels[f"{folder}/{index}.jpg"] = file.parent.name
         files = files[count:] + files[:count]
+    (work / "labels.json").write_text(json.dumps(labels))
 
 
 def add_model(work: Path, name: str) -> None:
     """Give a model to drlctl and to the rivals.  The detector keeps only the pictures in which it finds something."""
     file = work / f"{name}.onnx"
-    command = f"-m drlctl models add {name}.onnx --name {name} {OPTIONS[name]}"
-    subprocess.run([sys.executable, *command.split()], cwd=work, env=make_environment(work / "first"), stdout=sys.stderr, check=True)
+    run_models_add(work, f"{name}.onnx --name {name} {OPTIONS[name]}")
     model = load_model(file)
     answers = {f"{folder}/{path.name}": model.answer(path.read_bytes()) for folder in FOLDERS[name] for path in (work / folder).iterdir()}
     for path, answer in answers.items():
         if not any(answer.values()):
             (work / path).unlink()
     if name == "classifier":
-        feeds = (model.prepare(Image.open(path)) for path in sorted((work / "examples").iterdir())[:32])
-        quantization.quantize_static(
-            file,
-            work / f"{name}-int8.onnx",
-            SimpleNamespace(get_next=lambda: next(feeds, None)),
-            per_channel=True,
-            reduce_range=True,
-            activation_type=quantization.QuantType.QUInt8,
-            extra_options={"CalibMovingAverage": True},
-        )
+        labels = json.loads((work / "labels.json").read_text())
+        answers = {path: answer | {"label": labels.get(path)} for path, answer in answers.items()}
+        export_variants(work)
     (work / f"{name}.json").write_text(json.dumps(answers))
+
+
+def find_model_folder(work: Path, name: str) -> Path:
+    (folder,) = (
+        each.parent
+        for each in work.glob(f"first/.local/share/drlctl/models/{name}-*/manifest.json")
+        if load_manifest(each.parent).model == name
+    )
+    return folder
+
+
+def export_variants(work: Path) -> None:
+    """Give the rivals drlctl's own int8 graph of the classifier, as one file for each lower resolution."""
+    folder = find_model_folder(work, "classifier")
+    manifest = load_manifest(folder)
+    if (info := manifest.variants.get("int8")) is None or info.weights is None:
+        return
+    model = onnx.load_from_string(read_stored(folder, info.segments[name_segment(0, manifest.num_stages, len(manifest.exit_ends) - 1)]))
+    weights = safetensors.numpy.load(read_stored(folder, info.weights))
+    for tensor in model.graph.initializer:
+        if tensor.name in weights:
+            tensor.CopyFrom(onnx.numpy_helper.from_array(weights[tensor.name], tensor.name))
+    del model.graph.value_info[:]
+    for side in (160, 128):
+        for axis in model.graph.input[0].type.tensor_type.shape.dim[2:]:
+            axis.dim_value = side
+        onnx.save(model, work / f"classifier-int8-{side}.onnx")
+
+
+def add_pair(work: Path, name: str, small: Path) -> None:
+    """Add a model again, as NAME-pair, with a small one as a further variant."""
+    if not (work / f"{name}-small.onnx").exists():
+        run_models_add(work, f"{name}.onnx --name {name}-pair {OPTIONS[name]}", f"--variant=small={small.resolve()}")
+        shutil.copy(small, work / f"{name}-small.onnx")
+
+
+def run_models_add(work: Path, words: str, *more: str) -> None:
+    command = [sys.executable, "-m", "drlctl", "models", "add", *words.split(), *more]
+    subprocess.run(command, cwd=work, env=make_environment(work / "first"), stdout=sys.stderr, check=True)
 
 
 def count_probes(work: Path, name: str) -> float:

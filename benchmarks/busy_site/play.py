@@ -16,12 +16,13 @@ import numpy as np
 import psutil
 
 from benchmarks.busy_site.machines import Machines
-from benchmarks.busy_site.rival import Answer
+from benchmarks.busy_site.rival import Answer, measure_overlap
 from benchmarks.busy_site.situations import DEADLINE_S, STEP_S, Arrival, Situation
 from benchmarks.busy_site.systems import System, make_url
 from drlctl.runtime.host.steal import StealMeter
 
 BUFFER_BYTES = 300_000
+MIN_IOU = 0.5
 Change = tuple[float, Callable[[], object]]
 
 
@@ -35,6 +36,9 @@ class Reply(msgspec.Struct):
     """Whether it has the untouched model's answer."""
     details: Any
     is_urgent: bool = True
+    score: float = 0.0
+    full_score: float = 0.0
+    """The scores of the response, and of the untouched model's (`score_answer`)."""
 
 
 class Played(msgspec.Struct):
@@ -56,6 +60,23 @@ def is_same(answer: Answer, expected: Answer) -> bool:
     if answer.get("answer") != expected["answer"] or [row[0] for row in found] != [row[0] for row in wanted]:
         return False
     return np.allclose(found, wanted, rtol=0, atol=1)
+
+
+def score_answer(answer: Answer, expected: Answer) -> float:
+    """1 for the true label, or without one for the untouched model's answer.  Objects get their F1 score against that model's."""
+    if expected.get("label") is not None:
+        return float(answer.get("answer") == expected["label"])
+    if not expected.get("objects"):
+        return float(is_same(answer, expected))
+    found = answer.get("objects", ())
+    unmatched = list(expected["objects"])
+    for one in found:
+        overlaps = [
+            (one["number"] == other["number"]) * measure_overlap(*np.array([one["corners"], other["corners"]])) for other in unmatched
+        ]
+        if max(overlaps, default=0) >= MIN_IOU:
+            del unmatched[np.argmax(overlaps)]
+    return 2 * (len(expected["objects"]) - len(unmatched)) / (len(found) + len(expected["objects"]))
 
 
 def play(machines: Machines, system: System, situation: Situation, arrivals: Sequence[Arrival], rates_mbit: Sequence[float]) -> Played:
@@ -112,14 +133,15 @@ async def send_all(
 
     async def send(arrival: Arrival) -> Reply:
         await asyncio.sleep(zero_s + arrival.at_s * stretch - clock())
-        url = make_url(system.ports[situation.devices[arrival.device]], situation.model)
+        url = make_url(system.ports[situation.devices[arrival.device]], system.name_model(situation))
         deadline_s = arrival.deadline_s * stretch
         is_urgent = arrival.deadline_s == DEADLINE_S
         headers = {"Urgent": "1"} if is_urgent else {}  # for HAProxy
         timeout = aiohttp.ClientTimeout(1.3 * deadline_s, ceil_threshold=math.inf)
+        options = {"deadline_s": str(deadline_s)} | ({"decision": arrival.decision} if arrival.decision else {})
         body = arrival.file.read_bytes()
         try:
-            async with session.post(f"{url}?deadline_s={deadline_s}", data=body, headers=headers, timeout=timeout) as response:
+            async with session.post(url, params=options, data=body, headers=headers, timeout=timeout) as response:
                 answer = await response.json()
         except (aiohttp.ClientError, TimeoutError) as error:
             answer = {"error": type(error).__name__}
@@ -127,7 +149,8 @@ async def send_all(
         is_in_time = "parameters" in answer and latency_s <= arrival.deadline_s
         expected = answers[f"{situation.inputs}/{arrival.file.name}"]
         details = answer.get("parameters") or answer.get("error")
-        return Reply(arrival.at_s, latency_s, is_in_time, is_same(answer, expected), details, is_urgent)
+        scores = score_answer(answer, expected), score_answer(expected, expected)
+        return Reply(arrival.at_s, latency_s, is_in_time, is_same(answer, expected), details, is_urgent, *scores)
 
     connector = aiohttp.TCPConnector(limit=0, keepalive_timeout=3)
     async with aiohttp.ClientSession(connector=connector) as session:

@@ -11,8 +11,8 @@ import msgspec
 from scipy import stats
 
 from benchmarks.busy_site.play import Played
-from benchmarks.busy_site.situations import SITUATIONS
-from benchmarks.busy_site.systems import RIVALS, SINGLE_TUNINGS, SYSTEMS
+from benchmarks.busy_site.situations import SITUATIONS, TEN_ROWS
+from benchmarks.busy_site.systems import DEGRADING, RIVALS, SINGLE_TUNINGS, SYSTEMS
 
 MAX_POINTS_BEHIND = 2.0
 MIN_URGENT_PERCENT = 95.0
@@ -34,6 +34,19 @@ class SiteRun(msgspec.Struct):
     def count_right(self) -> float:
         """Percent of the requests that got the untouched model's answer in time."""
         return 100 * fmean(reply.is_in_time and reply.is_same for reply in self.played.replies)
+
+    def count_on_time(self) -> float:
+        return 100 * fmean(reply.is_in_time for reply in self.played.replies)
+
+    def count_exact(self) -> float:
+        """Percent of the requests with a response on time that says it is exact, and is."""
+        return 100 * fmean(reply.is_in_time and reply.is_same and reply.details["exact"] for reply in self.played.replies)
+
+    def find_goodput(self) -> float:
+        return 100 * fmean(reply.is_in_time * reply.score for reply in self.played.replies)
+
+    def find_full_accuracy(self) -> float:
+        return 100 * fmean(reply.full_score for reply in self.played.replies)
 
     def find_median_ms(self) -> float:
         return 1e3 * median([reply.latency_s for reply in self.played.replies if reply.is_in_time] or [float("nan")])
@@ -58,6 +71,7 @@ class SiteRun(msgspec.Struct):
         return (
             f"{self.system}, {self.situation}, seed {self.seed}: {self.count_right():.1f} % of at most {100 * self.bound:.1f},"
             f" {num_changed} changed, {self.find_median_ms():.0f} ms, {up_kb:.1f} kB up, {down_kb:.1f} down, steal {played.steal:.1%}"
+            f", goodput {self.find_goodput():.1f} of {self.find_full_accuracy():.1f}"
             + (f", predicted {self.predicted:.1f} %" if self.predicted is not None else "")
         )
 
@@ -141,3 +155,29 @@ def print_targets(runs: Sequence[SiteRun]) -> None:
         if row in pairs:
             ratio = fmean(measure(own) for own, _ in pairs[row]) / fmean(measure(rival) for _, rival in pairs[row])
             report(ratio <= limit, f"{name} takes at most {limit:g} times as long", f"{ratio:.2f}")
+
+
+def print_degradation(runs: Sequence[SiteRun]) -> None:
+    """The tables of the systems that degrade, their means over the ten rows, and each site's lead over its rival."""
+    runs = [run for run in runs if run.system in (*DEGRADING, *DEGRADING.values(), "script-shrink")]
+    measures = {
+        "on time": SiteRun.count_on_time,
+        "exact and on time": SiteRun.count_exact,
+        "correct and on time (goodput)": SiteRun.find_goodput,
+        "correct with the full model and no deadline": SiteRun.find_full_accuracy,
+    }
+    for title, measure in measures.items() if runs else ():
+        print(f"\nPercent of the requests {title}")
+        print_table(runs, measure)
+        for name in SYSTEMS:
+            rows = [[measure(run) for run in runs if (run.system, run.situation) == (name, row)] for row in TEN_ROWS]
+            if all(rows):
+                print(f"Mean of the ten rows, {name}: {fmean(map(fmean, rows)):.1f}")
+    goodputs = {(run.system, run.situation, run.seed): run.find_goodput() for run in runs}
+    for site, rival in DEGRADING.items():
+        leads: dict[str, list[float]] = {}
+        for (name, row, seed), goodput in goodputs.items():
+            if name == site and (rival, row, seed) in goodputs:
+                leads.setdefault(row, []).append(goodput - goodputs[rival, row, seed])
+        if leads:
+            print(f"\nGoodput of {site} ahead of {rival}: {', '.join(f'{row} {format_mean(points)}' for row, points in leads.items())}.")

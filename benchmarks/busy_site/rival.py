@@ -100,6 +100,7 @@ class Rival:
         self._options = options
         self._session = session
         self._model = load_model(options.model)
+        self._cheap = load_model(options.cheap) if options.cheap else self._model
         self._worker = ThreadPoolExecutor(1)
         self._num_own = 0
         self._sent_at_s: dict[str, list[float]] = {server: [] for server in options.server}
@@ -111,26 +112,31 @@ class Rival:
         if self._sent_at_s:
             answer = await self._offload(file, float(request.query["deadline_s"]))
         else:
-            answer = await self._compute(file, self._options.queue)
+            is_cheap = request.headers.get("Backend", "").endswith("-cheap")
+            answer = await self._compute(file, self._options.queue, is_cheap=is_cheap)
         return web.json_response(answer or {}, status=200 if answer else 503)
 
     async def report_ready(self, _: web.Request) -> web.Response:
         return web.Response()
 
-    async def _compute(self, file: bytes, queue: int) -> Answer | None:
+    async def _compute(self, file: bytes, queue: int, *, is_cheap: bool = False) -> Answer | None:
         if self._num_own >= queue:
             return None
         self._num_own += 1
         try:
-            answer = await asyncio.wrap_future(self._worker.submit(self._model.answer, file))
+            answer = await asyncio.wrap_future(self._worker.submit((self._cheap if is_cheap else self._model).answer, file))
         finally:
             self._num_own -= 1
-        return answer | {"parameters": {"computed_on": self._options.name}}
+        return answer | {"parameters": {"computed_on": self._options.name, "exact": not is_cheap}}
 
     async def _ask(self, server: str, file: bytes, began_s: float, deadline_s: float) -> Answer | None:
+        if self._options.shrink:
+            file = self._model.shrink(file)
         try:
             async with asyncio.timeout(deadline_s), self._session.post(server, data=file, ssl=self._tls, raise_for_status=True) as reply:
-                return dict(await reply.json())
+                answer: Answer = await reply.json()
+                answer["parameters"]["exact"] = not self._options.shrink
+                return answer
         except (ClientError, TimeoutError):
             return None
         finally:
@@ -144,7 +150,7 @@ class Rival:
         if is_full and self._num_own < queue:
             return await self._compute(file, queue)
         sent_at_s.append(began_s)
-        remote = asyncio.create_task(self._ask(server, self._model.shrink(file) if self._options.shrink else file, began_s, deadline_s))
+        remote = asyncio.create_task(self._ask(server, file, began_s, deadline_s))
         await asyncio.wait([remote], timeout=deadline_s / 2)
         if remote.done() and remote.result():
             return remote.result()
@@ -179,5 +185,6 @@ if __name__ == "__main__":
     parser.add_argument("queue", type=int, help="most requests that it computes or queues")
     parser.add_argument("--server", action="append", default=[], metavar="URL")
     parser.add_argument("--room", type=int, default=4, help="requests on a server from which the device helps")
+    parser.add_argument("--cheap", type=Path, help="the model for requests whose header Backend ends in -cheap")
     parser.add_argument("--shrink", action="store_true", help="send pictures with the size of the model's input")
     asyncio.run(serve(parser.parse_args()))

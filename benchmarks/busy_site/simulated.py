@@ -21,6 +21,7 @@ from statistics import fmean
 import numpy as np
 from msgspec.structs import replace
 
+from benchmarks.busy_site.inputs import find_model_folder
 from benchmarks.busy_site.situations import DEADLINE_S, SERVER_S, SITUATIONS, STEP_S, TEN_ROWS, Arrival, Fault, Situation
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.clock import Clock
@@ -63,7 +64,7 @@ class SiteModel:
     """A model in the work folder, with its pretrained policy."""
 
     def __init__(self, work: Path, name: str, degrades: bool, without: Sequence[str]) -> None:
-        (folder,) = (work / "first/.local/share/drlctl/models").glob(f"{name}-*")
+        folder = find_model_folder(work, name)
         self.scenario = load_scenario(SCENARIO, settings=["goals.degrade=true"] * degrades)
         self.manifest = load_manifest(folder)
         self.profile = measure_reference(folder, self.scenario)

@@ -45,6 +45,7 @@ class Arrival(NamedTuple):
     device: int
     file: Path
     deadline_s: float = DEADLINE_S
+    decision: str = ""
 
 
 class Tuning(NamedTuple):

@@ -26,6 +26,16 @@ SINGLE_TUNINGS = {
     "haproxy-long": Tuning(5, 1, 450),
 }
 """Rival -> the one configuration that it has in all rows."""
+OVERFLOW = Tuning(2, 4, 450, fails_over=True)
+ON_OVERFLOW = 8
+"""The one configuration of the HAProxy that overflows: the full model on the servers, a cheap one on the device, and then so many
+requests for a cheap one on the first server.  A queueing model chose these limits and the variants, over the ten rows and 2x."""
+CHEAP_FILES = {
+    "haproxy-overflow": {"server": "int8-160", "device": "int8-128"},
+    "haproxy-small": {"server": "small", "device": "small"},
+}
+FIXED_CUTS = {f"fixed-cut-{cut}": cut for cut in range(1, 9)}
+"""A site whose requests all name this partition point.  It refuses them if that breaks the privacy limit."""
 HAPROXY = """global
   nbthread 1
   maxconn 200
@@ -107,17 +117,25 @@ class RivalSystem:
     def start_server(self, name: str, situation: Situation) -> None:
         self._start(name, situation, RIVAL_PORTS[name])
 
+    def name_model(self, situation: Situation) -> str:
+        return situation.model
+
     def _start(self, name: str, situation: Situation, port: int, *options: str) -> None:
         work = self._machines.work
-        file = f"{situation.model}-int8.onnx" if self._name == "script-int8" else f"{situation.model}.onnx"
+        file = f"{situation.model}.onnx"
         queue = int(0.9 * DEADLINE_S * situation.speeds[name] / SERVER_S)  # the requests that it finishes within the deadline
+        if self._name in CHEAP_FILES:
+            variant = CHEAP_FILES[self._name]["server" if name in situation.servers else "device"]
+            options += (f"--cheap={work / situation.model}-{variant}.onnx",)
+            queue = (OVERFLOW.on_server + ON_OVERFLOW) * situation.num_devices
         script = Path(__file__).with_name("rival.py")
         self._machines.start(name, sys.executable, script, name, work / file, work / "tls.pem", port, queue, *options)
 
     def _configure_haproxy(self, device: str, situation: Situation) -> Path:
         """The device takes what the servers have no room for."""
         work = self._machines.work
-        tuning = SINGLE_TUNINGS.get(self._name, situation.tuning)
+        overflows = self._name in CHEAP_FILES
+        tuning = OVERFLOW if overflows else SINGLE_TUNINGS.get(self._name, situation.tuning)
 
         def stretch(time_ms: int) -> int:
             return round(time_ms * self._machines.stretch)
@@ -126,20 +144,24 @@ class RivalSystem:
         lines = [HAPROXY.format(port=RIVAL_PORTS[device], server_ms=server_ms, queue_ms=stretch(tuning.queue_ms))]
         if situation.patient_share:
             lines.append(PRIORITIES)
-        for name in situation.servers:
-            limit = max(1, round(tuning.on_server * SPEEDS[name]))
-            line = f"  server {name} {self._host}:{RIVAL_PORTS[name] + 1} ssl ca-file {work}/tls.pem maxconn {limit}"
+
+        def describe_server(name: str, limit: int, suffix: str = "") -> str:
+            line = f"  server {name}{suffix} {self._host}:{RIVAL_PORTS[name] + 1} ssl ca-file {work}/tls.pem maxconn {limit}"
             if tuning.fails_over:
                 line += f" check port {RIVAL_PORTS[name]} inter {stretch(500)}ms fastinter {stretch(250)}ms fall 2 rise 1"
-            lines.append(line)
-        lines.append(f"  server device 127.0.0.1:{RIVAL_PORTS[device] + 2} maxconn {tuning.on_device}\n")
+            return line
+
+        lines += [describe_server(name, max(1, round(tuning.on_server * SPEEDS[name]))) for name in situation.servers]
+        lines.append(f"  server device{'-cheap' * overflows} 127.0.0.1:{RIVAL_PORTS[device] + 2} maxconn {tuning.on_device}")
+        if overflows:
+            lines += [describe_server("first", ON_OVERFLOW, "-cheap"), "  http-send-name-header Backend"]
         path = work / f"{device}.cfg"
-        path.write_text("\n".join(lines))
+        path.write_text("\n".join(lines) + "\n")
         return path
 
 
 class DrlctlSystem:
-    """A site of `drlctl init` and `join`.  It has no settings, except that `drlctl-lossy` allows changed answers."""
+    """A site of `drlctl init` and `join`.  Its only settings are the privacy limit, and `goals.degrade` for those in DEGRADING."""
 
     def __init__(self, name: str, machines: Machines) -> None:
         self._name = name
@@ -148,15 +170,17 @@ class DrlctlSystem:
         self._folder = machines.work / "first" / ".local/share/drlctl/site"
         self._model = ""
         self._speeds = SPEEDS
+        self._max_similarity = 1.0
         self._joined: list[str] = []
 
     def deploy(self, situation: Situation) -> None:
         """Machines join and leave as the situation needs.  Another model or other hardware gets a new site."""
         machines = self._machines
         machines.enforce_quotas(situation.speeds)  # nodes measure their speed when they start
-        if situation.model != self._model or situation.speeds != self._speeds:
+        if (self.name_model(situation), situation.speeds, situation.max_similarity) != (self._model, self._speeds, self._max_similarity):
             self._speeds = situation.speeds
-            self._init(situation.model)
+            self._max_similarity = situation.max_similarity
+            self._init(self.name_model(situation))
         wanted = [*situation.servers[1:], *situation.devices]
         for name in set(self._joined) - set(wanted):
             machines.stop(name)
@@ -169,10 +193,13 @@ class DrlctlSystem:
             machines.start(name, sys.executable, "-m", "drlctl", "join", token, "--name", name, "--folder", "node", *addresses)
         self._joined = wanted
         for name in situation.devices:
-            should_offload = machines.has_quotas and situation.speeds[name] < situation.speeds["first"]
-            wait_for_answer(machines, make_url(PORTS[name], situation.model), b'"edge"' if should_offload else b"")
+            should_offload = machines.has_quotas and situation.speeds[name] < situation.speeds["first"] and self._max_similarity == 1
+            wait_for_answer(machines, make_url(PORTS[name], self._model), b'"edge"' if should_offload else b"")
         for name in situation.servers[1:]:
             machines.wait_until(partial(self._is_serving, name), name)
+
+    def name_model(self, situation: Situation) -> str:
+        return f"{situation.model}-pair" if self._name == "drlctl-small" else situation.model
 
     def _is_serving(self, name: str) -> bool:
         ask = f"import urllib.request; urllib.request.urlopen('http://127.0.0.1:{PORTS[name]}/readyz')"
@@ -182,8 +209,10 @@ class DrlctlSystem:
         self._machines.stop(*SPEEDS)
         shutil.rmtree(self._folder, ignore_errors=True)
         options = ["--name", "first", "--address", self._machines.network.place("edge")]
-        if self._name == "drlctl-lossy":
-            options += ["--set", "goals.changed_answers=1"]
+        if self._name in DEGRADING:
+            options += ["--set", "goals.degrade=true"]
+        if self._max_similarity < 1:
+            options += ["--set", f"workload.max_similarity={self._max_similarity}"]
         process = self._machines.start("first", sys.executable, "-m", "drlctl", "init", model, *options, is_read=True)
         if not any(b"drlctl status" in line for line in process.stdout or ()):
             sys.exit(f"error: the site did not start; see {self._machines.work}/first.log")
@@ -237,5 +266,13 @@ class DrlctlSystem:
 
 System = RivalSystem | DrlctlSystem
 RIVALS = (*SINGLE_TUNINGS, "haproxy-tuned", "script")
-LOSSY = ("script-int8", "script-shrink", "drlctl-lossy")
-SYSTEMS = (*RIVALS, "drlctl", "drlctl-trained", *LOSSY)
+DEGRADING = {"drlctl-degrade": "haproxy-overflow", "drlctl-small": "haproxy-small"}
+"""A site with graceful degradation -> its rival.  The second pair also has a small model."""
+GROUPS = (
+    (*RIVALS, *FIXED_CUTS, "drlctl"),
+    ("drlctl-trained",),
+    ("script-shrink", "haproxy-overflow", "drlctl-degrade"),
+    ("haproxy-small", "drlctl-small"),
+)
+"""The systems that take turns.  The last of each group is its site."""
+SYSTEMS = tuple(name for group in GROUPS for name in group)

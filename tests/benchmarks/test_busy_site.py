@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.busy_site.play import Played, Reply
+from benchmarks.busy_site.play import Played, Reply, score_answer
 from benchmarks.busy_site.results import SiteRun, print_targets, print_verdict
 from benchmarks.busy_site.situations import Arrival, Fault, Situation, compute_bound
 from benchmarks.network import why_impossible
@@ -66,3 +66,10 @@ def test_a_rival_that_played_one_row_does_not_hide_the_others(capsys: pytest.Cap
     printed = capsys.readouterr().out
     assert "over, with -20.0 points" in printed
     assert "Means of 2 rows: drlctl 70.0, haproxy 65.0, bound 100.0." in printed
+
+
+def test_a_class_is_judged_by_its_label_and_objects_by_their_boxes() -> None:
+    assert [score_answer({"answer": name}, {"answer": "1", "label": "2"}) for name in "12"] == [0, 1]
+    near, far = ({"number": 3, "corners": [left, 0, left + 10, 10]} for left in (0, 50))
+    found = [near | {"corners": [2, 0, 12, 10]}, near, far | {"number": 4}]
+    assert score_answer({"objects": found}, {"objects": [near, far]}) == 2 / 5

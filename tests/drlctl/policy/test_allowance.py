@@ -29,7 +29,6 @@ from drlctl.site.releases import ReleaseFolder
 from tests.runtime.protocol_helpers import (
     decision,
     make_device,
-    pass_time,
     received,
     runs,
     submit,
@@ -98,8 +97,7 @@ def test_it_binds_an_episodes_client_and_the_fallback(allowance: Allowance, vari
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
     device = start_device(allowance, fallback=lambda _: decision((0, 3)))
-    device.handle(submit(1, 1.0, deadline_s=0.12))
-    (run,) = runs(pass_time(device, 1.0, 1.11))
+    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=0.05)))  # the edge has a longer backlog
     assert (run.variant, device.requests[1].first.state) == (variant, "upstream")
 
 

@@ -25,7 +25,7 @@ from drlctl.runtime.protocol.request import Response
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, FULL, INT8, OWN, scenario_of
 from tests.runtime.exact_site import DEVICE, JOB_S, ON_EDGE, ExactSite
-from tests.runtime.protocol_helpers import make_device, make_identity, pass_time, runs, submit
+from tests.runtime.protocol_helpers import make_device, make_identity, runs, submit
 
 TIMES_S = {"fp32": JOB_S, "int8": JOB_S / 2, "pruned": JOB_S / 5}
 LADDER = replace(
@@ -121,8 +121,8 @@ def test_a_lossy_decision_contradicts_the_demand_for_an_exact_response() -> None
 def test_a_hedge_keeps_the_cap_and_the_demand(cap: float, exact: bool, variant: str) -> None:
     scenario = scenario_of([DEGRADE, f"goals.max_degraded={cap}"])
     device = make_device(manifest=LADDER, limits=scenario.episode_limits, fallback=lambda _: ON_EDGE)
-    device.handle(submit(1, 1.0, deadline_s=0.4, exact=exact))
-    assert [run.variant for run in runs(pass_time(device, 1.0, 1.35))] == [variant]
+    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=0.15, exact=exact)))  # the edge has a longer backlog
+    assert run.variant == variant
 
 
 def test_a_tight_energy_budget_is_a_reason_to_degrade() -> None:

@@ -100,8 +100,9 @@ def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_pr
     assert camera.goal.state == "at risk"
     assert "int8 of tiny is withdrawn, and agreed in 2 of 7 audits" in camera.goal.describe()
     assert not camera.messages[Work]
-    camera.now_s += WITHDRAWN_S
-    camera.device.handle(Tick(at_s=camera.now_s))
+    for pause_s in (0.0, WITHDRAWN_S):
+        camera.now_s += pause_s
+        camera.device.handle(Tick(at_s=camera.now_s, memory_bytes=1))
     assert [each.losses for each in camera.ask(3, mistake, deadline_s=TIGHT_S)] == ["int8", "", ""]
 
 
