@@ -17,7 +17,7 @@ REASONS: dict[Reason, str] = {
     "policy": "The policy decided.",
     "drift": "The queue price decided with measured speeds, because the device's drift is beyond `site.max_drift`.",
     "no_decision": "The policy raised an error, or its network gave a value that is not finite.",
-    "bad_decision": "The device could not carry out the decision, or it exceeded the limit for privacy or for changed answers.",
+    "bad_decision": "The device could not carry out the decision, or it exceeded a limit on privacy or losses.",
     "peer_lost": "The request was lost with a node above, and decided again.",
     "refused": "A server had no time for the request, or gave no valid answer, so the device tried elsewhere.",
     "overdue": "The answer from above was overdue, and the device's own computation came first, or the request ended without an answer.",

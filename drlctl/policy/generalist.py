@@ -43,7 +43,7 @@ LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "link_ranges", "short
 def measure_reference(model_dir: Path, scenario: Scenario, chooser: str = "") -> Profile:
     """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
 
-    If the scenario names no codecs for pictures, the profile has those whose changed answers a model's build counts.
+    If the scenario names no codecs for pictures, the profile has those that a model's build measures.
     For a `chooser` that is a class or an agent, it also has the default ones of the Gymnasium environments, which may be among its actions.
     """
     codecs = scenario.techniques.picture_codecs
