@@ -75,7 +75,6 @@ NOBODY = -1
 """Client number of probes, training transfers and model files, which belong to no client."""
 
 
-@dataclass_transform(frozen_default=True)
 class LossLevel(IntEnum):
     """When a decision may be taken (`Allowance.classify`).  A request that accepts one level also accepts the lower ones."""
 
@@ -87,6 +86,7 @@ class LossLevel(IntEnum):
     FORBIDDEN = 3
 
 
+@dataclass_transform(frozen_default=True)
 class Tagged(msgspec.Struct, frozen=True, tag=True):
     """The base of all messages: immutable, and encoded with the name of its class, by which the receiver tells them apart."""
 

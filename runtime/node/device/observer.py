@@ -60,7 +60,7 @@ class Observer:
         self._arrived_at_s = at_s
         return gap_s
 
-    def observe(self, request: DeviceRequest, max_loss: LossLevel, at_s: float) -> tuple[bytes | None, Observation]:
+    def observe(self, request: DeviceRequest, at_s: float, max_loss: LossLevel = LossLevel.DEGRADED) -> tuple[bytes | None, Observation]:
         """The route that a request takes unless its decision names another, and its observation."""
         node = self._node
         scheduler = node.scheduler

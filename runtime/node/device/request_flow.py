@@ -81,7 +81,7 @@ class RequestFlow:
                 yield
                 self.dispatcher.forget(request)
             request.max_similarity = self.intake.find_max_similarity(request.submit, with_budget=True)
-            route, observation = self.observer.observe(request, self.limiter.find_max_loss(request), self.now_s)
+            route, observation = self.observer.observe(request, self.now_s, self.limiter.find_max_loss(request))
             request.observation = observation
             self.observer.trends = observation.trends
             if request.caller.decides:
