@@ -50,8 +50,6 @@ def pair(scenario: Scenario, profile: Profile) -> Pair:
         whole = profile.num_stages
         on_edge = [name for name, info in profile.variants.items() if info.can_run((0, whole), whole)]
         chosen = replace(chosen, background=replace(background, variant=min(on_edge or profile.variants)))
-    if profile.models:  # a cascade is a decision with early exit
-        chosen = replace(chosen, techniques=replace(chosen.techniques, early_exit=True))
     if profile.scenario_digest != chosen.hash_topology():
         chosen, profile = _match_machines(chosen, profile)
     _check_measured(chosen, profile)

@@ -13,13 +13,12 @@ import numpy as np
 
 from drlctl.envs.arrivals import replay_arrival_times
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, EXITS, name_codec
 from drlctl.runtime.config import Config, FilePath
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
-from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
+from drlctl.runtime.models.spec.variant_names import VARIANT_PATTERN
 from drlctl.runtime.topology import require
-from drlctl.runtime.transport.codecs import CODECS, is_for_pictures
+from drlctl.runtime.transport.codecs import is_for_pictures
 
 
 class WorkloadConfig(Config, kw_only=True):
@@ -47,7 +46,7 @@ class WorkloadConfig(Config, kw_only=True):
     """Limit for what can be rebuilt of a picture from the data that leave the device, as a structural similarity (SSIM). 0 keeps everything
     on the device, 1 is no limit. A release or `drlctl profile --privacy` measures the cuts; until then they exceed every limit."""
     allow_lossy: tuple[str, ...] = ()
-    """Lossy techniques allowed at any time: variants such as `int8`, `exits`, codecs such as `webp30` or `fp16-codec`, or `all`."""
+    """Lossy techniques allowed at any time: variants such as `int8-160`, `exits`, codecs such as `webp30` or `fp16-codec`, or `all`."""
     inputs: InputsConfig = InputsConfig()
     """Pictures that the requests carry."""
     arrivals: FilePath = ""
@@ -58,10 +57,9 @@ class WorkloadConfig(Config, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        known = {ALL_TECHNIQUES, EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS)}
         for name in self.allow_lossy:
-            is_known = known.issuperset(name.split("+")) or is_for_pictures(name)
-            require(is_known, f"allow_lossy must have variants like int8, exits, or codecs like webp30 and fp16-codec; got {name!r}")
+            is_valid = VARIANT_PATTERN.fullmatch(name) is not None or is_for_pictures(name)
+            require(is_valid, f"allow_lossy must have variants like int8, exits, or codecs like webp30 and fp16-codec; got {name!r}")
 
 
 class BackgroundConfig(Config, kw_only=True):

@@ -10,7 +10,7 @@ from drlctl.runtime.messages import Tier
 def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
     """The policy `<tier>-only`.  It sends a picture in the fastest accurate format.  Raises InvalidDecision if the tier cannot run it."""
     name = f"{tier}-only"
-    last = 0 if cost_model.models and tier == "device" else len(cost_model.exit_ends) - 1
+    last = len(cost_model.exit_ends) - 1
     end = cost_model.exit_ends[last]
     cuts = {"device": (end, end), "edge": (0, end), "cloud": (0, 0)}[tier]
     plain = select(cost_model, lambda d, _: is_plain(d) and d.exit == last and d.cuts == cuts, name)[0]

@@ -2,7 +2,6 @@
 
 A cost model lists decisions with their times, bytes and errors.  A decision's `cuts` (p, q) put the stages before p on the device, those
 from p to q on the edge, and the rest in the cloud.  Its `exit` says where the network stops.
-A task is several models that answer the same requests.  Its exits are these models, and `cost_model.models` names them.
 """
 
 from __future__ import annotations
@@ -59,13 +58,9 @@ def select(cost_model: CostModel, keep: Callable[[Decision, int], bool], what: s
 def select_device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> CostModel:
     """The cost model restricted to fp32 decisions for these exits with cuts (j, end), j = 0..end: a single cut, between device and edge.
 
-    A picture can be sent in every accurate format.  For a task, a decision that stays on the device is kept whatever its exit,
-    because a device runs only the task's first model.
+    A picture can be sent in every accurate format.
     """
-    is_task = bool(cost_model.models)
-    found = select(
-        cost_model, lambda d, end: is_plain(d) and (d.exit in exits or (is_task and d.cuts[0] == end)) and d.cuts[1] == end, what
-    )
+    found = select(cost_model, lambda d, end: is_plain(d) and d.exit in exits and d.cuts[1] == end, what)
     return cost_model.restrict([each for decision in found for each in list_accurate_formats(cost_model, decision)])
 
 

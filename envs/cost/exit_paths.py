@@ -1,8 +1,8 @@
 """Exit paths of a decision: the exits at which its requests can leave, with their shares and costs.
 
 A network is a chain of stages.  An exit is a place after a stage at which a head, the exit's own output layers, can give the answer.
-With early exit, a request leaves at the first exit that is confident enough.  A task is a model whose exits are separate models, the
-smallest first.  Early exit in a task is called a cascade.  A split is a part of the profile's examples, such as "validation".
+With early exit, a request leaves at the first exit that is confident enough.
+A split is a part of the profile's examples, such as "validation".
 
 A decision without early exit has one exit path.  With early exit it has one for each exit up to its own.  With cuts (p, q), a request
 that leaves at an exit after n stages uses
@@ -17,13 +17,12 @@ lossy codec is used on both links, an answer counts as right if it is right with
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
 
 from drlctl.runtime.messages import TIERS, Decision
-from drlctl.runtime.profiling.profile import Profile, list_tier_stages, read_bits
+from drlctl.runtime.profiling.profile import Profile, read_bits
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
@@ -75,26 +74,11 @@ def find_right_answers(profile: Profile, decision: Decision, exit: int, split: s
     return right
 
 
-@lru_cache(maxsize=1024)
-def list_decoding_tiers(decision: Decision, end: int, *, is_task: bool) -> tuple[int, ...]:
-    """Indices of the tiers that decode a picture file on an exit path of `end` stages.  The tiers before the last send it as it came.
-
-    The first tier that computes decodes the file; in a task, each tier that computes does.  With a picture codec, only the device does.
-    """
+def find_decoding_tier(decision: Decision) -> int:
+    """The index of the tier that decodes a picture file: the first that computes, or with a picture codec the device."""
     if is_for_pictures(decision.codec):
-        return (0,)
-    computing = [tier for tier, (_, start, stop) in enumerate(list_tier_stages(decision.cuts, end)) if start < stop]
-    return tuple(computing if is_task else computing[:1])
-
-
-def compute_late_error(profile: Profile, decision: Decision, exit: int, split: str) -> float:
-    """The error rate of a task's first model among the examples that a decision takes to `exit`.  It answers if a cascade is late."""
-    right = find_right_answers(profile, decision, 0, split)  # in a task, exit 0 is the first model
-    if decision.early_exit:
-        leaves = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit) == exit
-    else:
-        leaves = None
-    return 1.0 - float(right[leaves].mean() if leaves is not None and leaves.any() else right.mean())
+        return 0
+    return decision.cuts.count(0)
 
 
 def _build_exit_path(profile: Profile, decision: Decision, exit: int, split: str, share: float, leaves: np.ndarray | None) -> ExitPath:
@@ -142,9 +126,9 @@ def _estimate_codec_s(profile: Profile, decision: Decision, p: int, q: int, end:
         if q < end:
             seconds[2] = codec.decode_s["cloud"][q]
     if profile.files is not None:
-        for tier in list_decoding_tiers(decision, end, is_task=bool(profile.models)):
-            fixed_s, per_byte_s = profile.files.decode_s[TIERS[tier]]
-            seconds[tier] += fixed_s + per_byte_s * profile.files.compute_mean_bytes(split)
+        tier = find_decoding_tier(decision)
+        fixed_s, per_byte_s = profile.files.decode_s[TIERS[tier]]
+        seconds[tier] += fixed_s + per_byte_s * profile.files.compute_mean_bytes(split)
     return seconds
 
 
@@ -152,7 +136,7 @@ def _estimate_bytes(profile: Profile, decision: Decision, cut: int, split: str) 
     """Mean size of the message with the tensors of a cut, or with the picture file."""
     variant = profile.variants[decision.variant]
     codec = decision.codec
-    if profile.is_input(cut) and profile.files is not None and not is_for_pictures(codec):
+    if cut == 0 and profile.files is not None and not is_for_pictures(codec):
         return HEADER_BYTES + profile.files.compute_mean_bytes(split)
     return float(variant.codecs[codec].cut_bytes[cut] if codec in variant.codecs else variant.cut_bytes[cut])
 

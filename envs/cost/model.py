@@ -13,8 +13,7 @@ The exit's head runs with the last stage.  An exit path is a decision together w
 A decision with early exit has several of them (envs/cost/exit_paths.py).
 The FACTS of an exit path are its compute times, bytes, error, leakage and memory: the fields `device_s` to `memory_bytes` of CostModel.
 
-A task is a model whose exits are separate models, the smallest first.  Early exit in a task is called a cascade: a larger model runs
-only if the smaller one is unsure.  A bundle, the files of a trained policy, stores its cost model as JSON, and its digest covers that.
+A bundle, the files of a trained policy, stores its cost model as JSON, and its digest covers that.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import FACTS, compute_late_error, list_decoding_tiers, list_exit_paths
+from drlctl.envs.cost.exit_paths import FACTS, find_decoding_tier, list_exit_paths
 from drlctl.envs.cost.ranges import LinkRange, compute_link_range, compute_shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, build_training_job
 from drlctl.envs.objective import Objective
@@ -142,10 +141,6 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """The cores of device, edge and cloud; None: each has one."""
     speeds: tuple[Speed, Speed, Speed] | None = None
     """The speeds of the profiled device, edge and cloud.  Devices use them to fit the times to reported speeds (envs/cost/speeds.py)."""
-    models: tuple[str, ...] = ()
-    """For a task, the name of the model at each exit; else empty."""
-    late_error: tuple[float, ...] = ()
-    """[V] for a task, the error rate of its first model on the exit path's examples.  That model answers if a cascade is late."""
     reference_s: tuple[tuple[str, tuple[float, ...]], ...] = ()
     """Variant -> reference seconds of each stage and then of each head.  Needed to fit the times to the speeds of single stages."""
     has_prices: bool = False
@@ -169,8 +164,6 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
                 raise InvalidProfile(f"cost model: every {name} must be finite and >= 0")
         if len(self.joules) not in (0, len(self.exit_path_decision)) or not _are_amounts(self.joules):
             raise InvalidProfile("cost model: joules must be finite and >= 0, one for each exit path or none")
-        if len(self.late_error) != len(self.exit_path_decision) * bool(self.models) or not all(0 <= one <= 1 for one in self.late_error):
-            raise InvalidProfile("cost model: a task needs a late_error in 0..1 for each exit path")
         self._check_exits()
         self._check_shares()
         for _, times_s in self.reference_s:
@@ -268,18 +261,9 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         """int64 [2, V]: the cuts p and q of each exit path's decision."""
         return np.array([decision.cuts for decision in self.decisions]).T[:, np.array(self.exit_path_decision)]
 
-    @cached_property
-    def is_unsure(self) -> np.ndarray:
-        """bool [V]: whether the exit path leaves the device with the unsure answer of a task's first model."""
-        is_cascade = np.array([decision.early_exit for decision in self.decisions])[np.array(self.exit_path_decision)]
-        # Each model of a task is one stage.  So the device has run the first one, and the request goes on to a later one.
-        return np.array(is_cascade & (self.exit_path_cuts[0] > 0) & (self.exit_path_ends > 1) & bool(self.models))
-
     def _list_decodings(self) -> list[tuple[int, int]]:
-        """(exit path, index of a tier that decodes its picture file), by rising tiers."""
-        paths = enumerate(zip(self.exit_path_decision, self.exit_path_ends.tolist(), strict=True))
-        is_task = bool(self.models)
-        return [(path, tier) for path, (owner, end) in paths for tier in list_decoding_tiers(self.decisions[owner], end, is_task=is_task)]
+        """(exit path, index of the tier that decodes its picture file)."""
+        return [(path, find_decoding_tier(self.decisions[owner])) for path, owner in enumerate(self.exit_path_decision)]
 
     @cached_property
     def per_file_byte(self) -> dict[str, np.ndarray]:
@@ -288,7 +272,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         if self.files is not None:
             for exit_path, tier in self._list_decodings():
                 change[f"{TIERS[tier]}_s"][exit_path] = self.files.decode_s_per_byte[tier]
-                # The file crosses the links before the last tier that decodes it.  That tier comes last here, so its values stay.
+                # The file crosses the links before the tier that decodes it.
                 change["uplink_bytes"][exit_path] = tier > 0
                 change["wan_bytes"][exit_path] = tier > 1
         return change
@@ -322,7 +306,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         owners = np.array(self.exit_path_decision)
         # For each exit path that stays: the new index of its decision, and its own old index.
         exit_paths = [(new, exit_path) for new, old in enumerate(keep) for exit_path in np.flatnonzero(owners == old).tolist()]
-        per_exit_path = (*PER_EXIT_PATH[1:], *(name for name in ("joules", "late_error") if getattr(self, name)))
+        per_exit_path = (*PER_EXIT_PATH[1:], "joules") if self.joules else PER_EXIT_PATH[1:]
         columns = {name: tuple([getattr(self, name)[exit_path] for _, exit_path in exit_paths]) for name in per_exit_path}
         columns |= {name: tuple(values[index] for index in keep) for name in PER_DECISION if (values := getattr(self, name))}
         return msgspec.structs.replace(self, decisions=tuple(decisions), exit_path_decision=tuple(new for new, _ in exit_paths), **columns)
@@ -353,8 +337,7 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
 
     `techniques` adds codecs for decisions that use a link, and early exit for decisions with an earlier exit.  Codecs for pictures are for
     decisions that send the input, if the profile has them.  Codecs for tensors do not apply to picture files.  A model that is only a
-    table has the decisions whose stages were measured on their tiers.  A task has each model on one tier, and cascades.  Its
-    device runs only the first model.
+    table has the decisions whose stages were measured on their tiers.
     """
     return tuple(
         Decision(model=profile.model, variant=variant, cuts=(p, q), exit=exit, early_exit=early, codec=codec)
@@ -364,8 +347,6 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
         for p in range(end + 1)
         for q in range(p, end + 1)
         if all(profile.variants[variant].can_run((p, q), stop) for stop in (profile.exit_ends[: exit + 1] if early else (end,)))
-        # Only a task has `models`, each of which is one stage.  Without a cascade, one tier runs the chosen model.
-        if not profile.models or (p <= 1 and (early or {p, q} <= {0, end}))
         # Only a decision that sends something has a choice of codecs.  Its last sent cut is q if it uses the cloud, else p.
         for codec in (_list_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
     )
@@ -373,12 +354,12 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
 
 def _list_codecs(profile: Profile, variant: str, techniques: Techniques, first_cut: int, last_cut: int) -> tuple[str, ...]:
     """The codecs that change what is sent at these cuts, after identity."""
-    if not profile.is_input(last_cut) or profile.files is None:
+    if last_cut > 0 or profile.files is None:
         for_tensors = techniques.codecs
     else:
         for_tensors = ("identity",)
     measured = profile.variants[variant].codecs
-    return for_tensors + tuple(codec for codec in techniques.picture_codecs if profile.is_input(first_cut) and codec in measured)
+    return for_tensors + tuple(codec for codec in techniques.picture_codecs if first_cut == 0 and codec in measured)
 
 
 def build_cost_model(
@@ -439,9 +420,7 @@ def build_cost_model(
         shortest_gap_s=compute_shortest_gap_s(scenario),
         heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,
         joules=_list_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
-        models=profile.models,
         has_prices=scenario.goals.has_prices,
-        late_error=tuple(compute_late_error(profile, chosen[owner], exit, split) for owner, exit, *_ in exit_paths if profile.models),
     )
 
 
@@ -504,8 +483,6 @@ def _check_decision(profile: Profile, decision: Decision) -> None:
     end = profile.exit_ends[decision.exit]
     if decision.cuts[1] > end:
         raise InvalidDecision(f"cuts {decision.cuts} are after exit {decision.exit}, which needs {end} stages")
-    if profile.models and decision.cuts[0] > 1:
-        raise InvalidDecision(f"a device runs only {profile.models[0]}, so its cut is at most 1; got {decision.cuts}")
     if decision.codec not in ("identity", *variant.codecs):
         raise InvalidDecision(f"codec {decision.codec!r} was not profiled; the profile has {', '.join(('identity', *variant.codecs))}")
 

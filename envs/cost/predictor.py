@@ -25,8 +25,6 @@ over its exit paths.
 
 The cost is the price (envs/objective.py) of the expected quantities.  A request ends by its deadline, and a miss counts as a wrong answer.
 The prices of the device's goals are added to the weights, so that every policy that uses predicted costs follows them.
-A cascade runs a small model first, and a larger one if the small one is unsure.
-A late cascade also ends at its deadline.  It returns the answer of its first model, if the device has computed that answer in time.
 The uplink sends a payload completely even after the deadline, so a predicted miss costs the radio energy of the whole payload.
 A request that uses the radio also pays for waking it (the promotion), and for the time that it stays awake longer (the tail).  Later
 requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
@@ -76,14 +74,13 @@ from drlctl.runtime.messages.telemetry import NO_PRICES
 
 BoolArray = npt.NDArray[np.bool_]
 
-CHARGES = ("charged", "sending", "one", "miss", "error_change", "extra_joules")
+CHARGES = ("charged", "sending", "one", "miss", "extra_joules")
 """The variables in which the expected quantities are linear:
 
     charged         latency, but at most the deadline
     sending         sending time on the uplink
     one             1, for constants
     miss            probability of a miss
-    error_change    change of the error probability, because a late cascade answers with its first model
     extra_joules    further joules: of the radio's promotion and tail, and of a device that is slower than the cost model's
 """
 
@@ -153,9 +150,9 @@ class Timeline:
         self.linear = self.rows[: len(LINEAR)].reshape(-1, num)
         self.late_s = self.rows[: _AT["cloud_late"] + 1]
         self.latency_s, self.wait_s, self.miss, self.cost = (self.rows[_AT[name]] for name in ("latency_s", "wait_s", "miss", "cost"))
-        self.charged, self.sending, self.error_change = (self.rows[_AT[name]] for name in ("charged", "sending", "error_change"))
+        self.charged, self.sending = (self.rows[_AT[name]] for name in ("charged", "sending"))
         self.extra_joules = self.rows[_AT["extra_joules"]]
-        self.error_change[:] = self.extra_joules[:] = 0.0
+        self.extra_joules[:] = 0.0
         self.charges = self.rows[_AT[CHARGES[0]] : _AT[CHARGES[-1]] + 1]
         self.charges_by_decision = self.charges.transpose(1, 0, 2)
         self.cost_by_decision = self.cost[:, None]
@@ -223,12 +220,6 @@ class Predictor:
         self._computing_joules = cost_model.compute_power.compute_above_idle_joules(1.0) * device_s[:, :, None]
         """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for each further byte."""
         self._joules_per_byte = estimate_request_joules(cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0)
-        self._late_change: FloatArray | None = None
-        """[V, 1]: change of the error if a cascade is late."""
-        if cost_model.is_unsure.any():
-            self._late_change = np.subtract(cost_model.late_error, cost_model.expected_error, dtype=dtype)[:, None]
-            # [V, 1] the device's time for the first model's answer; infinite on exit paths that have no such answer to fall back on.
-            self._unsure_after_s = np.where(cost_model.is_unsure, cost_model.device_s, np.inf).astype(dtype)[:, None]
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Predictor:
         """A new predictor.  The buffers are views of each other, and copies of them would not be."""
@@ -270,12 +261,6 @@ class Predictor:
         timeline.miss[:] = estimate_miss(
             timeline.inputs, self._sends, self._on_edge, timeline.latency_s, timeline.late_s[0], timeline.uplink_s
         )
-        if self._late_change is not None:
-            # A late cascade is no miss if the device has the answer of its first model in time.
-            own_s = self._unsure_after_s * timeline.inputs.device_time + self.cost_model.overheads.base_s
-            saved = timeline.miss * (timeline["device_late"] + own_s <= deadlines)
-            timeline.miss -= saved
-            np.multiply(saved, self._late_change, out=timeline.error_change)
         # 3. The other rows of CHARGES.
         np.minimum(timeline.latency_s, deadlines, out=timeline.charged)
         timeline.sending[...] = timeline.uplink_s
@@ -503,7 +488,7 @@ def _find_unused_links(cost_model: CostModel) -> tuple[BoolArray, BoolArray]:
 
 def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     """Coefficients of CHARGES for every quantity, float64 [V, CHARGES].  A predicted miss counts as a wrong answer."""
-    charged, sending, one, miss, error_change, extra_joules = np.eye(len(CHARGES))
+    charged, sending, one, miss, extra_joules = np.eye(len(CHARGES))
 
     def build_constant(name: str) -> FloatArray:
         return np.array(getattr(cost_model, name))[:, None] * one
@@ -519,7 +504,7 @@ def build_expected_quantities(cost_model: CostModel) -> ExpectedQuantities:
     return ExpectedQuantities(
         latency_s=every * charged,
         miss=every * miss,
-        error=np.array(cost_model.expected_error)[:, None] * answered + miss + error_change,
+        error=np.array(cost_model.expected_error)[:, None] * answered + miss,
         energy_joules=joules,
         uplink_bytes=uplink_bytes,
         leakage=build_constant("leakage"),

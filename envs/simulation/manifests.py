@@ -52,8 +52,7 @@ def build_tier_manifests(profile: Profile, split: str, input_spec: TensorSpec | 
 def _build_manifest(profile: Profile, split: str, tier: Tier, input_spec: TensorSpec | None) -> Manifest:
     return Manifest(
         model=profile.model,
-        models=profile.models,
-        lossy_choices=profile.evidence,
+        evidence=profile.evidence,
         classes=profile.classes,
         num_stages=profile.num_stages,
         exit_ends=profile.exit_ends,
@@ -80,7 +79,7 @@ def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tie
         exit_shares = tuple((counts / len(taken)).tolist())
     inputs = input_spec or _make_bytes_spec(info.cut_bytes[0])
     return VariantInfo(
-        cuts=tuple((inputs if profile.is_input(cut) else _make_bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),
+        cuts=tuple((inputs if cut == 0 else _make_bytes_spec(size),) for cut, size in enumerate(info.cut_bytes)),
         segments={},
         outputs=((TensorSpec(shape=(1, max(1, len(profile.classes))), dtype="float32"),),) * num_exits,
         stage_reference_s=info.stage_s.get(tier) or (0.0,) * profile.num_stages,

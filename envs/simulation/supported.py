@@ -1,6 +1,6 @@
 """Lists the features of a scenario that only the event-driven simulator models, and those that neither simulator models.
 
-    compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits, cascades, the radio and a job
+    compiled       models fleets, queues, links, outages, hedging, background load, codecs, exits, the radio and a job
     event-driven   also models everything else that nodes do, because it runs their state machines
 
 Commands print the features that are not modelled.  The error between simulator and live system in a run's report shows their effect.

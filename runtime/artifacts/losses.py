@@ -12,7 +12,7 @@ from typing import Protocol
 import msgspec
 
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.messages.common import Fraction, LossLevel
+from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 
 EXITS = "exits"
@@ -25,6 +25,7 @@ CODEC_SUFFIX = "-codec"
 PICTURE_CODECS = ("jpeg75", "webp30")
 """The codecs for pictures that a build tests, and that the generalist can choose."""
 MIN_EXAMPLES = 10
+"""Graceful degradation never uses a technique for which fewer examples count, because it may be blind."""
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
@@ -67,10 +68,6 @@ class JudgedModel(Protocol):
         """Number of stages before each exit."""
 
     @property
-    def models(self) -> tuple[str, ...]:
-        """The model of each exit, if this is a task that combines several models; otherwise empty."""
-
-    @property
     def evidence(self) -> dict[str, Evidence] | None:
         """Name of a lossy choice (`name_choice`) -> its evidence.  None for a model that comes with drlctl, and for a table."""
 
@@ -98,7 +95,8 @@ class Allowance(msgspec.Struct, frozen=True):
         if all(name in self.techniques or (name == EXITS and may_exit) for name in used):
             return LossLevel.NAMED
         is_withdrawn = any(set(name.split(", ")) <= set(used.values()) for name in self.withdrawn)
-        if self.degrades and not is_withdrawn and (estimate_agreement(model, decision) or 1) >= MIN_AGREEMENT:
+        is_flawed = any(each.flaw for name, each in (model.evidence or {}).items() if name in used.values())
+        if self.degrades and not (is_withdrawn or is_flawed) and (estimate_agreement(model, decision) or 1) >= MIN_AGREEMENT:
             return LossLevel.DEGRADED
         return LossLevel.FORBIDDEN
 

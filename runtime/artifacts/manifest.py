@@ -253,8 +253,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return decode_picture(file.data, channels, Frame(height, width, model.pictures or PictureSpec()))
 
     def fits_all_variants(self, specs: Sequence[TensorSpec]) -> bool:
-        """Whether every variant takes a valid request.  Those with their own preprocessing need one image of the model's size."""
-        if self.is_file(specs) or not any(info.preprocessing for info in self.variants.values()):
+        """Whether every variant takes these input tensors.  Those with their own preprocessing need one image of the model's size."""
+        if not any(info.preprocessing for info in self.variants.values()):
             return True
         _, channels, height, width = self.input.shape
         return specs[0].shape in (self.input.shape, (1, height, width, channels))

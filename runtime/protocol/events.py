@@ -80,8 +80,6 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     batch: int = 1
     """Size of the batch that it was computed in; 0 if there was nothing to compute."""
     worker: int = 0
-    unsure: Payload | None = None
-    """The logits of a cascade's model that was not confident, if the request goes on."""
 
 
 class ComputedBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -73,8 +73,6 @@ class Plan(msgspec.Struct, frozen=True):
     has_stages: tuple[bool, bool, bool]
     reference_s: tuple[float, ...]
     """Each tier's reference time for a typical input."""
-    has_own_answer: bool
-    """Whether it is a cascade that begins on the device, which then has a response whatever happens upstream."""
 
 
 @dataclass(eq=False)
@@ -117,7 +115,6 @@ class HostedModel:
                 top=(p < end) + (q < end),
                 has_stages=(p > 0, q > p, end > q),
                 reference_s=tuple(self.manifest.expected_s(decision, tier) for tier in TIERS),
-                has_own_answer=self.manifest.has_own_answer(decision),
             )
         return plan
 

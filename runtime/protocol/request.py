@@ -114,8 +114,6 @@ class Attempt(msgspec.Struct, eq=False):
     """How often urgent requests have preempted it."""
     is_suspect: bool = False
     """Whether its job was stuck, or its batch has failed. It then joins no batch, and goes behind other late work."""
-    unsure: Payload | None = None
-    """The logits of a cascade's first model, which are the response if the next model gives none in time."""
 
     sent_at_s: float = 0.0
     sent_to: str = ""

@@ -193,8 +193,6 @@ def describe_choice(decision: Decision, cost_model: CostModel) -> DecisionText:
     """The tiers that compute, and the rest of the decision."""
     cuts = sorted({cut for cut in decision.cuts if 0 < cut < cost_model.exit_ends[decision.exit]})
     details = [decision.variant, f"{'up to ' if decision.early_exit else ''}exit {decision.exit}", *(f"cut {cut}" for cut in cuts)]
-    if cost_model.models:  # a task, whose exits are its models
-        details = [decision.variant, " then ".join(cost_model.models[0 if decision.early_exit else decision.exit : decision.exit + 1])]
     return DecisionText(
         describe_placement(decision, cost_model.exit_ends), ", ".join(details + [decision.codec] * (decision.codec != "identity"))
     )

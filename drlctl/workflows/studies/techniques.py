@@ -69,8 +69,7 @@ def run_techniques(
     and `create_run` raise.
     """
     entry = show_model(scenario.model)
-    is_task = entry.manifest is not None and bool(entry.manifest.models)
-    _check_names(names, list_technique_names(entry.variants, _choose_codecs(scenario), is_task=is_task), "technique")
+    _check_names(names, list_technique_names(entry.variants, _choose_codecs(scenario)), "technique")
     shown = enable_techniques(split_into_blocks(scenario), names)
     evaluated = adapt_for_evaluation(override_evaluation(shown, seeds, num_requests))
     profile, _ = profile_live(evaluated, scale_progress(progress, 0.0, PROFILE_SHARE))

@@ -51,12 +51,11 @@ def _describe_decisions(cost_model: CostModel, profile: Profile, manifest: Manif
     for demand, decision in zip(demands, cost_model.decisions, strict=True):
         end = profile.end(decision)
         demand["top"] = sum(cut < end for cut in decision.cuts)
-        demand["has_own_answer"] = manifest.has_own_answer(decision)
         demand["has_stages"] = np.diff([0, *decision.cuts, end]) > 0
         demand["reference_s"] = [manifest.expected_s(decision, tier) for tier in TIERS]
         demand["gets_file"][0] = file_bytes > 0
         for link, cut in enumerate(decision.cuts[: demand["top"]]):
-            if file_bytes and profile.is_input(cut) and not is_for_pictures(decision.codec):
+            if file_bytes and cut == 0 and not is_for_pictures(decision.codec):
                 demand["gets_file"][link + 1] = True
                 demand["expected_bytes"][link] = file_bytes + HEADER_BYTES
                 continue

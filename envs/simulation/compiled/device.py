@@ -70,7 +70,7 @@ def _allocate_request(world: World, node: int) -> SimulatedRequest:
     world.devices[node].num_arrived += 1
     request.node = node
     request.exit_path = request.first_attempt = request.last_attempt = NONE
-    request.is_queued = request.is_asked = request.is_unsure = request.is_answered = False
+    request.is_queued = request.is_asked = request.is_answered = False
     request.hedge_at_s = request.timer_at_s = math.inf
     request.joules = request.heartbeat_joules = 0.0
     request.uplink_bytes = 0
@@ -157,15 +157,11 @@ def _resume(world: World, request: SimulatedRequest, signal: int) -> bool:
     is_at_risk = world.env.now_s >= request.hedge_at_s
     if signal != NONE and world.attempts[signal].end == RESULT:
         request.last_attempt = signal
-        request.is_unsure = False
         request.is_answered = True
         return True
     if signal == NONE and is_at_risk:
         request.hedge_at_s = world.env.now_s + OVERDUE_S if world.attempts[request.first_attempt].state == LOCAL else math.inf
         failover.suspect(world, request)
-    if request.is_unsure:  # a cascade falls back on the response of its first model
-        request.is_answered = True
-        return True
     if is_at_risk or signal != NONE:
         failover.add_options(world, request)
     dispatcher.offer(world, request)

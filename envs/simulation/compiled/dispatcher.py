@@ -27,7 +27,7 @@ from drlctl.envs.simulation.compiled.state import (
 )
 from drlctl.runtime import accounts
 from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
-from drlctl.runtime.node.device.dispatcher import ANSWERING_S, LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
+from drlctl.runtime.node.device.dispatcher import LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
 from drlctl.runtime.protocol.admission import fits_queue
 
 # ---------------------------------------------------------------- one request
@@ -46,8 +46,7 @@ def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -
     """Start the attempt that follows a request's decision, or let it wait for a credit, or refuse it."""
     demand = world.demands[attempt.path]
     estimator.update(world, attempt, NOTHING_AHEAD)
-    needs_no_credit = demand.has_own_answer if demand.top > DEVICE else fits_queue(attempt.estimate, request.due_at_s, world.env.now_s)
-    if needs_no_credit:
+    if demand.top == DEVICE and fits_queue(attempt.estimate, request.due_at_s, world.env.now_s):
         start(world, attempt)
     elif _is_unreachable(world, attempt):
         pipeline.end(world, attempt, LOSS)
@@ -130,7 +129,7 @@ def start(world: World, attempt: SimulatedAttempt) -> None:
     attempt.has_started = True
     if attempts.get_top(world, attempt) > DEVICE:
         is_used_up = accounts.is_used_up(hops.update_accounts(world, request.node).traffic)
-        if is_used_up or not (world.hops[attempt.hop].heartbeat.is_reachable or world.demands[attempt.path].has_own_answer):
+        if is_used_up or not world.hops[attempt.hop].heartbeat.is_reachable:
             pipeline.end(world, attempt, REFUSAL if is_used_up else LOSS)
             return
         request.timer_at_s = request.hedge_at_s = _choose_hedge_at_s(world, request, attempt)
@@ -140,8 +139,6 @@ def start(world: World, attempt: SimulatedAttempt) -> None:
 def _choose_hedge_at_s(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -> float:
     if attempts.get_top(world, attempt) == DEVICE:
         return math.inf
-    if world.demands[attempt.path].has_own_answer:
-        return request.due_at_s - ANSWERING_S
     backup_s = failover.estimate_backup_s(world, request)
     is_doubtful = world.hops[attempt.hop].heartbeat.is_unconfirmed
     return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, world.env.now_s)

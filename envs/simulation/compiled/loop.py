@@ -176,7 +176,6 @@ def _describe(world: World, request: SimulatedRequest, ended: EndedRequest) -> N
     ended.uplink_bytes = request.uplink_bytes
     ended.is_answered = request.is_answered
     ended.is_decided = request.first_attempt != NONE
-    ended.is_late_cascade = request.is_unsure
     ended.wan_bytes = 0.0
     ended.has_computed = False
     if ended.is_decided:

@@ -37,7 +37,7 @@ def start(world: World, attempt: SimulatedAttempt) -> None:
     if not demand.has_job[attempt.tier]:
         send(world, attempt)
         return
-    remainder_s = 0.0 if attempt.tier == DEVICE and demand.has_own_answer else attempt.estimate.remainder_s
+    remainder_s = attempt.estimate.remainder_s
     work_s = attempts.compute_work_s(world, attempt)
     if workers.offer_job(world, attempt.node, attempt.place, work_s, attempts.expect_work_s(world, attempt), attempt.due_at_s, remainder_s):
         _bind(world, attempt, LOCAL)
@@ -60,8 +60,6 @@ def on_computed(world: World, attempt: SimulatedAttempt) -> None:
     if demand.exit_tier == attempt.tier:
         end(world, attempt, RESULT)
         return
-    if attempt.tier == DEVICE and demand.has_own_answer:
-        world.requests[attempt.request].is_unsure = True
     _unbind(world, attempt)
     send(world, attempt)
 

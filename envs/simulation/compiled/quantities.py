@@ -30,12 +30,7 @@ class EndedQuantities:
     @property
     def error(self) -> np.ndarray:
         """1 if the answer is wrong or missing, or the probability of that."""
-        answers = self._setup.answers
-        asked = self._ended["final_path"], self._ended["example"]
-        wrong = answers.get_errors(*asked)
-        # A cascade tries a small model before a large one.  If the large one's answer does not come, that of the small one counts.
-        if self._setup.profile.models:
-            wrong = np.where(self._ended["is_late_cascade"], answers.get_late_errors(*asked), wrong)
+        wrong = self._setup.answers.get_errors(self._ended["final_path"], self._ended["example"])
         return np.maximum(wrong, self.miss)
 
     @property

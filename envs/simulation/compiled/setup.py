@@ -131,9 +131,6 @@ class Answers:
         has_early_exits = cost_model.num_exit_paths > cost_model.num_decisions
         self._path_offsets = _find_path_offsets(cost_model, profile, split, self.num_examples) if has_early_exits else None
         self._expected = np.array(cost_model.expected_error) if expected else None
-        self._late_error = np.array(cost_model.late_error) if expected else None
-        self._first_of_path = self._first[owners]
-        """[V] the first exit path of the same decision.  In a cascade, that is the answer of the first model."""
         # Exit paths with the same answers share a row of `_wrong`, which is flat.  `_start` [V] has the offset of each path's row.
         kinds: dict[tuple[object, ...], int] = {}
         rows: list[np.ndarray] = []
@@ -162,12 +159,6 @@ class Answers:
     def get_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
         """1.0 if the answer is wrong, else 0.0, or the expected error; [N]."""
         return self._wrong[self._start[exit_paths] + examples] if self._expected is None else self._expected[exit_paths]
-
-    def get_late_errors(self, exit_paths: np.ndarray, examples: np.ndarray) -> np.ndarray:
-        """[N] the errors if a late cascade answers with its first model: 1.0 or 0.0, or the expected error."""
-        if self._late_error is None:
-            return self.get_errors(self._first_of_path[exit_paths], examples)
-        return self._late_error[exit_paths]
 
 
 def _count_examples(profile: Profile, split: str) -> int:

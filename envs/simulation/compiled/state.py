@@ -90,10 +90,9 @@ class Demand:
     """The same exit path with all offloaded stages on the edge, and in the cloud; NONE if the profile has no times for that."""
 
     top: int
-    has_own_answer: bool
     has_stages: Annotated[list[bool], 3]
     reference_s: Annotated[list[float], 3]
-    """These four are the fields of `Plan` (runtime/protocol/identity.py)."""
+    """These three are fields of `Plan` (runtime/protocol/identity.py)."""
     gets_file: Annotated[list[bool], 3]
     expected_bytes: Annotated[list[float], 2]
     size_key: Annotated[list[int], 2]
@@ -146,8 +145,6 @@ class SimulatedRequest:
     is_queued: bool
     is_asked: bool
     """Whether the device waits for the agent's decision."""
-    is_unsure: bool
-    """Whether its best answer so far is the unsure one of a cascade's first model."""
     timer_at_s: float
     hedge_at_s: float
     uplink_bytes: int
@@ -214,8 +211,6 @@ class EndedRequest:
     is_decided: bool
     has_computed: bool
     """Whether the device has computed any of it."""
-    is_late_cascade: bool
-    """Whether the unsure answer of a cascade's first model was its backup."""
 
 
 @dataclass(slots=True)

@@ -182,7 +182,7 @@ class EventSim:
         """[n] 1 if the answer is wrong, or its expected error; 0 without an answer.
 
         Reused answers have no expected error, because the decision that computed them is unknown.
-        Nor has a fallback that is not among `Setup.decisions`, such as the unsure answer of a late cascade.
+        Nor has a fallback that is not among `Setup.decisions`.
         """
         wrong = np.array([float(one.correct is False and one.status == "ok") for _, one in found])
         computed = [n for n, (_, one) in enumerate(found) if one.status == "ok" and one.reused == "no" and self._is_listed(one)]

@@ -80,7 +80,7 @@ class SimulatedPayloads:
         return fixed_s + per_byte_s * len(payload.frames[0])
 
     def _is_file(self, cut: int, codec: str) -> bool:
-        return self._profile.is_input(cut) and bool(self._file_bytes) and not is_for_pictures(codec)
+        return cut == 0 and bool(self._file_bytes) and not is_for_pictures(codec)
 
     def count_bytes(self, message: Message, payload: Payload) -> int:
         """Size of any message on the wire."""

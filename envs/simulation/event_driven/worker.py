@@ -124,11 +124,8 @@ class Worker:
         simulated_input = run.payload.simulated_input
         assert simulated_input.decision is not None, "the worker got a request without a decision"
         result: Payload
-        unsure = None
         if cost.exit is None:
             result = self._payloads.make(simulated_input, run.variant, run.stop, run.codec)
-            if run.early and self._profile.models:  # a cascade goes on, and the unsure answer of its earlier model is kept
-                unsure = self._answers.get_logits(simulated_input.decision, run.early[-1], simulated_input.example)
         else:
             decision = simulated_input.decision
             if self._tier == "device":  # which may compute a backup in place of the decision
@@ -144,7 +141,6 @@ class Worker:
             codec_s=codec_s,
             batch=batch,
             worker=run.worker,
-            unsure=unsure,
         )
 
     def _get_cost(self, run: Run) -> RunCost:

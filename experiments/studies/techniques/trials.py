@@ -71,12 +71,12 @@ class Technique(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.name}: off", f"{self.name}: on"
 
 
-def list_technique_names(variants: Iterable[str], codecs: Iterable[str], *, is_task: bool = False) -> tuple[str, ...]:
+def list_technique_names(variants: Iterable[str], codecs: Iterable[str]) -> tuple[str, ...]:
     """Names of all techniques for a model with these variants and for these codecs, known before anything is measured."""
     return (
-        *(("small model", "cascade") if is_task else ("partition", "early exit", "confidence exits")),
+        *("partition", "early exit", "confidence exits"),
         *(f"variant {name}" for name in variants if name != REFERENCE_VARIANT),
-        *(f"codec {name}" for name in codecs if name != "identity" and not is_task),
+        *(f"codec {name}" for name in codecs if name != "identity"),
         *("edge cache", "device cache", "similar cache", "input filter", "dynamic batching", "multi-tenancy", "routes"),
     )
 
@@ -105,16 +105,6 @@ def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple
     variants = [
         make_technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name)) for name in names
     ]
-    if cost_model.models:  # a task: several models from small to large, of which a device runs only the first, as stage 0
-        small, *_, large = cost_model.models
-        cascade = replace(away, cuts=(1, away.cuts[1]), early_exit=True)
-        return (
-            make_technique("small model", f"{small} on the device, against {large} on the edge", away, home),
-            make_technique(
-                "cascade", f"{small} on the device first, and the edge if it is unsure, against {large} on the edge", away, cascade
-            ),
-            *variants,
-        )
     if cost_model.exit_ends[-1] == 1:  # one stage has neither a cut nor an early exit
         return tuple(variants)
     split = _find_best_split(cost_model)
@@ -210,9 +200,7 @@ def make_sharing_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[
 
 
 def _find_on_device(cost_model: CostModel) -> Decision:
-    """The device runs the full model, or the first model of a task."""
-    if cost_model.models:
-        return _find(cost_model, (1, 1), 0)
+    """The device runs the full model."""
     return _find_full_model(cost_model, cost_model.exit_ends[-1])
 
 

@@ -113,7 +113,7 @@ def collect_evidence(engine: Engine, manifest: Manifest, graded: Sequence[Graded
         else:
             share = PICTURE_SHARE if is_for_pictures(choice.codec) else TENSOR_SHARE
             tested = np.argsort(is_background, kind="stable")[: max(MIN_FOR_CODECS, round(share * len(graded)))]
-            cases = [(graded[index].example, graded[index].summary) for index in tested]
+            cases = [(graded[index].example, graded[index].summary) for index in tested.tolist()]
             agrees, sent_shares = np.transpose(map_in_threads(partial(_try_codec, engine, choice.codec), cases))
         is_changed = np.logical_not(agrees)
         techniques = find_techniques(manifest, choice)

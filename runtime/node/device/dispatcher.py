@@ -38,8 +38,6 @@ LONG_OUTAGE_S = 30.0
 """No request waits for a server that has been silent for longer."""
 NUM_SCANNED = 16
 """The number of requests at each end of a long queue that compete for a credit (`_select_scanned`)."""
-ANSWERING_S = 0.01
-"""Time before the deadline at which a cascade stops waiting. Timers are late, and the response must still reach the client."""
 QUIET_LINK_S = 5.0
 """An upload cannot be preempted. So late work uses a slow link only if no other work has used it for this long."""
 
@@ -93,7 +91,7 @@ class Dispatcher:
 
     def _needs_no_credit(self, attempt: Attempt, at_s: float) -> bool:
         if attempt.plan.top > DEVICE:
-            return attempt.plan.has_own_answer  # a cascade may not need its server
+            return False
         return fits_queue(attempt.estimate, attempt.request.due_at_s, at_s) or not self._node.identity.tenancy.admission
 
     def offer(self, request: DeviceRequest, options: Sequence[Attempt], at_s: float) -> None:
@@ -151,7 +149,7 @@ class Dispatcher:
         """Why an attempt cannot go to its server."""
         if self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return Failed("overload", "the device has used up goals.traffic_bytes for now")
-        if not (peer.connection.takes_work or attempt.plan.has_own_answer):
+        if not peer.connection.takes_work:
             return UNREACHABLE
         return None
 
@@ -167,8 +165,6 @@ class Dispatcher:
     def _choose_hedge_at_s(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, at_s: float) -> float:
         if peer is None or attempt.plan.top == DEVICE:
             return math.inf
-        if attempt.plan.has_own_answer:
-            return request.due_at_s - ANSWERING_S
         backup_s = self._failover.estimate_backup_s(request, at_s)
         return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, peer.connection.heartbeat.is_unconfirmed, at_s)
 

@@ -35,8 +35,8 @@ MAX_SENDS = 2
 
 
 def decide_device_only(manifest: Manifest) -> Decision:
-    """The decision for the full variant on the device, with the last exit that it has."""
-    return decide_on_device(manifest, manifest.full_variant, manifest.whole_segment[2])
+    """The decision for the full variant on the device, with the last exit."""
+    return decide_on_device(manifest, manifest.full_variant, len(manifest.exit_ends) - 1)
 
 
 def list_backup_decisions(

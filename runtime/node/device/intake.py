@@ -91,7 +91,7 @@ class Intake:
             scale=1.0 if is_file else manifest.measure_scale(variant, 0, payload.specs),
             tenant=submit.tenant,
             fresh=submit.fresh or submit.exact,
-            wants_exact=submit.exact,
+            wants_exact=submit.exact or not (is_file or manifest.fits_all_variants(payload.specs)),
             wants_objects=submit.wants_objects,
             sender=event.peer,
             arrived_at_s=event.at_s,

@@ -234,7 +234,7 @@ class Outcomes:
 
 
 def _explain_failover(first: Attempt) -> Reason:
-    if not isinstance(first.end, Failed) or first.unsure is not None:
+    if not isinstance(first.end, Failed):
         return "overdue"
     return "peer_lost" if first.end.status == "peer_lost" else "refused"
 

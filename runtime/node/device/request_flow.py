@@ -14,7 +14,7 @@ from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.node.device.decider import Decider
 from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.dispatcher import Dispatcher
-from drlctl.runtime.node.device.failover import Failover, decide_on_device
+from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
 from drlctl.runtime.node.device.outcomes import ReadAnswer, is_well_formed, name_losses, read_objects
@@ -23,7 +23,6 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.identity import Plan
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
-from drlctl.runtime.transport.codecs.payload import Payload
 
 NO_ROOM = Failed("overload", "no machine had room for the request in time")
 MAY_BE_LATE = ("deadline", "overload", "peer_lost")
@@ -124,8 +123,6 @@ class RequestFlow:
                 # A backup cannot start while the device computes its part of the first attempt, so it is considered again soon.
                 request.hedge_at_s = self.now_s + OVERDUE_S if first.state in ("queued", "computing") else math.inf
                 self.failover.suspect(request, self.now_s)
-            if first.unsure is not None:  # a cascade falls back on the response of its first model
-                return self._use_unsure(request, first, first.unsure)
             tried = [first, *(each for each in request.attempts[num_before:] if each is not first)]
             wants_more = is_at_risk or isinstance(signal, Attempt)
             self.dispatcher.offer(request, self.failover.list_options(request, tried, self.now_s) if wants_more else (), self.now_s)
@@ -143,12 +140,6 @@ class RequestFlow:
         if isinstance(end, Response):
             request.computed = attempt
         return end
-
-    def _use_unsure(self, request: DeviceRequest, first: Attempt, logits: Payload) -> Response | Failed:
-        """End a cascade with a second attempt that needs no computing. Caches do not keep its response."""
-        decision = decide_on_device(request.hosted.manifest, first.plan.decision.variant, 0)
-        request.attempts.append(Attempt(request, request.hosted.plan(decision), state="ended"))
-        return self._read(request, request.hosted.plan(decision), Response(logits, 0))
 
     def _read(self, request: DeviceRequest, plan: Plan | None, response: Response) -> Response | Failed:
         manifest = request.hosted.manifest

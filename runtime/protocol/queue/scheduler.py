@@ -26,7 +26,7 @@ from drlctl.runtime.latency import SAFETY_SHARE
 from drlctl.runtime.messages import TIERS, Speed
 from drlctl.runtime.protocol.admission import Pace, refuse_if_late
 from drlctl.runtime.protocol.events import CancelRun, Computed, Instruction, Run, RunBatch
-from drlctl.runtime.protocol.identity import DEVICE, Identity, Plan
+from drlctl.runtime.protocol.identity import Identity, Plan
 from drlctl.runtime.protocol.queue.tenant_queue import LateJob, TenantQueue
 from drlctl.runtime.protocol.request import Attempt, Request
 
@@ -84,8 +84,7 @@ class Scheduler:
         """Queue this node's stages of an attempt. Returns None if they are accepted."""
         request = attempt.request
         expected_s = self.estimate_s(request, attempt.plan)
-        # A cascade that begins on the device has a response even if the one from upstream comes too late.
-        remainder_s = 0.0 if self._tier == DEVICE and attempt.plan.has_own_answer else attempt.estimate.remainder_s
+        remainder_s = attempt.estimate.remainder_s
         # The queue tries a job if its pace is stale. A request with an SLO would then preempt the late work that measures the pace.
         if request.due_at_s < request.expires_at_s and self._identity.tenancy.admission:
             refusal = refuse_if_late(0.0, self.pace.estimate(at_s) * expected_s + remainder_s, request.due_at_s - at_s)

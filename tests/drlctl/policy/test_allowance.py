@@ -36,12 +36,8 @@ from tests.runtime.protocol_helpers import (
 )
 
 FULL = replace(tiny_manifest().variants["fp32"], accuracy=dict.fromkeys(("validation", "test"), (0.5, 1.0)))
-EVIDENCE = Evidence(
-    techniques=("int8",), num_examples=600, num_changed=0, bound=0.01, worst_class="a: 0 of 300", lack="", saved_time=0.9, saved_traffic=0
-)
-OWN = replace(
-    tiny_manifest(), variants={"fp32": FULL, "int8": replace(FULL, stage_reference_s=(0.001,) * 3)}, lossy_choices={"int8": EVIDENCE}
-)
+EVIDENCE = Evidence(techniques=("int8",), num_examples=600, num_changed=0, saved_time=0.9, saved_traffic=0)
+OWN = replace(tiny_manifest(), variants={"fp32": FULL, "int8": replace(FULL, stage_reference_s=(0.001,) * 3)}, evidence={"int8": EVIDENCE})
 """A user's model whose int8 is tempting: ten times as fast, and as accurate."""
 EXACT = decision((3, 3))
 INT8 = replace(EXACT, variant="int8")
@@ -73,7 +69,7 @@ def test_a_choice_needs_all_its_names(lossy: Decision, names: tuple[str, ...]) -
 
 
 def test_only_a_shipped_model_is_lossy_by_default() -> None:
-    shipped = replace(OWN, lossy_choices=None)
+    shipped = replace(OWN, evidence=None)
     added_earlier = replace(shipped, own_inputs=(TensorType(name="x", dtype="float32", shape=(1, 4)),))
     assert [Allowance().allows(model, INT8) for model in (shipped, added_earlier, OWN)] == [True, False, False]
     assert not Allowance(degrades=False).allows(shipped, INT8)

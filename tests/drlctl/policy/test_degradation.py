@@ -31,7 +31,7 @@ TIMES_S = {"fp32": JOB_S, "int8": JOB_S / 2, "pruned": JOB_S / 5}
 LADDER = replace(
     OWN,
     variants={name: replace(FULL, stage_reference_s=(time_s / 3,) * 3, head_reference_s=(0.0, 0.0)) for name, time_s in TIMES_S.items()},
-    lossy_choices={name: replace(EVIDENCE, num_changed=number) for name, number in (("int8", 0), ("pruned", 60), ("exit 0", 500))},
+    evidence={name: replace(EVIDENCE, num_changed=number) for name, number in (("int8", 0), ("pruned", 60), ("exit 0", 500))},
 )
 """By the default weights, both variants would always be cheaper than the full model."""
 CAPACITY_PER_S = 2 / JOB_S

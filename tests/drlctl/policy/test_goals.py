@@ -107,7 +107,7 @@ def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_pr
 
 
 def test_a_withdrawn_choice_takes_its_combinations_with_it() -> None:
-    manifest = replace(OWN, lossy_choices={"int8": EVIDENCE, "jpeg75": EVIDENCE})
+    manifest = replace(OWN, evidence={"int8": EVIDENCE, "jpeg75": EVIDENCE})
     allowance = Allowance(degrades=True, withdrawn=frozenset(["int8"]))
     assert [allowance.allows(manifest, replace(each, codec="jpeg75")) for each in (INT8, EXACT)] == [False, True]
 

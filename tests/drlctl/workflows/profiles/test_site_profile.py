@@ -106,10 +106,8 @@ def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: P
 
 def test_a_codec_loses_the_answers_that_the_evidence_says(digits_model: Path, tmp_path: Path) -> None:
     model_dir = shutil.copytree(digits_model, tmp_path / "model")
-    evidence = Evidence(
-        techniques=("jpeg75",), num_examples=98, num_changed=24, bound=1, worst_class="", lack="", saved_time=0, saved_traffic=0
-    )
-    write_manifest(replace(load_manifest(model_dir), lossy_choices={"jpeg75": evidence}), model_dir)
+    evidence = Evidence(techniques=("jpeg75",), num_examples=98, num_changed=24, saved_time=0, saved_traffic=0)
+    write_manifest(replace(load_manifest(model_dir), evidence={"jpeg75": evidence}), model_dir)
     info = build_reference_profile(model_dir, ["jpeg75"]).variants["fp32"]
     assert info.codecs["jpeg75"].correct["test"][0][-1].count("1") == pytest.approx(0.75 * info.correct["test"][-1].count("1"), abs=1)
 

@@ -83,7 +83,7 @@ def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(tmp_path: Path, 
     manifest = engine.manifest
     assert len(manifest.exit_ends) == 2, manifest.notes
     assert set(manifest.variants) == {"fp32", "int8"}, manifest.notes
-    evidence = manifest.lossy_choices["exits 0-1"]
+    evidence = manifest.evidence["exits 0-1"]
     assert evidence.num_changed == 0
     assert 280 < evidence.num_examples <= 300, "the other 150 have fitted and calibrated the exit"
     batch = np.float32([draw(1000, RED), draw(1001, BLUE)]).transpose(0, 3, 1, 2) / 255
