@@ -5,7 +5,7 @@ About `arrival rate * wait` requests arrive while this one waits (Little's law).
 as long as it does.  So under lasting overload the wait settles where the best variant that keeps up is just sufficient.
 
 All decisions that are at least as accurate as the best sufficient one stay allowed, and the policy chooses among them.
-The constants were chosen with `python -m benchmarks.busy_site.simulated --degrade`.
+The constants are not tuned.  `python -m benchmarks.busy_site.simulated --degrade` shows their effect.
 """
 
 from __future__ import annotations
