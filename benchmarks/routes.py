@@ -70,7 +70,7 @@ def figures(scenario: Scenario, outcomes: Sequence[Outcome]) -> tuple[float, flo
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("scenario", help="one that names its edges")
-    parser.add_argument("--model", default="", help="such as the task of benchmarks/two_models.py; by default the scenario's")
+    parser.add_argument("--model", default="", help="by default the scenario's")
     parser.add_argument("--profile", type=Path, help="by default the saved one, or a new measurement")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     parser.add_argument("--kill", help="the edge to kill; by default the first")

@@ -37,6 +37,9 @@ class Techniques(Config, kw_only=True):
     halves both sides. They have no effect on models whose input is no picture. A site replaces the default by jpeg75 and webp30."""
     early_exit: bool = False
     """Whether a request may leave the network at the first exit that is confident enough, at any time. That is lossy."""
+    cascade_below: Fraction = 0.0
+    """A classifier's lossy response with a lower confidence is computed again exactly, and is delivered only if that would be late.
+    The simulators refuse this setting."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -198,7 +201,12 @@ class Scenario(Config, kw_only=True):
     @property
     def episode_limits(self) -> RequestLimits:
         """The limits of a device during an episode."""
-        return RequestLimits(max_similarity=self.workload.max_similarity, allowance=self.allowance, goals=self.episode_goals)
+        return RequestLimits(
+            max_similarity=self.workload.max_similarity,
+            allowance=self.allowance,
+            goals=self.episode_goals,
+            cascade_below=self.techniques.cascade_below,
+        )
 
     @property
     def num_devices(self) -> int:

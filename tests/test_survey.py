@@ -18,14 +18,16 @@ import pytest
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.records import Record, group_by_policy, read_records
 from drlctl.operate.local_site import launch_site
-from drlctl.runtime.models.build import build_task
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.progress import ignore_progress
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.description import read_site_scenario
+from drlctl.workflows.modelling.building import add_model
 from tests.drlctl.conftest import RunHere, run_here  # noqa: F401
 from tests.experiments.studies.video.camera import draw_frames, write_detector
-from tests.runtime.models.building.test_combined import BODY, HALF_BLIND, SIGNATURE, add, colours
-from tests.runtime.models.onnx_files import EYE, PLAIN
+from tests.runtime.models.building.test_adapted_variants import BODY, HALF_BLIND, SIGNATURE, add, colours
+from tests.runtime.models.onnx_files import EYE, PLAIN, write
 
 PAGE = Path(__file__).parents[1] / "docs" / "evaluate" / "studies.md"
 TECHNIQUE = re.compile(r' --technique (?:"[^"]+"|\S+)')
@@ -147,11 +149,10 @@ def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     pictures = colours(tmp_path)
     add(tmp_path, "small", f"{SIGNATURE} {{ {BODY} }}", pictures, HALF_BLIND, **PLAIN)
-    add(tmp_path, "large", f"{SIGNATURE} {{ {BODY} }}", pictures, EYE[::-1])
-    build_task("TASK", ["small", "large"], 0.0)
-    small, cascade = run("study techniques --model TASK", "tiny.toml --seeds 5 --requests 15")
-    assert small["on"]["accuracy"] < cascade["on"]["accuracy"] == 1
-    assert small["on"]["uplink_bytes_mean"] == 0 < cascade["on"]["uplink_bytes_mean"] < cascade["off"]["uplink_bytes_mean"]
+    large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
+    add_model(str(large), ModelOptions(name="MODEL", data=pictures, other_models=("small=small",)), ignore_progress)
+    small, cascade = run("study techniques --model MODEL --set 'workload.allow_lossy=[\"small\"]'", "tiny.toml --seeds 5 --requests 15")
+    assert small["on"]["accuracy"] == cascade["off"]["accuracy"] < cascade["on"]["accuracy"] == 1
 
 
 @pytest.mark.live

@@ -49,7 +49,7 @@ def techniques(
     """Measure each inference technique, off and on.
 
     The techniques are partition, early exits, confidence exits, compressed variants, codecs, caches, the input filter, dynamic batching,
-    multi-tenancy and routes; for a task also the small model and the cascade.  Off and on get the same live requests.
+    multi-tenancy, routes and the cascade.  Off and on get the same live requests.
     The table has latency, accuracy, energy (modelled), bytes, memory and leakage,
     and the simulator's error.  Exit code 1 if an episode failed.
     """

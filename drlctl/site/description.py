@@ -86,6 +86,7 @@ def read_limits(description: str) -> RequestLimits:
         has_private_data=scenario.fit.data.private,
         max_distances={tier: -1 if cache is None or cache.max_distance is None else cache.max_distance for tier, cache in caches.items()},
         filter_threshold=device.filter.threshold if device.filter else -1,
+        cascade_below=scenario.techniques.cascade_below,
     )
 
 

@@ -15,6 +15,7 @@ from importlib.util import find_spec
 import msgspec
 
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.topology import TierConfig
@@ -44,6 +45,12 @@ def choose_training_steps(scenario: Scenario) -> int:
     else:
         usual = max(250_000, scenario.scale_episodes(500_000))
     return scenario.training.timesteps or usual
+
+
+def check_simulated(scenario: Scenario) -> None:
+    """Raise InvalidConfig for a feature without which a simulation would be misleading."""
+    if scenario.techniques.cascade_below:
+        raise InvalidConfig("cascades cannot be simulated, because profiles have no confidences; add --set techniques.cascade_below=0")
 
 
 def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:

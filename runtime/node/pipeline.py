@@ -87,8 +87,7 @@ class Pipeline:
         self.requests[request.request_id] = request
         self.usage.get_usage(request.tenant).add(request.input_bytes)
         self._counters["requests"] += 1
-        heapq.heappush(self._timeouts, (request.expires_at_s, request.request_id))
-        self.next_timeout_at_s = self._timeouts[0][0]
+        self.schedule_timeout(request)
         inspection = nothing = Inspect(
             request_id=request.request_id,
             payload=request.payload,
@@ -100,6 +99,11 @@ class Pipeline:
         if inspection is not nothing:
             self._out.append(inspection)
         return inspection is not nothing
+
+    def schedule_timeout(self, request: Request) -> None:
+        """Let a request end by its `expires_at_s`, which is new or has become earlier."""
+        heapq.heappush(self._timeouts, (request.expires_at_s, request.request_id))
+        self.next_timeout_at_s = self._timeouts[0][0]
 
     def record_inspection(self, event: Inspected) -> Request | None:
         """Store the result of an inspection in its request, and return the request; None if it has ended."""

@@ -42,6 +42,8 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     """For each tier, the `max_distance` of its cache; -1 for exact hits only. A cache with a laxer setting serves only exact hits."""
     filter_threshold: float = LARGEST
     """The frame filter's `threshold`; -1 without one. A filter with a laxer setting skips no frames."""
+    cascade_below: float = 0.0
+    """A lossy response with a lower confidence is computed again exactly, if there is time."""
 
     def find_max_similarity(self, tenant: str) -> float:
         """The privacy limit for a tenant's requests."""

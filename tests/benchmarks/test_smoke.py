@@ -25,15 +25,13 @@ from benchmarks.__main__ import descriptions
 from benchmarks.in_process import Federated
 from benchmarks.network import why_impossible
 from drlctl.cli import app
-from drlctl.envs.cost.catalogue import build_catalogue
-from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.models.datasets import load_dataset
 from tests.envs.jobs import with_job
 from tests.envs.simulation.compiled import test_job
-from tests.runtime.models.building.test_combined import BODY, SIGNATURE, add, colours
+from tests.runtime.models.building.test_adapted_variants import BODY, SIGNATURE, add, colours
 from tests.runtime.models.learn import test_transfer
 from tests.runtime.models.onnx_files import EYE
 
@@ -66,7 +64,6 @@ ONLY_STARTED = (
     "releases",
     "shops",
     "site_changes",
-    "two_models",
 )
 """These need downloads, other makers' programs or root, and take minutes at any size."""
 OTHER_PROGRAMS = ("--data-binary", "--file", "--fixed-strings", "--null", "--only-matching", "--recursive", "--text")
@@ -122,16 +119,6 @@ def test_a_large_benchmark_starts_and_names_options_that_exist(name: str, run: R
 
 def test_baselines(run: Run) -> None:
     assert "best fixed in hindsight" in run("baselines tiny.toml --seeds 1 --episodes 2")
-
-
-def test_cascade(run: Run) -> None:
-    """The exits of the shipped model take the place of a task's models."""
-    settings = "--set workload.num_requests=6 --set evaluation.num_requests=6 --set techniques.picture_codecs=[]"
-    printed = run(
-        f"cascade grocery --episodes 2 {settings} --set queue_factors=[1,0.3,6]",
-        build_catalogue_costs=lambda scenario, profile: build_catalogue(build_cost_model(profile, scenario), samples=100),
-    )
-    assert printed.count("the same, or the cascade") == 3
 
 
 def test_codecs(run: Run, digits_model: Path) -> None:

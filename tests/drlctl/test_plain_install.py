@@ -15,7 +15,7 @@ from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.errors import MissingExtra
 from tests.drlctl.processes import ENVIRONMENT, run_cli, up
 from tests.drlctl.site.test_site import environment, free_address, running
-from tests.runtime.models.building.test_combined import BODY, HALF_BLIND, SIGNATURE, add, colours
+from tests.runtime.models.building.test_adapted_variants import BODY, HALF_BLIND, SIGNATURE, add, colours
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 
 SITE = """
@@ -88,20 +88,19 @@ def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.live
-def test_two_models_are_combined_and_served_as_a_cascade(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_model_is_served_as_a_variant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     pictures = colours(tmp_path)
-    for name, order in (("small", HALF_BLIND), ("large", EYE[::-1])):
-        add(tmp_path, name, f"{SIGNATURE} {{ {BODY} }}", pictures, order, **PLAIN)
-    assert "the cascade" in output("models", "combine", "small", "large", "--name", "colours")
+    add(tmp_path, "tiny", f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}", pictures, HALF_BLIND, **PLAIN)
+    large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
+    assert "* small" in output("models", "add", str(large), "--data", pictures, "--variant", "small=tiny", "--name", "colours")
+    red = Path(pictures, "test", "red", "0.png")
     with up(tmp_path, "calm", "--model", "colours"), Client() as client:
-        blue, red = (
-            client.infer(Path(pictures, "test", colour, "0.png"), decision="fp32 x<1 d1-e2", deadline_s=30) for colour in ("blue", "red")
-        )
-        chosen = client.infer(Path(pictures, "test", "red", "0.png"), deadline_s=30)
-    assert (blue.answer, blue.answered_by, blue.computed_on, blue.outcome.link_bytes[0]) == ("blue", "small", "device", 0)
-    assert (red.answer, red.answered_by, red.computed_on) == ("red", "large", "device+edge")
-    assert red.outcome.link_bytes[0] < 16 * 16 * 3  # the file, not its pixels
+        for cuts in ("d0-e0", "d1-e1", "d0-e0 jpeg75"):
+            small = client.infer(red, decision=f"small x0 {cuts}", deadline_s=30)
+            assert (small.answer, small.exact) == ("blue", False)
+        chosen = client.infer(red, deadline_s=30)
+    assert (chosen.answer, chosen.exact) == ("red", True)
     assert chosen.outcome.decided_by == "policy"
 
 

@@ -116,19 +116,6 @@ def with_files(profile: Profile) -> Profile:
     return msgspec.structs.replace(profile, files=files, variants=variants, takes_pictures=True)
 
 
-def make_task_profile(scenario: Scenario | None = None) -> Profile:
-    """A task for picture files: on the device `small` takes 20 ms and `large` 120 ms.  `small` is sure of half of its right answers."""
-    profile = make_profile(scenario)
-    info = _variant((1e-4, 0.12), 0.0, (4096, 40), (0.7, 0.9), seed=1, leakage=(1.0, 1.0, 0.1))
-    taken = {split: "".join("01"[bit == "0" or at % 2] for at, bit in enumerate(bits[0])) for split, bits in info.correct.items()}
-    info = msgspec.structs.replace(info, head_s={tier: (0.02 / speed, 0.0) for tier, speed in _SPEED.items()}, exit_taken=taken)
-    task = with_files(msgspec.structs.replace(profile, models=("small", "large"), exit_ends=(1, 2), variants={"fp32": info}))
-    webp = task.variants["fp32"].codecs["webp30"]
-    times = {name: {tier: (each[0], each[0], 0.0) for tier, each in getattr(webp, name).items()} for name in ("encode_s", "decode_s")}
-    webp = msgspec.structs.replace(webp, cut_bytes=(webp.cut_bytes[0],) * 3, **times)
-    return msgspec.structs.replace(task, variants={"fp32": msgspec.structs.replace(info, codecs={"webp30": webp})})
-
-
 def _without_first_cut(codec: CodecProfile) -> CodecProfile:
     """The codec as measured with picture files, to which it does not apply."""
 

@@ -21,6 +21,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.demands import build_demands, move_to_servers
 from drlctl.envs.simulation.compiled.state import Constants
 from drlctl.envs.simulation.manifests import build_tier_manifests
+from drlctl.envs.simulation.supported import check_simulated
 from drlctl.envs.simulation.variation import compute_background_job_s
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidProfile
@@ -34,6 +35,7 @@ class Setup:
     """The constants of one scenario, profile, cost model and split."""
 
     def __init__(self, scenario: Scenario, profile: Profile, cost_model: CostModel, split: str, expected_error: bool) -> None:
+        check_simulated(scenario)
         self.scenario = scenario
         self.profile = profile
         self.num_actions = cost_model.num_decisions

@@ -37,6 +37,7 @@ FRAMES_PER_SCENE = 6.0
 FILTER_LEVELS = 12.0
 FILTER_AGE_S = 2.0
 """The filter skips frames that differ by less than `FILTER_LEVELS` grey levels, for at most `FILTER_AGE_S`."""
+CASCADE_BELOW = 0.8
 NEIGHBOUR = "neighbour"
 FLOOD_LOAD = 1.5
 """Load of the edge by another tenant, seconds of work per second; above 1 is overload."""
@@ -74,7 +75,7 @@ class Technique(msgspec.Struct, frozen=True, kw_only=True):
 def list_technique_names(variants: Iterable[str], codecs: Iterable[str]) -> tuple[str, ...]:
     """Names of all techniques for a model with these variants and for these codecs, known before anything is measured."""
     return (
-        *("partition", "early exit", "confidence exits"),
+        *("partition", "early exit", "confidence exits", "cascade"),
         *(f"variant {name}" for name in variants if name != REFERENCE_VARIANT),
         *(f"codec {name}" for name in codecs if name != "identity"),
         *("edge cache", "device cache", "similar cache", "input filter", "dynamic batching", "multi-tenancy", "routes"),
@@ -85,6 +86,7 @@ def make_all_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Tech
     """All techniques for this model and its nodes.  Raises InvalidInput for a model without the reference variant."""
     return (
         *make_decision_techniques(scenario, cost_model),
+        *_make_cascade(scenario, cost_model),
         *make_node_techniques(scenario, cost_model),
         *make_sharing_techniques(scenario, cost_model),
     )
@@ -122,6 +124,18 @@ def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple
         *variants,
         *(make_technique(f"codec {name}", f"tensors are sent as {name}", split, replace(split, codec=name)) for name in codecs),
     )
+
+
+def _make_cascade(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
+    """The fastest lossy variant on the device, without and with a second attempt; nothing for a model without one."""
+    home = _find_on_device(cost_model)
+    lossy = [each for each in cost_model.decisions if each != home and replace(each, variant=home.variant) == home]
+    if not lossy:
+        return ()
+    off = TechniqueTrial(scenario=scenario, decision=min(lossy, key=lambda each: cost_model.mean("device_s")[cost_model.find(each)]))
+    on = replace(off, scenario=replace(scenario, techniques=replace(scenario.techniques, cascade_below=CASCADE_BELOW)))
+    what = f"the full model follows {off.decision.variant} on the device if its confidence is below {CASCADE_BELOW}"
+    return (Technique(name="cascade", what=what, off=off, on=on),)
 
 
 def make_node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:

@@ -64,7 +64,7 @@ NUM_COMPARED = 4
 """Number of examples that are compared with the untouched model at every cut."""
 MAX_DOUBLED_BYTES = 8 << 20
 """Limit for a further example, whose variable axes have twice the length."""
-EXIT_SIZES = {"train": MAX_FITTED, "validation": 500, "test": 1000}
+EXIT_SIZES = {"train": MAX_FITTED, "validation": 500, "test": 3000}
 """The proportions in which the examples fit exits, calibrate them, and test lossy choices."""
 MIN_FOR_EXITS = 450
 """With fewer examples, no early exits are added unless the user asks for them."""

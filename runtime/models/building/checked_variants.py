@@ -111,8 +111,9 @@ class CheckedVariants:
         """Write another model as a variant that is not cut.  Raises like `adapt_other_model`."""
         manifest = attach_variants(self.manifest, self.written)
         model, preprocessing = adapt_other_model(other, manifest, examples)
-        written = write_whole(model, self.inputs, manifest.variants[EXACT].outputs[-1], self.directory, name, manifest.exit_ends)
-        self._add_adapted(name, written, model, preprocessing)
+        full = manifest.variants[EXACT]
+        written = write_whole(model, self.inputs, full.outputs[-1], self.directory, name, manifest.exit_ends)
+        self._add_adapted(name, written._replace(info=msgspec.structs.replace(written.info, varying=full.varying)), model, preprocessing)
 
     def _add_adapted(self, name: str, written: WrittenVariant, model: onnx.ModelProto, preprocessing: VariantInput | None) -> None:
         num_parameters, flops = measure_graph(model)

@@ -19,6 +19,7 @@ from drlctl.runtime import accounts, messages
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.messages import StartEpisode, StatusReport, Submit, Trends, Work, make_local_id
+from drlctl.runtime.node.device.cascade import restore_first_round
 from drlctl.runtime.node.device.decider import Decider
 from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.dispatcher import Dispatcher
@@ -151,7 +152,9 @@ class DeviceMachine:
 
     def _end(self, request: DeviceRequest, end: Response | Failed | None, at_s: float) -> None:
         """End a request, cancel its attempts, and send its outcome. `end`: None if its client has cancelled it."""
-        request.flow = None
+        if isinstance(end, Failed):
+            end = restore_first_round(request, at_s) or end
+        request.flow = request.first_round = None
         request.caller.questions.discard(request.request_id)
         self._used_at_s = at_s
         self.dispatcher.forget(request)

@@ -180,7 +180,7 @@ class Outcomes:
         response = end if isinstance(end, Response) else NO_RESPONSE
         answer = request.answer
         first = request.first
-        last = request.computed or (request.attempts[-1] if request.attempts and not request.is_late else first)
+        last = request.computed or (request.attempts[-1] if request.attempts and not request.is_late and response is NO_RESPONSE else first)
         if first is not None and last is not first:
             request.decided_by = "fallback"
             request.reason = _explain_failover(first)

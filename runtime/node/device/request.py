@@ -63,6 +63,8 @@ class DeviceRequest(Request, kw_only=True):
     answer: ExitAnswer | None = None
     losses: str = ""
     """The lossy techniques that produced the response; empty if it is exact."""
+    first_round: DeviceRequest | None = None
+    """During the second round of a cascade: a copy of the request with its first response."""
 
     heartbeat_joules: float = 0.0
     """Energy of the heartbeats since the previous request. The device's accounts were charged with it when they were sent."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from drlctl.runtime.latency import OVERDUE_S
 from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.node.device.cascade import escalate, should_escalate
 from drlctl.runtime.node.device.decider import Decider
 from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.dispatcher import Dispatcher
@@ -57,14 +58,17 @@ class RequestFlow:
             first = request.first = yield from self._decide(request)
             self.limiter.reserve(request, first.plan)
             if pipeline.hooks.answering and (reused := pipeline.recall(request, first.plan.decision, self.now_s)) is not None:
-                return self._read(request, first.plan, reused)
-            end = yield from self._attempt(request, first)
-            if isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:
+                end = self._read(request, first.plan, reused)
+            else:
+                end = yield from self._attempt(request, first)
+            if isinstance(end, Response) and should_escalate(request, self.node.limits.cascade_below, self.now_s):
+                escalate(request, pipeline, self.now_s)
+            elif isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:
                 return end
-            # An SLO is not a timeout. The request begins again, behind all work that can still be on time.
+            else:  # An SLO is not a timeout. The request begins again, behind all work that can still be on time.
+                request.is_late = True
+                request.due_at_s = request.expires_at_s
             self.dispatcher.forget(request)
-            request.is_late = True
-            request.due_at_s = request.expires_at_s
             request.first = None
 
     def _decide(self, request: DeviceRequest) -> Flow[Attempt]:
@@ -83,7 +87,7 @@ class RequestFlow:
             route, observation = self.observer.observe(request, self.now_s, self.limiter.find_max_loss(request))
             request.observation = observation
             self.observer.trends = observation.trends
-            if request.caller.decides:
+            if request.caller.decides and request.first_round is None:  # an episode has one step for each request
                 decision = self.decider.accept(request, (yield from self._ask_client(request, observation)))
             else:
                 decision = self.decider.decide(request, observation)

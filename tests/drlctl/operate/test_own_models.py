@@ -22,7 +22,7 @@ from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
-from drlctl.runtime.files import get_cache_dir, get_models_dir, write_json
+from drlctl.runtime.files import get_models_dir, write_json
 from drlctl.runtime.models import build
 from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, list_names, remove
@@ -217,22 +217,3 @@ def test_a_hostile_folder_is_refused() -> None:
         with pytest.raises(UnknownModel, match=message):
             add_folder(copy)
     assert find_model("net") == folder
-
-
-def test_models_of_an_earlier_drlctl_are_taken_over() -> None:
-    """They are in the cache.  If there are several versions, the user chooses."""
-    old = add()
-    new = add((1, 2, 0))
-    cached = get_cache_dir() / "models"
-    write_json(cached / "net.spec.json", find_spec("net"))
-    for folder in (old, new):
-        folder.rename(cached / folder.name)
-    (get_models_dir() / "net.model.json").unlink()
-    assert "net" in list_names()
-    with pytest.raises(UnknownModel, match=f"several versions .*models add FOLDER.*{old.name}"):
-        find_model("net")
-    shutil.rmtree(cached / old.name)
-    version = load_manifest(cached / new.name).version
-    assert ensure_model("net").parent == get_models_dir()
-    shutil.rmtree(cached)
-    assert load_manifest(ensure_model("net")).version == version

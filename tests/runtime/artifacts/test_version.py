@@ -39,15 +39,7 @@ def test_measurements_and_hosts_do_not_count() -> None:
     measured = with_variant(stage_reference_s=(1.0, 2.0, 3.0), accuracy={"test": (0.5, 0.6)}, reconstruction_ssim=(1.0, 0.5, 0.2, 0.1))
     elsewhere = replace(measured, built_on="another", dataset="/another/folder", pictures=PictureInput(decode_s=0.1))
     assert elsewhere.version == TINY.version
-    assert {name for kind in (Manifest, VariantInfo, PictureInput, Evidence) for name in kind.__struct_fields__} >= NOT_IN_VERSION - {
-        "mean_score"
-    }
-
-
-def test_a_manifest_with_mean_scores_keeps_its_version() -> None:
-    older = msgspec.to_builtins(TINY)
-    older["variants"]["fp32"]["mean_score"] = {"test": [0.5, 0.6]}
-    assert parse_manifest(msgspec.json.encode(older), "older").version == TINY.version
+    assert {name for kind in (Manifest, VariantInfo, PictureInput, Evidence) for name in kind.__struct_fields__} >= NOT_IN_VERSION
 
 
 def test_a_new_field_counts_only_without_its_default() -> None:
@@ -75,4 +67,5 @@ def test_another_format_is_one_clear_error() -> None:
     with pytest.raises(UnknownModel, match=f"upgrade drlctl on this host: the file .*format {FORMAT + 1}"):
         parse_manifest(msgspec.json.encode({"format": FORMAT + 1}), "the file")
     without = {name: value for name, value in msgspec.to_builtins(TINY).items() if name != "format"}
-    assert parse_manifest(msgspec.json.encode(without), "the file") == TINY
+    with pytest.raises(UnknownModel, match=r"has format 1.*add the model again"):
+        parse_manifest(msgspec.json.encode(without), "the file")

@@ -90,7 +90,7 @@ def test_a_slow_stage_is_found_with_the_segments_of_the_tier(digits_model: Path,
         return number * manifest.sum_reference_s(variant, start, stop, exit) * (12 if (variant, start) == ("int8", 1) else 3)
 
     monkeypatch.setattr("drlctl.runtime.inference.speed.timeit", time_stage)
-    speed = measure_speed(engine, tier)
+    speed = measure_speed(engine)
     assert speed is not None
     percents = dict(speed.stage_percents)
     assert percents["fp32"] == (100,) * manifest.num_stages

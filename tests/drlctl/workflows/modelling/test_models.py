@@ -72,8 +72,10 @@ def test_list_names_the_zoo(tmp_path: Path, run_here: RunHere) -> None:
 def test_a_damaged_specification_hides_no_other(tmp_path: Path, run_here: RunHere, caplog: pytest.LogCaptureFixture) -> None:
     """A damaged specification is skipped with a warning, and all others are listed."""
     (tmp_path / "models").mkdir()
-    (tmp_path / "models" / "torn.spec.json").write_text("{")
-    done = run_here("models", "list", "--json", cwd=tmp_path, env={"DRLCTL_CACHE": str(tmp_path)})
+    (tmp_path / "models" / "torn.model.json").write_text("{")
+    done = run_here(
+        "models", "list", "--json", cwd=tmp_path, env={"DRLCTL_MODELS": str(tmp_path / "models"), "DRLCTL_CACHE": str(tmp_path)}
+    )
     assert [entry["spec"]["name"] for entry in json.loads(done.stdout)] == list(MODELS)
     assert "torn is left out" in caplog.text
 

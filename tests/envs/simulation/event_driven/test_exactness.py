@@ -32,7 +32,6 @@ from tests.envs.profiles import (
     TECHNIQUES,
     make_profile,
     make_rich_profile,
-    make_task_profile,
     unemulated,
     with_cores,
     with_files,
@@ -118,18 +117,6 @@ def test_it_is_exact_with_picture_files(deadline_s: float) -> None:
     scenario = changed(techniques=techniques, workload__deadline_s=deadline_s)
     profile = with_files(make_rich_profile(scenario))
     check(scenario, profile, list_valid_decisions(profile, techniques))
-
-
-def test_it_is_exact_with_a_task() -> None:
-    """Both simulators give the same results for each model and for cascades, also if those are late or lose their edge."""
-    techniques = Techniques(picture_codecs=("webp30",), early_exit=True)
-    patient = changed(techniques=techniques, workload__deadline_s=PATIENT_S, workload__allow_lossy=("webp30",))
-    profile = make_task_profile(patient)
-    decisions = list_valid_decisions(profile, techniques)
-    check(patient, profile, decisions)
-    cascades = [decision for decision in decisions if decision.label() == "fp32 x<1 d1-e2"]
-    hurried = changed(techniques=techniques, workload__deadline_s=0.15, topology__uplink=BREAKING)
-    check(hurried, profile, cascades)
 
 
 @pytest.mark.parametrize("job", [JOB, SHORT, LONG], ids=["medium", "short rounds", "long rounds"])

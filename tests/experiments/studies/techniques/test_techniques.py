@@ -54,7 +54,7 @@ def test_a_node_s_technique_changes_one_tier_alone(cost_model: CostModel) -> Non
         changed = [tier for tier in TIERS if off.topology.tier(tier) != on.topology.tier(tier)]
         assert len(changed) == 1
         assert off.topology.strip_reuse() == on.topology.strip_reuse() == off.topology
-    assert len({technique.name for technique in make_all_techniques(make_fixed_scenario(), cost_model)}) == 13
+    assert len({technique.name for technique in make_all_techniques(make_fixed_scenario(), cost_model)}) == 14
 
 
 def test_what_a_model_cannot_do_is_not_shown() -> None:

@@ -11,7 +11,6 @@ import numpy as np
 import pytest
 from onnx import numpy_helper
 from PIL import Image
-from scipy.stats import binomtest
 
 from drlctl.commands.model_text import print_added
 from drlctl.envs.scenario import load_scenario
@@ -19,7 +18,6 @@ from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.building.evidence import bound_share
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import layer_choice
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS
@@ -30,6 +28,7 @@ from tests.runtime.models.onnx_files import EYE, PLAIN, add, answers, arrays, wr
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_small_layers_gain_time")]
 
 BOTH = ("fp32", "int8")
+DEGRADE = "goals.degrade=true"
 RED, BLUE = (255, 0, 0), (0, 0, 255)
 TRUNK = "a = Conv(x, excess)  b = Relu(a)  c = Conv(b, same)  d = Relu(c)  e = Conv(d, again)  maps = Relu(e)"
 """Three maps: the excess of red over green, that of blue over green, and green."""
@@ -103,57 +102,34 @@ def list_choices(folder: Path, *settings: str) -> set[str]:
     return {name_choice(find_techniques(manifest, each)) for each in policy.fallback.cost_model.decisions} - {""}
 
 
-@pytest.mark.parametrize(("num_changed", "num_examples"), [(0, 10), (0, 298), (0, 299), (3, 100), (7, 7)])
-def test_the_bound_is_that_of_scipys_binomial_test(num_changed: int, num_examples: int) -> None:
-    expected = binomtest(num_changed, num_examples, alternative="less").proportion_ci().high
-    assert 0 <= bound_share(num_changed, num_examples) - expected < 0.001
-
-
-@pytest.mark.long
-def test_a_good_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(90) for lamp in (RED, BLUE, None)])
+def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)])
     evidence = engine.manifest.evidence["int8"]
-    assert evidence.num_changed == 0
-    assert 200 < evidence.num_examples <= 270 - 270 // 6, "the calibration has seen a sixth"
-    assert 3 / 90 < evidence.bound < 0.05
+    assert (evidence.num_changed, evidence.num_examples) == (0, 25), "the calibration has seen a sixth"
+    assert evidence.saved_traffic == 0, "only a codec saves traffic"
     print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
-    (setting,) = (word for word in capsys.readouterr().out.split() if word.startswith("goals.changed_answers"))
-    assert list_choices(tmp_path, setting)
-    assert not list_choices(tmp_path, "goals.changed_answers=0.03")
+    assert DEGRADE in capsys.readouterr().out
+    assert list_choices(tmp_path, DEGRADE)
     assert not list_choices(tmp_path)
 
 
-def test_a_lost_rare_class_is_not_hidden_by_the_average(tmp_path: Path, break_int8: Callable[..., None]) -> None:
+def test_the_usual_class_does_not_hide_a_blind_variant(tmp_path: Path, break_int8: Callable[..., None]) -> None:
     break_int8("head", 1, 0)
-    pictures = [draw(seed, lamp) for lamp, count in ((RED, 60), (None, 60), (BLUE, 16)) for seed in range(count)]
-    evidence = add_classifier(tmp_path, pictures).manifest.evidence["int8"]
-    assert evidence.num_examples == 3 * evidence.num_changed, "each class has as many examples as the rarest"
-    assert evidence.saved_traffic == 0, "only a codec saves traffic"
-    assert (evidence.bound, evidence.worst_class) == (1, f"blue: {evidence.num_changed} of {evidence.num_changed}")
-    assert not any("int8" in choice for choice in list_choices(tmp_path, "goals.changed_answers=0.5"))
+    pictures = [draw(seed, lamp) for lamp, count in ((None, 80), (BLUE, 16)) for seed in range(count)]
+    evidence = add_classifier(tmp_path, pictures).manifest.evidence
+    assert "agrees with the full model on only 0%" in evidence["int8"].flaw
+    assert not evidence["fp16-codec"].flaw, "its few examples are those that count"
+    assert not any("int8" in choice for choice in list_choices(tmp_path, DEGRADE))
 
 
 def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path) -> None:
     engine = add_classifier(tmp_path, [draw(seed) for seed in range(40)])
-    assert "2 of 3 classes" in engine.manifest.evidence["int8"].lack
-    assert not list_choices(tmp_path, "goals.changed_answers=0.5")
+    assert "only 0 examples" in engine.manifest.evidence["int8"].flaw
+    assert not list_choices(tmp_path, DEGRADE)
     assert list_choices(tmp_path, 'workload.allow_lossy=["int8"]') == {"int8"}
     assert list_choices(tmp_path, 'workload.allow_lossy=["jpeg90/2"]') == {"jpeg90/2"}
     for number, lamp in enumerate((RED, BLUE)):
         assert {outputs[0].argmax() for outputs in answers(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")} == {number}
-
-
-def test_copies_with_noise_and_other_brightness_are_no_evidence(tmp_path: Path) -> None:
-    rng = np.random.default_rng(0)
-    originals = [draw(seed, lamp).clip(30) for seed in range(4) for lamp in (RED, BLUE, None)]
-    copies = [np.uint8(rng.uniform(0.7, 0.98) * pixels + rng.uniform(0, 4, pixels.shape)) for pixels in originals * 10]
-    assert all(evidence.lack and evidence.bound == 1 for evidence in add_classifier(tmp_path, copies).manifest.evidence.values())
-
-
-@pytest.mark.usefixtures("_no_picture_codecs")
-def test_noise_in_the_dark_makes_no_new_example(tmp_path: Path) -> None:
-    nights = np.random.default_rng(0).normal(3, 2, (40, 16, 16, 3)).clip(0).astype(np.uint8)
-    assert add_classifier(tmp_path, nights).manifest.evidence["int8"].num_examples == 0
 
 
 @pytest.mark.parametrize("is_broken", [False, True])
@@ -169,8 +145,8 @@ def test_each_kind_of_answer_has_evidence_that_can_fail(
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((60, *shape), np.float32))
     classes = None if answer == "embedding" else ("a", "b", "c")
     evidence = add(file, unlabelled=sample, variants=BOTH, answer=answer, classes=classes).manifest.evidence["int8"]
-    assert not evidence.lack
-    assert (evidence.bound > 0.3) == is_broken
+    assert evidence.num_examples >= 20
+    assert (evidence.agreement < 0.8) == is_broken
 
 
 @pytest.mark.long
@@ -178,12 +154,11 @@ def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.C
     engine = add_detector(tmp_path, [draw(seed) for seed in range(60)], boxes="yolov8", classes=("lamp",))
     assert engine.manifest.evidence["int8"].num_examples == 0
     assert not list_choices(tmp_path)
-    assert not list_choices(tmp_path, "goals.changed_answers=0.5")
+    assert not list_choices(tmp_path, DEGRADE)
     print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
     printed = capsys.readouterr().out
-    assert "not enough evidence" in printed
+    assert "does not use int8" in printed
     assert "100.0%" not in printed
-    assert "changed_answers" not in printed
 
 
 @pytest.mark.long
@@ -197,14 +172,14 @@ def test_a_detector_may_neither_lose_objects_nor_invent_them(
     break_int8(*fault)
     engine = add_detector(tmp_path, [draw(seed, lamp) for seed in range(30) for lamp in (RED, None)], boxes="yolov8", classes=("lamp",))
     evidence = engine.manifest.evidence["int8"]
-    assert not evidence.lack
-    assert (evidence.bound < 0.2) == is_trusted
+    assert evidence.num_examples >= 20
+    assert (evidence.agreement > 0.8) == is_trusted
 
 
 def test_int8_keeps_confidences_beside_positions_in_pixels(tmp_path: Path) -> None:
     engine = add_detector(tmp_path, [draw(seed, RED) for seed in range(20)], answer="tensors")
-    assert engine.manifest.evidence["int8"].lack, "a constant would give all answers of this sample"
-    assert not list_choices(tmp_path, "goals.changed_answers=0.5")
+    assert engine.manifest.evidence["int8"].flaw, "a constant would give all answers of this sample"
+    assert not list_choices(tmp_path, DEGRADE)
     for outputs in answers(engine, [draw(99, RED).transpose(2, 0, 1)[None]], "int8"):
         assert outputs[0][0, 4, 0] == pytest.approx(0.6, abs=0.02)
 

@@ -1,88 +1,92 @@
-"""A cascade on the device: the small model's unsure answer counts if the large model gives none in time."""
+"""A cascade: an unconfident lossy response is computed again exactly, and is delivered only if that fails."""
 
 from __future__ import annotations
 
 import math
+from typing import Any
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from drlctl.envs.scenario import Techniques
+from drlctl.envs.simulation.compiled.setup import Setup
+from drlctl.envs.simulation.event_driven.constants import SimulationConstants
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision, Failure, Result, Span
-from drlctl.runtime.node.device.dispatcher import ANSWERING_S
+from drlctl.runtime.node.device.cascade import DELIVERY_S
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import ConnectionChanged, Event
-from drlctl.runtime.transport.codecs.payload import pack
+from drlctl.runtime.protocol.events import ConnectionChanged, Event, Instruction
+from drlctl.site.description import read_limits
+from tests.envs.profiles import make_fixed_scenario, make_profile
 from tests.runtime.node.device.test_failover import outcome_in
-from tests.runtime.protocol_helpers import (
-    IMAGE,
-    LOGITS,
-    computed,
-    image,
-    make_device,
-    pass_time,
-    received,
-    runs,
-    sent,
-    submit,
-    tiny_manifest,
-)
+from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
 
-VARIANT = replace(tiny_manifest().variants["fp32"], cuts=((IMAGE,),) * 3, exit_thresholds=(0.5,), exit_shares=(0.5, 0.5))
-TASK = replace(tiny_manifest(), models=("small", "large"), num_stages=2, exit_ends=(1, 2), variants={"fp32": VARIANT})
-CASCADE = Decision(model="tiny", variant="fp32", cuts=(1, 2), exit=1, early_exit=True)
-SMALL = Decision(model="tiny", variant="fp32", cuts=(1, 1), exit=0)
+MODEL = replace(tiny_manifest(), variants=dict.fromkeys(("fp32", "small"), tiny_manifest().variants["fp32"]))
+SMALL = replace(decision((3, 3)), variant="small")
+EXACT = decision((0, 3))
+UNSURE = -LOGITS
+"""Class 0 with a confidence of 0.67.  LOGITS has class 1."""
 
 
-def unsure() -> DeviceMachine:
-    """A device whose small model has found class 0, and which waits for the large one.  The deadline is at 1.5 s."""
-    device = make_device(manifest=TASK)
-    (run,) = runs(device.handle(submit(1, 1.0, CASCADE, 0.5)))
-    done = replace(computed(run.request_id, 1.0, 1.02, [image()]), exit=None, unsure=pack([-LOGITS]))
-    assert sent(device.handle(done), "up")
-    return device
+def respond(logits: np.ndarray, *decisions: Decision, **fields: Any) -> tuple[DeviceMachine, list[Instruction]]:
+    """A device that has computed the first response to a request whose deadline is at 1.5 s, and what it has done then."""
+    left = iter(decisions or (SMALL, EXACT))
+    device = make_device(manifest=MODEL, limits=read_limits("techniques.cascade_below = 0.8"), fallback=lambda _: next(left))
+    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=0.5, **fields)))
+    return device, device.handle(computed(run.request_id, 1.0, 1.03, [logits]))
 
 
-def result(logits: object, at_s: float) -> Event:
+def result(logits: np.ndarray, at_s: float) -> Event:
     return received(Result(request_id=1, exit=1, spans=(Span(),)), [logits], at_s=at_s, source="up")
 
 
-def test_the_large_models_answer_counts_if_it_is_in_time() -> None:
-    outcome = outcome_in(unsure().handle(result(LOGITS, 1.2)))
-    assert (outcome.decision, outcome.exit, outcome.prediction) == (CASCADE, 1, 1)
+def test_confident_responses_exact_ones_and_those_to_own_decisions_are_final() -> None:
+    for _, out in (respond(9 * UNSURE), respond(UNSURE, decision((3, 3))), respond(UNSURE, given=SMALL)):
+        assert outcome_in(out).prediction == 0
 
 
-def test_the_small_model_answers_just_before_the_deadline_without_computing_again() -> None:
-    device = unsure()
-    assert not sent(pass_time(device, 1.02, 1.499 - ANSWERING_S), "down")
-    out = pass_time(device, 1.499 - ANSWERING_S, 1.499)
-    outcome = outcome_in(out)
-    assert (outcome.status, outcome.exit, outcome.prediction, outcome.first_decision, outcome.decision) == ("ok", 0, 0, CASCADE, SMALL)
-    assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
-    assert not runs(out)
-    assert not sent(device.handle(result(LOGITS, 1.4995)), "down")
-    assert not device.requests
-    assert not device.node.pipeline.requests
+def test_the_exact_response_replaces_an_unconfident_one() -> None:
+    device, out = respond(UNSURE)
+    assert not sent(out, "down")
+    outcome = outcome_in(device.handle(result(LOGITS, 1.2)))
+    assert (outcome.status, outcome.decision, outcome.prediction, outcome.losses) == ("ok", EXACT, 1, "")
 
 
+def test_the_second_round_cannot_be_lossy() -> None:
+    _, out = respond(UNSURE, SMALL, SMALL)
+    assert [run.variant for run in runs(out)] == ["fp32"]
+
+
+@pytest.mark.parametrize("grace_s", [0.0, 30.0])
 @pytest.mark.parametrize(
     "event",
     [
+        None,
         received(Failure(request_id=1, status="overload", message=""), at_s=1.1, source="up"),
         ConnectionChanged(source="up", change="closed", at_s=1.1),
         result(LOGITS * math.nan, 1.1),
     ],
-    ids=["refused", "lost", "broken"],
+    ids=["silent", "refused", "lost", "broken"],
 )
-def test_the_small_model_answers_at_once_if_the_large_one_fails(event: Event) -> None:
-    outcome = outcome_in(unsure().handle(event))
-    assert (outcome.status, outcome.exit, outcome.prediction, outcome.latency_s) == ("ok", 0, 0, pytest.approx(0.1))
+def test_the_first_response_is_on_time_if_no_exact_one_comes(event: Event | None, grace_s: float) -> None:
+    device, _ = respond(UNSURE, grace_s=grace_s)
+    outcome = outcome_in((device.handle(event) if event else []) + pass_time(device, 1.1, 1.501 - DELIVERY_S))
+    assert (outcome.status, outcome.decision, outcome.prediction, outcome.losses) == ("ok", SMALL, 0, "small")
+    assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
+    assert not sent(device.handle(result(LOGITS, 1.495)), "down")
+    assert not device.requests
 
 
-def test_an_unsure_answer_after_the_deadline_is_late() -> None:
-    assert outcome_in(unsure().handle(result(LOGITS, 1.6))).status == "deadline"
+@pytest.mark.parametrize(("grace_s", "status", "prediction"), [(0.0, "deadline", None), (30.0, "late", 0)])
+def test_a_device_that_has_stalled_does_not_call_the_response_on_time(grace_s: float, status: str, prediction: int | None) -> None:
+    outcome = outcome_in(respond(UNSURE, grace_s=grace_s)[0].handle(result(LOGITS, 1.6)))
+    assert (outcome.status, outcome.prediction) == (status, prediction)
 
 
-def test_a_device_refuses_to_run_the_large_model() -> None:
-    outcome = outcome_in(make_device(manifest=TASK).handle(submit(1, 1.0, replace(CASCADE, cuts=(2, 2)))))
-    assert outcome.status == "bad_input"
-    assert "a device runs only small" in outcome.message
+def test_both_simulators_refuse_the_setting() -> None:
+    scenario = replace(make_fixed_scenario(), techniques=Techniques(cascade_below=0.8))
+    with pytest.raises(InvalidConfig, match="cascade_below"):
+        SimulationConstants(scenario, make_profile(), "test")
+    with pytest.raises(InvalidConfig, match="cascade_below"):
+        Setup(scenario, make_profile(), None, "test", expected_error=False)
