@@ -43,6 +43,7 @@ def make_fitted_spec(spec: ModelSpec, weights: Path, classes: Sequence[str]) -> 
         weights=str(weights),
         fitted_classes=tuple(classes),
         arguments=spec.arguments | ({"num_classes": len(classes)} if "num_classes" in spec.arguments else {}),
+        other_models=spec.other_models if tuple(classes) == spec.classes else {},
         own_outputs=tuple(outputs),
         num_exits=spec.num_exits if spec.has_labels else 0,  # without labelled data, nothing could train them
         origins=spec.origins | ({"classes": ORIGIN} if spec.origins else {}),
