@@ -85,12 +85,8 @@ def load_examples(directory: Path, split: str) -> Examples:
         labels = arrays[f"{split}_labels"]
         if f"{split}_file_ends" in arrays:
             files = [part.tobytes() for part in np.split(images, arrays[f"{split}_file_ends"][:-1])]
-            channels, height, width, resize = arrays[f"{split}_frame"].tolist()
-            settings = arrays.get(f"{split}_preprocessing")
-            if settings is None:
-                spec = PictureSpec(resize=resize)
-            else:
-                spec = msgspec.json.decode(settings.tobytes(), type=PictureSpec)
+            channels, height, width = arrays[f"{split}_frame"].tolist()[:3]
+            spec = msgspec.json.decode(arrays[f"{split}_preprocessing"].tobytes(), type=PictureSpec)
             return Examples(images=PictureFiles(files, channels, Frame(height, width, spec)), labels=labels)
         further = tuple(arrays[name] for name in arrays if name.startswith(f"{split}_further_"))
         return Examples(images=images, labels=labels, further=further)
@@ -122,7 +118,7 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
             frame = part.images.frame
             arrays[f"{split}_images"] = np.frombuffer(b"".join(files), np.uint8)
             arrays[f"{split}_file_ends"] = np.cumsum([len(file) for file in files])
-            arrays[f"{split}_frame"] = np.array([part.images.channels, frame.height, frame.width, frame.spec.resize])
+            arrays[f"{split}_frame"] = np.array([part.images.channels, frame.height, frame.width])
             arrays[f"{split}_preprocessing"] = np.frombuffer(msgspec.json.encode(frame.spec), np.uint8)
         else:
             arrays[f"{split}_images"] = part.images

@@ -33,7 +33,7 @@ from drlctl.runtime.messages.artifacts import Sha256
 from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
 from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture
 from drlctl.runtime.transport.codecs import find_codec
-from drlctl.runtime.transport.codecs.raw import count_raw_bytes
+from drlctl.runtime.transport.codecs.raw import count_raw_bytes, format_specs
 
 MANIFEST_NAME = "manifest.json"
 FORMAT = 2
@@ -417,11 +417,6 @@ def look_up_similarity(measured: Sequence[float], decision: Decision, end: int) 
     if cut > 0 and measured:
         return max(MIN_SIMILARITY, measured[cut])
     return 1.0
-
-
-def format_specs(specs: Iterable[TensorSpec]) -> str:
-    """Tensors as text, such as `float32[1, 3]`."""
-    return ", ".join(f"{spec.dtype}{list(spec.shape)}" for spec in specs)
 
 
 def count_payload_bytes(specs: Iterable[TensorSpec]) -> int:

@@ -37,7 +37,6 @@ from drlctl.runtime.artifacts.manifest import (
     SegmentFile,
     StoredFile,
     VariantInfo,
-    format_specs,
     load_manifest,
     name_segment,
     read_stored,
@@ -52,7 +51,7 @@ from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, appe
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, list_accelerators, raise_if_cancelled, rank_providers
 from drlctl.runtime.inference.shared_weights import OptimisedGraph, count_shareable, name_kept, read_kept
 from drlctl.runtime.messages import Tier
-from drlctl.runtime.transport.codecs.raw import make_tensor_spec
+from drlctl.runtime.transport.codecs.raw import format_specs, make_tensor_spec
 
 if TYPE_CHECKING:
     from drlctl.runtime.artifacts.store import StoredModel

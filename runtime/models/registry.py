@@ -63,10 +63,10 @@ def read_known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
     if name in ZOO:
         return ZOO[name]
     entry = _read_entry(name, cache)
-    if entry is None or not isinstance(entry.spec, dict):
+    if entry is None:
         return None
     try:
-        return msgspec.convert({key: value for key, value in entry.spec.items() if value != ""}, ModelSpec)  # older files have "" for None
+        return msgspec.convert(entry.spec, ModelSpec)
     except (msgspec.MsgspecError, InvalidConfig):
         return None
 

@@ -63,7 +63,7 @@ from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Sourc
 from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, ZOO, ModelSpec
 from drlctl.runtime.pictures import PictureSpec, find_pictures
 from drlctl.runtime.transport.codecs.payload import check_fits
-from drlctl.runtime.transport.codecs.raw import make_tensor_spec
+from drlctl.runtime.transport.codecs.raw import format_specs, make_tensor_spec
 
 FINE_TUNING_RATE = 1e-3
 """Peak learning rate for a network that is trained already."""
@@ -307,7 +307,7 @@ def _adapt_to_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[P
         spec = replace(spec, sampling_rate_hz=rate_hz, standardises_sounds=bool(known.standardise))
         return _add_typical(spec, inputs, [Source(origin, Settings(size=(1, max(inputs[0].shape))))])
     if sounds:
-        got = ", ".join(f"{each.dtype}{list(each.shape)}" for each in inputs)
+        got = format_specs(inputs)
         raise InvalidConfig(f"a network for sounds must have one input of float32, like [1, T], got {got}; give others as arrays")
     return _add_typical(spec, inputs, [])
 

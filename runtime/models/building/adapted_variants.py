@@ -15,7 +15,7 @@ import onnx
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.artifacts.manifest import Manifest, VariantInput, format_specs
+from drlctl.runtime.artifacts.manifest import Manifest, VariantInput
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LOGITS, TENSORS
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.own_inputs import OwnInputs, is_channels_last
@@ -24,6 +24,7 @@ from drlctl.runtime.models.graph.basics import append_node
 from drlctl.runtime.models.graph.onnx_file import read_graph, record_shapes, replace_maps, simplified
 from drlctl.runtime.models.graph.staged_graph import StagedGraph, read_tensor_spec
 from drlctl.runtime.models.spec.zoo import OtherModel
+from drlctl.runtime.transport.codecs.raw import format_specs
 
 COORDINATE_AXES = {"yolov8": -2, "yolov8-rows": -1, "yolov5": -1, "rows": -1}
 """Layouts of boxes with one table -> its axis that begins with four coordinates in pixels.  Zeros along the other axis are no objects."""

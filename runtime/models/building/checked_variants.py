@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import onnx
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInput
@@ -113,11 +113,11 @@ class CheckedVariants:
         model, preprocessing = adapt_other_model(other, manifest, examples)
         full = manifest.variants[EXACT]
         written = write_whole(model, self.inputs, full.outputs[-1], self.directory, name, manifest.exit_ends)
-        self._add_adapted(name, written._replace(info=msgspec.structs.replace(written.info, varying=full.varying)), model, preprocessing)
+        self._add_adapted(name, written._replace(info=replace(written.info, varying=full.varying)), model, preprocessing)
 
     def _add_adapted(self, name: str, written: WrittenVariant, model: onnx.ModelProto, preprocessing: VariantInput | None) -> None:
         num_parameters, flops = measure_graph(model)
-        info = msgspec.structs.replace(written.info, preprocessing=preprocessing, num_parameters=num_parameters, flops=flops)
+        info = replace(written.info, preprocessing=preprocessing, num_parameters=num_parameters, flops=flops)
         self.written[name] = written._replace(info=info)
 
     def remove(self, name: str) -> None:
@@ -131,7 +131,7 @@ class CheckedVariants:
         differences = compare(Engine(self.directory), name, self.cases)
         absolute = combine_deviations(list(differences.values())).absolute
         is_known = math.isfinite(absolute) and bool(self.cases)
-        self.written[name] = written._replace(info=msgspec.structs.replace(written.info, largest_difference=absolute if is_known else None))
+        self.written[name] = written._replace(info=replace(written.info, largest_difference=absolute if is_known else None))
         return differences
 
     def _require_faithful(self, difference: Deviation) -> None:
@@ -149,4 +149,4 @@ def attach_variants(manifest: Manifest, variants: dict[str, WrittenVariant]) -> 
     """A manifest with these variants, and with their stages and exits."""
     exit_ends = next(iter(variants.values())).exit_ends
     infos = {name: written.info for name, written in variants.items()}
-    return msgspec.structs.replace(manifest, variants=infos, exit_ends=exit_ends, num_stages=exit_ends[-1])
+    return replace(manifest, variants=infos, exit_ends=exit_ends, num_stages=exit_ends[-1])

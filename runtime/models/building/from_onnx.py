@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.building.builder import Exported, Original, make_converter, write_model
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.graph.onnx_file import measure_graph, read_graph, replace_maps
@@ -19,8 +18,6 @@ if TYPE_CHECKING:
 
 def build(spec: ModelSpec, file: Path, directory: Path, progress: Progress) -> None:
     """Write the model into an empty directory.  Raises like `examples_of` and `write_model`."""
-    if not spec.own_inputs:
-        raise InvalidModel(f"an earlier drlctl added {spec.name}, so it cannot be changed; add it again with `drlctl models add`")
     progress("reading the data", 0.0)
     classes, splits = examples_of(spec)
     model = read_graph(file)

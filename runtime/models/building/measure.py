@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sample_indices, save_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, PictureInput, VariantInfo
@@ -55,7 +55,7 @@ def measure(directory: Path, examples: dict[str, Examples], progress: Progress) 
         graded[split] = map_in_threads(partial(grade_example, engine, part), range(len(part.labels)))
     found = {split: {name: collect_results(rows, name) for name in engine.manifest.variants} for split, rows in graded.items()}
     labelled = {
-        split: msgspec.structs.replace(examples[split], labels=stack_summaries([row.summary for row in rows]))
+        split: replace(examples[split], labels=stack_summaries([row.summary for row in rows]))
         for split, rows in graded.items()
         if not examples[split].has_labels
     }
@@ -65,12 +65,12 @@ def measure(directory: Path, examples: dict[str, Examples], progress: Progress) 
     if graded and manifest.origins and manifest.answer == CLASS:
         labels = None if labelled else examples["test"].labels
         doubts = list_doubts(manifest, np.stack([row.scores for row in graded["test"]]), labels)
-        manifest = msgspec.structs.replace(manifest, warnings=(*manifest.warnings, *doubts))
+        manifest = replace(manifest, warnings=(*manifest.warnings, *doubts))
     if not graded or manifest.evidence is None:
         return manifest
     progress("testing codecs", 0.85)
     unseen = graded["test"] if len(manifest.exit_ends) > 1 else graded["test"] + graded["validation"]
-    return msgspec.structs.replace(manifest, evidence=collect_evidence(engine, manifest, unseen))
+    return replace(manifest, evidence=collect_evidence(engine, manifest, unseen))
 
 
 def _add_measurements(engine: Engine, examples: dict[str, Examples], found: dict[str, dict[str, ExitResults]]) -> Manifest:
@@ -79,7 +79,7 @@ def _add_measurements(engine: Engine, examples: dict[str, Examples], found: dict
     has_entropies = engine.manifest.answer == CLASS and SPLITS[0] in found
     variants = {}
     for name, info in engine.manifest.variants.items():
-        measured = msgspec.structs.replace(
+        measured = replace(
             info,
             parameters=_find_parameters(engine, name, examples[SPLITS[0]].inputs(0)),
             stage_reference_s=references[name][0],
@@ -90,7 +90,7 @@ def _add_measurements(engine: Engine, examples: dict[str, Examples], found: dict
             measured = _calibrate_exits(measured, engine.manifest.exit_ends, found[SPLITS[0]][name])
         variants[name] = measured
     pictures = _time_decoding(engine.manifest, examples[SPLITS[0]])
-    return msgspec.structs.replace(engine.manifest, variants=variants, pictures=pictures)
+    return replace(engine.manifest, variants=variants, pictures=pictures)
 
 
 def _measure_reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
@@ -157,7 +157,7 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | Non
     sizes = np.array([file.size for file in files], dtype=np.float64)
     slope = max(0.0, float(np.polyfit(sizes, seconds, 1)[0])) if sizes.std() > 0 else 0.0
     fixed_s = max(0.0, float(np.median(seconds - slope * sizes)))
-    return msgspec.structs.replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
+    return replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
 
 
 def _calibrate_exits(info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults) -> VariantInfo:
@@ -168,7 +168,7 @@ def _calibrate_exits(info: VariantInfo, exit_ends: tuple[int, ...], results: Exi
     thresholds = calibrate_thresholds(results.entropies, results.correct, costs, MAX_EARLY_EXIT_LOSS)
     taken = take_exits(results.entropies, thresholds)
     shares = np.bincount(taken, minlength=len(exit_ends)) / len(taken)
-    return msgspec.structs.replace(info, exit_thresholds=thresholds, exit_shares=tuple(shares.tolist()))
+    return replace(info, exit_thresholds=thresholds, exit_shares=tuple(shares.tolist()))
 
 
 def write_manifest(manifest: Manifest, directory: Path) -> None:

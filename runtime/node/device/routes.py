@@ -191,7 +191,7 @@ class Routes:
 
 def compute_cloud_time_factor(manifest: Manifest) -> float:
     """The full model's expected time in the cloud, divided by its time on an edge. They differ only in the simulators' manifests."""
-    whole = Decision(model=manifest.model, variant=manifest.full_variant, cuts=(0, 0), exit=len(manifest.exit_ends) - 1)
+    whole = manifest.decide_whole(manifest.full_variant)
     edge_s = manifest.expected_s(replace(whole, cuts=(0, manifest.num_stages)), "edge")
     cloud_s = manifest.expected_s(whole, "cloud")
     if 0 < cloud_s < math.inf and 0 < edge_s < math.inf:

@@ -16,7 +16,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
-from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, make_tensor_spec, read_raw, write_raw
+from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, format_specs, make_tensor_spec, read_raw, write_raw
 
 IDENTITY = "identity"
 MAX_TENSOR_BYTES = 64 * 1024 * 1024
@@ -53,8 +53,9 @@ def check_fits(tensors: Sequence[np.ndarray]) -> None:
         raise InvalidTensor(f"one message carries at most {MAX_TENSORS} tensors, got {len(tensors)}: concatenate them, or cut elsewhere")
     num_bytes = sum(map(attrgetter("nbytes"), tensors))
     if num_bytes > MAX_TENSOR_BYTES:
-        shapes = ", ".join(f"{tensor.dtype}{list(tensor.shape)}" for tensor in tensors)
-        raise InvalidTensor(f"{shapes} is {num_bytes} bytes; one message carries at most {MAX_TENSOR_BYTES}: send smaller tensors")
+        raise InvalidTensor(
+            f"{format_specs(tensors)} is {num_bytes} bytes; one message carries at most {MAX_TENSOR_BYTES}: send smaller tensors"
+        )
 
 
 def pack(tensors: Sequence[np.ndarray], codec: str = IDENTITY) -> Payload:

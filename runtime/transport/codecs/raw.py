@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, get_args
 
 import msgspec
@@ -28,6 +29,11 @@ def make_tensor_spec(tensor: np.ndarray) -> TensorSpec:
     if name is None:
         raise InvalidTensor(f"unsupported dtype {tensor.dtype}; use one of {', '.join(_DTYPE_NAMES.values())}")
     return TensorSpec(shape=tensor.shape, dtype=name)
+
+
+def format_specs(tensors: Iterable[TensorSpec | np.ndarray]) -> str:
+    """The types and shapes of tensors as text, such as `float32[1, 3]`."""
+    return ", ".join(f"{tensor.dtype}{list(tensor.shape)}" for tensor in tensors)
 
 
 def get_dtype(spec: TensorSpec) -> np.dtype[Any]:

@@ -7,11 +7,26 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
+from drlctl.runtime.artifacts.manifest import VariantInput
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.messages import Decided, Decision, Failure, Observation, Outcome, Refused, Result, Span, StartEpisode, Submit, Work
+from drlctl.runtime.messages import (
+    Decided,
+    Decision,
+    Failure,
+    Observation,
+    Outcome,
+    Refused,
+    Result,
+    Span,
+    StartEpisode,
+    Submit,
+    TensorSpec,
+    Work,
+)
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import Instruction, Received, Send, Source
 from drlctl.runtime.protocol.policy import RequestLimits
@@ -459,3 +474,16 @@ def test_a_client_decides_its_own_requests_and_no_others() -> None:
         assert len(sent(device.handle(received(answer, at_s=1.001, peer=peer)), "up")) == num_sent
     device.handle(tick(1.022))
     assert device.node.counters["decision_timeouts"] == 2
+
+
+@pytest.mark.parametrize(("shape", "variant"), [((1, 1, 4, 4), "small"), ((2, 1, 4, 4), "fp32"), ((1, 1, 2, 8), "fp32")])
+def test_a_tensor_that_a_variant_cannot_resize_is_computed_exactly(shape: tuple[int, ...], variant: str) -> None:
+    pixels = TensorSpec(shape=(1, 1, 4, 4), dtype="uint8")
+    own = (TensorType(name="x", dtype="float32", shape=None),)
+    full = tiny_manifest().variants["fp32"]
+    full = replace(full, cuts=((pixels,), *full.cuts[1:]))
+    variants = {"fp32": full, "small": replace(full, preprocessing=VariantInput(own, None, pixels))}
+    small = replace(decision((3, 3)), variant="small")
+    device = make_device(manifest=replace(tiny_manifest(), own_inputs=own, variants=variants), fallback=lambda _: small)
+    (run,) = runs(device.handle(received(Submit(request_id=1, model="tiny", deadline_s=1.0), [np.zeros(shape, np.float32)], at_s=1.0)))
+    assert run.variant == variant

@@ -226,7 +226,7 @@ def test_an_input_that_fits_only_the_present_version_is_reported_against_the_can
 def test_exactness_holds_for_requests_that_wait_for_a_credit() -> None:
     site = ExactSite(make_decision((0, 2), exit=0))
     site.request(number=4)
-    site.device.node.get_feature(Releases).on_rollout(Rollout(limits=b'{"allowance": {"share": 0}}'), site.clock.now_s)
+    site.device.node.get_feature(Releases).on_rollout(Rollout(limits=b'{"allowance": {"degrades": false}}'), site.clock.now_s)
     assert [each.exit for each in site.finish()] == [0, 0, 1, 1]
 
 
