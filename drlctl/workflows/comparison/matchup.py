@@ -156,5 +156,5 @@ def make_record_sources(scenario: Scenario, profile: Profile, all_decisions: Cos
         exit_ends=load_manifest(directory).exit_ends,
         num_examples=len(load_sample(directory, SPLIT).labels),
         forecast=make_latency_forecast(all_decisions),
-        replayer=EventSystem(scenario, profile, split=SPLIT),
+        replayer=None if scenario.techniques.cascade_below else EventSystem(scenario, profile, split=SPLIT),
     )

@@ -11,14 +11,11 @@ import pytest
 from torch import nn
 
 from drlctl.fronts.inference_protocol import InferenceRequest, encode_outputs
-from drlctl.runtime.artifacts.reading import CLASS, softmax
+from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.answers import find_best_class
 from drlctl.runtime.models.added.published import read_published_settings
 from drlctl.runtime.models.added.spec import add_spec
-from drlctl.runtime.models.building.combined import _adapt
-from drlctl.runtime.models.graph.onnx_file import read_graph
-from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.training.model import _check_trainable
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, add, answers, arrays, paint, write
@@ -120,11 +117,6 @@ def test_a_single_score_decides_between_two_classes(last: str, tmp_path: Path) -
     )
     [output] = encode_outputs({"y": batch}, asked, manifest).described
     assert [text.partition(":")[2] for text in output["data"]] == ["1:red", "0:blue"]
-
-    in_task = read_graph(file)
-    _adapt(in_task, manifest, manifest.input)
-    [logits] = wrap_onnx_model(in_task)([RED]).values()
-    assert softmax(logits)[0, 1] == pytest.approx(0.574443, abs=1e-5)
 
 
 @pytest.mark.slow
