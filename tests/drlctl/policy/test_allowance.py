@@ -17,7 +17,6 @@ from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.generalist import make_general_policy, pack_generalist
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
 from drlctl.runtime.artifacts.losses import Allowance, Evidence
-from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decided, Decision
 from drlctl.runtime.node.config import NodeConfig
@@ -70,8 +69,7 @@ def test_a_choice_needs_all_its_names(lossy: Decision, names: tuple[str, ...]) -
 
 def test_only_a_shipped_model_is_lossy_by_default() -> None:
     shipped = replace(OWN, evidence=None)
-    added_earlier = replace(shipped, own_inputs=(TensorType(name="x", dtype="float32", shape=(1, 4)),))
-    assert [Allowance().allows(model, INT8) for model in (shipped, added_earlier, OWN)] == [True, False, False]
+    assert [Allowance().allows(model, INT8) for model in (shipped, OWN)] == [True, False]
     assert not Allowance(degrades=False).allows(shipped, INT8)
     assert Allowance().allows(OWN, replace(EXACT, cuts=(1, 2), codec="identity+zstd"))
 

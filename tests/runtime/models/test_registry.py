@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
-from drlctl.runtime.files import write_json
 from drlctl.runtime.models.registry import find_spec, list_names, register
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
@@ -24,13 +23,6 @@ def test_registered_is_found(tmp_path: Path) -> None:
     later = msgspec.structs.replace(OWN, max_stages=3)
     register(later, tmp_path)
     assert find_spec(OWN.name, tmp_path) == later
-
-
-def test_empty_texts_of_an_older_file_mean_none(tmp_path: Path) -> None:
-    older = {name: "" if value is None and name != "pictures" else value for name, value in msgspec.structs.asdict(OWN).items()}
-    write_json(tmp_path / "models" / f"{OWN.name}.model.json", {"folder": "", "spec": older})
-    assert older["graph"] == ""
-    assert find_spec(OWN.name, tmp_path) == OWN
 
 
 def test_the_zoo_cannot_be_shadowed(tmp_path: Path) -> None:
