@@ -81,6 +81,7 @@ def resolve(scenario: AnyScenario, profile: AnyProfile) -> Pair:
             profile = load_shipped_profile(scenario.model)
     elif not isinstance(profile, Profile):
         profile = load_profile(Path(profile))
+    scenario.workload.check_techniques(profile.variants)
     return pair(scenario, profile)
 
 

@@ -6,6 +6,8 @@ An episode has R requests of each of its devices.  Request k of device d has the
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -13,12 +15,14 @@ import numpy as np
 
 from drlctl.envs.arrivals import replay_arrival_times
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
+from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, EXITS, name_codec
 from drlctl.runtime.config import Config, FilePath
+from drlctl.runtime.errors import describe_unknown_name
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
-from drlctl.runtime.models.spec.variant_names import VARIANT_PATTERN
+from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
 from drlctl.runtime.topology import require
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import CODECS, is_for_pictures
 
 
 class WorkloadConfig(Config, kw_only=True):
@@ -55,11 +59,12 @@ class WorkloadConfig(Config, kw_only=True):
     With the header `time_s,device`, each device has its own lines, and all begin equally long before their last.
     Default: times are drawn."""
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
+    def check_techniques(self, variants: Iterable[str]) -> None:
+        """Raise InvalidConfig for a name in `allow_lossy` that is neither a technique of drlctl nor one of these variants."""
+        known = {ALL_TECHNIQUES, EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS), *variants}
         for name in self.allow_lossy:
-            is_valid = VARIANT_PATTERN.fullmatch(name) is not None or is_for_pictures(name)
-            require(is_valid, f"allow_lossy must have variants like int8, exits, or codecs like webp30 and fp16-codec; got {name!r}")
+            is_known = name in known or known.issuperset(re.sub(r"-\d+$", "", name).split("+")) or is_for_pictures(name)
+            require(is_known, describe_unknown_name("technique in workload.allow_lossy", name, sorted(known)))
 
 
 class BackgroundConfig(Config, kw_only=True):

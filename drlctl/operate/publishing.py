@@ -272,6 +272,7 @@ def _choose_policies(
     if unknown := {*given, *choosers} - draft.versions.keys():
         raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(draft.versions)}")
     scenario = parse_description(draft.description)
+    scenario.workload.check_techniques({name for model in draft.models for name in folder.manifest(model).variants})
     is_outdated = select_keys(list_changes(base.description, draft.description), POLICY_KEYS)
     chosen = {}
     for model in draft.models:

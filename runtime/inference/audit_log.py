@@ -25,7 +25,8 @@ WITHDRAWN_S = 3600.0
 class AuditLog:
     """Plain data, which a device's ledger keeps."""
 
-    agreed: list[bool] = field(default_factory=list)
+    agreed: list[Fraction] = field(default_factory=list)
+    """The `Kind.credit` of each audit."""
     confidence_errors: list[Fraction] = field(default_factory=list)
     suspicion: NotNegative = 0.0
     """The CUSUM statistic."""
@@ -37,14 +38,14 @@ class AuditLog:
         """None if the responses have no confidence."""
         return fmean(self.confidence_errors) if self.confidence_errors else None
 
-    def add(self, agrees: bool, confidence_error: float | None, expected: float) -> None:
+    def add(self, credit: float, confidence_error: float | None, expected: float) -> None:
         """Record an audit, and withdraw the choice if it has collapsed.  `expected`: its agreement in the build."""
-        self.agreed = [*self.agreed, agrees][-NUM_KEPT:]
+        self.agreed = [*self.agreed, credit][-NUM_KEPT:]
         if confidence_error is not None:
             self.confidence_errors = [*self.confidence_errors, confidence_error][-NUM_KEPT:]
         expected = min(expected, MAX_EXPECTED)
         collapsed = expected / 2
-        likelihood_ratio = collapsed / expected if agrees else (1 - collapsed) / (1 - expected)
-        self.suspicion = min(max(0.0, self.suspicion + math.log(likelihood_ratio)), ALARM)
+        log_likelihood_ratio = credit * math.log(collapsed / expected) + (1 - credit) * math.log((1 - collapsed) / (1 - expected))
+        self.suspicion = min(max(0.0, self.suspicion + log_likelihood_ratio), ALARM)
         if self.suspicion == ALARM:
             self.withdrawn_s = WITHDRAWN_S

@@ -48,10 +48,18 @@ class Kind(NamedTuple):
 
     def is_right(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> bool:
         """Whether an answer's tensors are right.  `reference`: the summary of the expected answer."""
+        return self.measure_agreement(answer, reference) == 1
+
+    def credit(self, score: float) -> float:
+        """How far a prediction with this score agrees: 1 or 0, but objects count singly, since two detectors rarely agree on all."""
+        return score if self.score is match_objects else float(score >= self.right_from)
+
+    def measure_agreement(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> float:
+        """The credit of an answer's tensors; 0 for invalid ones, such as a confidence above 1."""
         try:
-            return self.grade(answer, reference) >= self.right_from
-        except InvalidInput:  # such as for a confidence above 1
-            return False
+            return self.credit(self.grade(answer, reference))
+        except InvalidInput:
+            return 0.0
 
     def grade(self, answer: Sequence[np.ndarray], reference: np.ndarray) -> float:
         """The score of an answer's tensors.  `reference`: the summary of the expected answer."""
@@ -199,7 +207,7 @@ def _is_equal(found: np.ndarray, expected: np.ndarray) -> float:
 KINDS = {
     CLASS: Kind(_find_best_class, _is_equal, "another class", 1.0),
     LABELS: Kind(_mark_likely_labels, _score_labels, "other labels", 1.0),
-    BOXES: Kind(_take_first_objects, match_objects, "a missing or additional object", 1.0),
+    BOXES: Kind(_take_first_objects, match_objects, "a missing or additional object (in part, by its F1 score)", 1.0),
     "map": Kind(_make_class_map, compute_lowest_iou, "an IoU below 0.75 for a class", 0.75),
     "sequence": Kind(_make_class_sequence, _is_equal, "another class at a position", 1.0),
     "embedding": Kind(_sample_values, cosine_similarity, "a cosine similarity below 0.99", 0.99),

@@ -61,8 +61,8 @@ class AuditView(msgspec.Struct, frozen=True):
     model: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)]
     choice: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)]
     num_audited: Count
-    num_agreed: Count
-    """The audited responses with the full model's prediction."""
+    agreement: Fraction
+    """The share of them with the full model's prediction. For a detector, the mean F1 score of their objects."""
     confidence_error: Fraction | None
     """Mean absolute difference between their confidence and the full model's; None if they have no confidence."""
     is_withdrawn: bool
@@ -70,7 +70,7 @@ class AuditView(msgspec.Struct, frozen=True):
     def describe(self) -> str:
         """The figures in words."""
         state = "is withdrawn, and " if self.is_withdrawn else ""
-        text = f"{self.choice} of {self.model} {state}agreed in {self.num_agreed} of {self.num_audited} audits"
+        text = f"{self.choice} of {self.model} {state}had an agreement of {self.agreement:.0%} in {self.num_audited} audits"
         if self.confidence_error is None:
             return text
         return f"{text} (confidence off by {self.confidence_error:.2f} on average)"

@@ -50,8 +50,8 @@ class GradedExample(NamedTuple):
     """The summary of the exact prediction."""
     scores: np.ndarray
     """The full model's scores, if it is a classifier."""
-    agrees: dict[str, list[bool]]
-    """By variant and exit, like `is_right` and `entropies`."""
+    agrees: dict[str, list[float]]
+    """`Kind.credit` by variant and exit, like `is_right` and `entropies`."""
     is_right: dict[str, list[bool]]
     entropies: dict[str, list[float]]
 
@@ -71,10 +71,10 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
     summary = kind.summarise(exact)
     label = examples.labels[index] if examples.has_labels else summary
 
-    def agrees(found: Tensors) -> bool:
+    def agrees(found: Tensors) -> float:
         if manifest.answer == TENSORS and 1 - measure_deviation(found, exact).relative < kind.right_from:
-            return False  # a summary has only some of the values
-        return kind.is_right(found, summary)
+            return 0.0  # a summary has only some of the values
+        return kind.measure_agreement(found, summary)
 
     def read_scores(found: Tensors) -> np.ndarray:
         return found[reading.outputs[0]].reshape(-1) if manifest.answer == CLASS else np.empty(0)
@@ -115,12 +115,11 @@ def collect_evidence(engine: Engine, manifest: Manifest, graded: Sequence[Graded
             tested = np.argsort(is_background, kind="stable")[: max(MIN_FOR_CODECS, round(share * len(graded)))]
             cases = [(graded[index].example, graded[index].summary) for index in tested.tolist()]
             agrees, sent_shares = np.transpose(map_in_threads(partial(_try_codec, engine, choice.codec), cases))
-        is_changed = np.logical_not(agrees)
         techniques = find_techniques(manifest, choice)
         evidence[name_choice(techniques)] = Evidence(
             techniques=tuple(techniques),
-            num_examples=int(np.sum(is_changed | ~is_background[tested])),
-            num_changed=int(is_changed.sum()),
+            num_examples=int(np.sum((agrees < 1) | ~is_background[tested])),
+            num_changed=int(np.ceil(np.sum(1 - agrees))),
             saved_time=1 - manifest.expected_s(choice, "cloud") / manifest.full_reference_s,
             saved_traffic=1 - float(np.median(sent_shares)),
         )
@@ -137,12 +136,12 @@ def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> fl
     if known is not None and known.num_examples >= MIN_EXAMPLES:
         return (known.num_changed + 1) / (known.num_examples + 2)
 
-    def is_changed(index: int) -> bool:
+    def measure_change(index: int) -> float:
         example = examples.select_rows(slice(index, index + 1))
         exact = engine.run(manifest.full_variant, *manifest.whole_segment, example.inputs(0))
-        return not _try_codec(engine, codec, (example, make_answer_kind(manifest).summarise(exact)))[0]
+        return 1 - _try_codec(engine, codec, (example, make_answer_kind(manifest).summarise(exact)))[0]
 
-    changed = map_in_threads(is_changed, sample_indices(len(examples.labels), NUM_FOR_ESTIMATE).tolist())
+    changed = map_in_threads(measure_change, sample_indices(len(examples.labels), NUM_FOR_ESTIMATE).tolist())
     return (sum(changed) + 1) / (len(changed) + 2)
 
 
@@ -171,8 +170,8 @@ def _list_choices(manifest: Manifest) -> Iterator[Decision]:
         yield from (replace(exact, codec=codec) for codec in TENSOR_CODECS)
 
 
-def _try_codec(engine: Engine, codec: str, case: tuple[Examples, np.ndarray]) -> tuple[bool, float]:
-    """Whether the full model keeps its prediction, and the share of the bytes that is sent.  `case`: one example and its exact summary."""
+def _try_codec(engine: Engine, codec: str, case: tuple[Examples, np.ndarray]) -> tuple[float, float]:
+    """How far the full model keeps its prediction, and the share of the bytes that is sent.  `case`: one example and its exact summary."""
     manifest = engine.manifest
     example, summary = case
     last_cut = 0 if is_for_pictures(codec) else manifest.num_stages - 1
@@ -184,6 +183,6 @@ def _try_codec(engine: Engine, codec: str, case: tuple[Examples, np.ndarray]) ->
             payload = pack(plain, codec)
         outputs = engine.run(manifest.full_variant, last_cut, *manifest.whole_segment[1:], unpack(payload).tensors)
     except InvalidInput:
-        return False, 1.0
+        return 0.0, 1.0
     sent_share = count_frame_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in plain))
-    return make_answer_kind(manifest).is_right(outputs, summary), sent_share
+    return make_answer_kind(manifest).measure_agreement(outputs, summary), sent_share

@@ -13,6 +13,7 @@ import math
 import random
 from collections import Counter, deque
 from collections.abc import Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -194,10 +195,10 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         if hosted.manifest.answer in (BOXES, LABELS) and not (served.prediction.any() or exact.prediction.any()):
             return
         kind = KINDS[hosted.manifest.answer]
-        agrees = bool(kind.compare(served.prediction, exact.prediction) >= kind.right_from)
+        credit = kind.credit(kind.compare(served.prediction, exact.prediction))
         error = None if served.confidence is None or exact.confidence is None else min(1.0, abs(served.confidence - exact.confidence))
         log = self._find_log(sample)
-        log.add(agrees, error, estimate_agreement(hosted.manifest, sample.plan.decision) or UNKNOWN_AGREEMENT)
+        log.add(credit, error, estimate_agreement(hosted.manifest, sample.plan.decision) or UNKNOWN_AGREEMENT)
         self._ledger.has_news |= bool(log.withdrawn_s)
 
     def view_goal(self) -> list[GoalView]:
@@ -207,7 +208,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             return []
         versions = self._node.models.versions
         audits = [
-            AuditView(model, choice, len(log.agreed), sum(log.agreed), log.mean_confidence_error, bool(log.withdrawn_s))
+            AuditView(model, choice, len(log.agreed), fmean(log.agreed), log.mean_confidence_error, bool(log.withdrawn_s))
             for model, version in versions.items()
             for choice, log in self._ledger.audits.get(version, {}).items()
             if log.agreed

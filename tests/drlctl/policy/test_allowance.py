@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from drlctl.cli import app
 from drlctl.envs.cost.model import list_allowed_decisions
+from drlctl.envs.make import resolve
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
@@ -107,10 +108,10 @@ def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowanc
     assert not device.node.counters["fallbacks"]
 
 
-@pytest.mark.parametrize("setting", ['workload.allow_lossy=["int8, exits"]', "goals.max_degraded=0.5", "goals.changed_answers=0.05"])
+@pytest.mark.parametrize("setting", ['workload.allow_lossy=["int9"]', "goals.max_degraded=0.5", "goals.changed_answers=0.05"])
 def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> None:
     with pytest.raises(InvalidConfig):
-        scenario_of([setting])
+        resolve(scenario_of([setting]), None)
 
 
 @pytest.mark.parametrize(

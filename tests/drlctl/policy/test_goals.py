@@ -98,7 +98,7 @@ def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_pr
     outcomes = camera.ask(80, mistake, deadline_s=TIGHT_S)
     assert sum(bool(each.losses) for each in outcomes) == 40 + 11 + 3
     assert camera.goal.state == "at risk"
-    assert "int8 of tiny is withdrawn, and agreed in 2 of 7 audits" in camera.goal.describe()
+    assert "int8 of tiny is withdrawn, and had an agreement of 29% in 7 audits" in camera.goal.describe()
     assert not camera.messages[Work]
     for pause_s in (0.0, WITHDRAWN_S):
         camera.now_s += pause_s
@@ -172,7 +172,7 @@ def test_the_goal_reports_the_counted_share_and_the_measured_agreement() -> None
     camera.ask(6)
     confidence_error = np.e**2 / (np.e**2 + 2) - np.e / (np.e + 2)
     assert camera.goal.value == 0.4
-    assert camera.goal.audits == (AuditView("tiny", "int8", 4, 3, pytest.approx(confidence_error), is_withdrawn=False),)
+    assert camera.goal.audits == (AuditView("tiny", "int8", 4, 0.75, pytest.approx(confidence_error), is_withdrawn=False),)
 
 
 def test_every_example_of_a_batch_can_be_audited() -> None:

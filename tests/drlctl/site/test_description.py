@@ -382,6 +382,11 @@ def test_each_version_gets_its_own_measurements_of_privacy(site: Path, versions:
     assert max(costs.similarity) <= 0.5
 
 
+def test_a_technique_that_no_model_has_is_refused(site: Path) -> None:
+    with pytest.raises(InvalidConfig, match="smal"):
+        publish(site, settings=['workload.allow_lossy=["smal"]'])
+
+
 CHOICES = {
     "workload.max_similarity": [0.0],
     "goals.in_time": [0.9, 0.5],
