@@ -87,7 +87,7 @@ def load_records() -> dict[str, list[Record]]:
 def test_each_technique_has_a_command_and_each_command_a_test() -> None:
     assert not [name for name in SURVEY if name not in read_table()]
     text = Path(__file__).read_text(encoding="utf-8")
-    assert not [command for command in read_commands() if f'run("{command}"' not in text]
+    assert not [command for command in read_commands() if f"run({json.dumps(command)}" not in text]
 
 
 @pytest.mark.long

@@ -108,7 +108,8 @@ def add_command(
     variant: Annotated[
         list[str] | None,
         typer.Option(
-            help="Another model as a further variant: NAME=FILE.onnx, or NAME=MODEL for one that you have added. May be repeated."
+            help="Another model as a further variant: NAME=FILE.onnx, or NAME=MODEL for one that you have added."
+            " May be repeated [default: none]."
         ),
     ] = None,
     epochs: Annotated[int, typer.Option(min=0, help="Epochs of further training on --data.")] = 0,

@@ -43,6 +43,7 @@ def to_observation(raw: RawState, index: int, *, request_id: int, model: str, at
         links=(_link(value, "uplink"), _link(value, "wan")),
         neighbours_load=value["neighbours_load"],
         radio_idle_s=value["radio_idle_s"],
+        waited_s=value["waited_s"],
         answer_bytes=1,
         trends=Trends(
             num_requests=request_id + 1,

@@ -51,7 +51,7 @@ def measure_freedom(limits: RequestLimits) -> tuple[float, ...]:
     traffic_bytes = (limits.goals.traffic_bytes or math.inf) if limits.max_similarity else 0.0
     return (
         limits.max_similarity,
-        1 if limits.allowance.share is None else limits.allowance.share,
+        0 if limits.allowance.degrades is False else limits.goals.max_degraded,
         traffic_bytes,
         not limits.has_private_data,
     )

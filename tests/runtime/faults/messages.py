@@ -72,6 +72,8 @@ def _value(kind: inspect.Type, name: str, rng: random.Random) -> Any:
             return _value(rng.choice(types), "", rng)
         case inspect.LiteralType(values=values):
             return rng.choice(values)
+        case inspect.EnumType(cls=members):
+            return rng.choice(list(members))
         case inspect.VarTupleType(item_type=item) | inspect.ListType(item_type=item):
             return tuple(_value(item, "", rng) for _ in range(rng.randrange(4)))
         case inspect.TupleType(item_types=items):

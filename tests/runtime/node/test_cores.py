@@ -137,7 +137,7 @@ def test_threads_and_chains_of_stages_compute_the_same(digits_model: Path, monke
     for segment in ((0, 5, 1), (0, 7, 2), (1, 4, None)):
         shared.load("fp32", *segment)
     assert len(shared._sessions) == 5 + 1, "five stages and the whole network"
-    for weights in shared._weights["fp32"].by_name.values():
+    for weights in shared._weights[shared.manifest.variants["fp32"].weights].by_name.values():
         weights.update_inplace(np.zeros_like(weights.numpy()))
     twin = shared.get_threaded("fp32")
     assert (plain.get_threaded("fp32"), twin.num_threads) == (None, 2)
