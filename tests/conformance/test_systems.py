@@ -149,7 +149,7 @@ def test_breakdowns_tile_the_latency(episode: Episode) -> None:
 def test_outcomes_show_the_used_resources(episode: Episode) -> None:
     """Bytes, compute times, leakage and energy are positive exactly for the links and tiers that a decision uses."""
     _, _, outcomes = episode
-    for outcome in [outcome for outcome in outcomes if outcome.status == "ok" and outcome.decision is not None]:
+    for outcome in [outcome for outcome in outcomes if outcome.status == "ok" and outcome.decided_by == "controller"]:  # no hedges
         assert outcome.decision is not None
         p, q = outcome.decision.cuts
         assert (outcome.link_bytes[0] > 0, outcome.link_bytes[1] > 0) == (p < 7, q < 7)
