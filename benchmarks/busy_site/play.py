@@ -85,7 +85,7 @@ def play(machines: Machines, system: System, situation: Situation, arrivals: Seq
     network.set_link(1000, 0.001)
     system.deploy(situation)
     stretch = machines.stretch
-    rates_mbit = [mbit / stretch for mbit in rates_mbit]
+    rates_mbit = [max(0.001, mbit / stretch) for mbit in rates_mbit]  # `tc` gets whole kbit/s, and refuses 0
     network.set_link(rates_mbit[0], situation.round_trip_s * stretch)
     network.set_rate(rates_mbit[0], BUFFER_BYTES)
     down_mbit = max(20, situation.uplink_mbit or 0) / stretch

@@ -85,7 +85,7 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
     site = tmp_path / "site"
     profile = json.loads(run("profile --site --out measured --json"))["profile"]
     assert not profile["has_cloud"]
-    assert [len(dict(stage_percents)["int8"]) for *_, stage_percents, _ in profile["speeds"]] == [7] * 3
+    assert [len(dict(stage_percents)["fp32"]) for *_, stage_percents, _ in profile["speeds"]] == [7] * 3
     run("evaluate measured/scenario.toml --simulated --episodes 2 --requests 10 --policy greedy")
     play_with_a_late_agent(site)
     assert not count_recorded(site)
