@@ -311,7 +311,7 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
             assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key  # nodes report their cores
         elif key == "site.max_drift":
             assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).make_ref().max_drift == value
-        elif table in ("workload", "goals") or key == "techniques.early_exit":
+        elif table in ("workload", "goals") or key in ("techniques.early_exit", "techniques.cascade_below"):
             assert SiteConfigurator.read_limits(release.description) != SiteConfigurator.read_limits(first.description), key
         elif table == "site" or key == "fit.data.private":
             assert configure("device", release.description) != configure("device", first.description), key

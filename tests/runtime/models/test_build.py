@@ -85,7 +85,7 @@ def test_interrupted_rebuild_of_a_torn_directory(tiny_spec: ModelSpec, tiny_cach
     (directory / MANIFEST_NAME).unlink()
 
     def interrupt(phase: str, share: float) -> None:
-        if phase == "measuring":
+        if phase == "timing":
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
