@@ -91,6 +91,23 @@ def test_every_form_of_a_frame_gives_the_same_row(device: str) -> None:
         assert plugin.detect(0 * FLOATS) == []
 
 
+@pytest.mark.parametrize("exact", [False, True])
+def test_only_a_response_that_is_not_exact_has_a_header(device: str, monkeypatch: pytest.MonkeyPatch, exact: bool) -> None:
+    infer = Client.infer
+
+    def degrade(client: Client, data: Any, **options: Any) -> Any:
+        answer = infer(client, data, **options)
+        return answer if options["exact"] else replace(answer, outcome=replace(answer.outcome, losses="nano"))
+
+    monkeypatch.setattr(Client, "infer", degrade)
+    with detector(device, exact=exact) as plugin:
+        plugin.handshake()
+        plugin.socket.send_multipart([json.dumps({"shape": FLOATS.shape, "dtype": "float32"}).encode(), FLOATS.tobytes()])
+        *headers, rows = plugin.socket.recv_multipart()
+    assert list(map(json.loads, headers)) == [{"shape": [20, 6], "dtype": "float32", "exact": False, "produced_by": "nano"}] * (not exact)
+    assert np.frombuffer(rows, np.float32)[:6].tolist() == pytest.approx(FOUND)
+
+
 def test_floats_become_the_bytes_that_they_were_made_of(models: dict[str, Path]) -> None:
     manifest = load_manifest(models["tomatoes"])
     pixels = np.random.default_rng(0).integers(0, 256, (32, 48, 3), np.uint8)
