@@ -86,7 +86,7 @@ def run_systems(names: tuple[str, ...], machines: Machines, given: argparse.Name
 
     def run(name: str, system: System, row: str, seed: int) -> SiteRun:
         situation = SITUATIONS[row]
-        if situation.model == "detector":  # its rates are those for a model as fast as the classifier
+        if row.startswith("detector-"):  # its rates are those for a model as fast as the classifier
             situation = situation._replace(
                 rate_per_s=situation.rate_per_s * count_probes(work, "classifier") / count_probes(work, "detector")
             )
