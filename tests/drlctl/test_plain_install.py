@@ -91,9 +91,9 @@ def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pyt
 def test_another_model_is_served_as_a_variant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     pictures = colours(tmp_path)
-    add(tmp_path, "tiny", f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}", pictures, HALF_BLIND, **PLAIN)
+    add(tmp_path, "coarse", f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}", pictures, HALF_BLIND, **PLAIN)
     large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
-    assert "* small" in output("models", "add", str(large), "--data", pictures, "--variant", "small=tiny", "--name", "colours")
+    assert "* small" in output("models", "add", str(large), "--data", pictures, "--variant", "small=coarse", "--name", "colours")
     red = Path(pictures, "test", "red", "0.png")
     with up(tmp_path, "calm", "--model", "colours"), Client() as client:
         for cuts in ("d0-e0", "d1-e1", "d0-e0 jpeg75"):
