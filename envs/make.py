@@ -81,7 +81,8 @@ def resolve(scenario: AnyScenario, profile: AnyProfile) -> Pair:
             profile = load_shipped_profile(scenario.model)
     elif not isinstance(profile, Profile):
         profile = load_profile(Path(profile))
-    scenario.workload.check_techniques(profile.variants)
+    if len(scenario.models) == 1:  # else a name may be a variant of another model
+        scenario.workload.check_techniques(profile.variants)
     return pair(scenario, profile)
 
 

@@ -6,7 +6,6 @@ An episode has R requests of each of its devices.  Request k of device d has the
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Annotated
 
@@ -63,7 +62,7 @@ class WorkloadConfig(Config, kw_only=True):
         """Raise InvalidConfig for a name in `allow_lossy` that is neither a technique of drlctl nor one of these variants."""
         known = {ALL_TECHNIQUES, EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS), *variants}
         for name in self.allow_lossy:
-            is_known = name in known or known.issuperset(re.sub(r"-\d+$", "", name).split("+")) or is_for_pictures(name)
+            is_known = name in known or known.issuperset(name.split("+")) or is_for_pictures(name)
             require(is_known, describe_unknown_name("technique in workload.allow_lossy", name, sorted(known)))
 
 

@@ -20,7 +20,7 @@ from statistics import median
 
 import msgspec
 
-from benchmarks.busy_site.inputs import add_pair, count_probes, find_model_folder, prepare_inputs
+from benchmarks.busy_site.inputs import add_pair, count_probes, find_model_folder, measure_privacy, prepare_inputs
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.play import play
 from benchmarks.busy_site.quotas import time_probe
@@ -137,6 +137,8 @@ def main() -> None:
     for name in models:
         if small := getattr(given, f"small_{name}"):
             add_pair(work, name, small)
+    if "private" in given.situations:
+        measure_privacy(work)
     stretch = choose_stretch(work)
     print(f"All times last {stretch:g} times as long on this host.  Latencies are given without that factor.")
     probes_per_s = 0.0 if given.short else count_probes(work, "classifier") / (SERVER_S * stretch)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
 import subprocess
@@ -11,6 +12,7 @@ import time
 import timeit
 from pathlib import Path
 from statistics import median
+from unittest.mock import patch
 
 import onnx
 import safetensors.numpy
@@ -115,6 +117,20 @@ def add_pair(work: Path, name: str, small: Path) -> None:
     if not (work / f"{name}-small.onnx").exists():
         run_models_add(work, f"{name}.onnx --name {name}-pair {OPTIONS[name]}", f"--variant=small={small.resolve()}")
         shutil.copy(small, work / f"{name}-small.onnx")
+
+
+def measure_privacy(work: Path) -> None:
+    """Attack the classifier's partition points once.  With so few images the attack is weak, so it only tells them from the raw input."""
+    from drlctl.operate.privacy import attack_model  # these import torch
+    from drlctl.runtime.models.privacy.reconstruction import AttackSpec
+
+    folder = find_model_folder(work, "classifier")
+    with patch.dict(os.environ, make_environment(work / "first"), clear=True):
+        for name, info in load_manifest(folder).variants.items():
+            if not info.reconstruction_ssim:
+                attack_model(folder, lambda text, _: print(text, file=sys.stderr), AttackSpec(epochs=1, batch_size=16), [name]).store(
+                    folder
+                )
 
 
 def run_models_add(work: Path, words: str, *more: str) -> None:

@@ -126,7 +126,8 @@ SITUATIONS = {
     "detector-2x": Situation(10, 2 * CAPACITY_PER_S, Tuning(5, 1, 350), inputs="scenes", model="detector"),
     "2x": Situation(15, 2 * CAPACITY_PER_S, Tuning(5, 1, 350)),
     "3x": Situation(15, 3 * CAPACITY_PER_S, Tuning(5, 1, 350)),
-    "private": Situation(20, 4, max_similarity=0.4),
+    "large-bursts": Situation(12, 10, Tuning(8, 2, 350), burst=30),
+    "private": Situation(15, 8, max_similarity=0.99),
 }
 TEN_ROWS = tuple(SITUATIONS)[:10]
 """The rows over which graceful degradation is averaged."""

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -49,11 +50,11 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(profile, variants=variants)
 
     def store(self, directory: Path) -> None:
-        """Write `reconstruction_ssim` of every variant into the model's manifest, by which devices limit what leaves them."""
+        """Write `reconstruction_ssim` of the attacked variants into the model's manifest, by which devices limit what leaves them."""
         manifest = load_manifest(directory)
-        variants = {
-            name: msgspec.structs.replace(info, reconstruction_ssim=tuple(cut.ssim for cut in self.privacy[name]))
-            for name, info in manifest.variants.items()
+        variants = manifest.variants | {
+            name: msgspec.structs.replace(manifest.variants[name], reconstruction_ssim=tuple(cut.ssim for cut in cuts))
+            for name, cuts in self.privacy.items()
         }
         write_manifest(msgspec.structs.replace(manifest, variants=variants), directory)
 
@@ -88,8 +89,8 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
         return paths
 
 
-def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = None) -> Attacked:
-    """Attack every cut of every variant.  The attacker learns from the training split and attacks pictures of the test split.
+def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = None, variants: Sequence[str] = ()) -> Attacked:
+    """Attack every cut of these variants, or of all.  The attacker learns from the training split and attacks the test split.
 
     Raises UnknownModel for a model that was not trained on pictures.
     """
@@ -102,6 +103,6 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
     own = splits["train"].array
     unseen = splits["test"].array
     privacy: Privacy = {}
-    for variant, part in divide_progress(progress, manifest.variants):
+    for variant, part in divide_progress(progress, variants or manifest.variants):
         privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, part)
     return Attacked(unseen=unseen, privacy=privacy)

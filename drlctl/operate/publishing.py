@@ -226,7 +226,7 @@ def _check_speeds(topology: Topology, full_model_s: float) -> None:
 def _ensure_privacy(
     folder: ReleaseFolder, model: ReleasedModel, base: Release, scenario: Scenario, tell: Callable[[str], None]
 ) -> ReleasedModel:
-    """The model with measurements of what its cuts reveal, if the site's limit needs them or its last version had them.
+    """The model with privacy measurements of its allowed variants, if the site's limit needs them or its last version had them.
 
     Other weights reveal other things, so a version never takes the measurements of another.
     """
@@ -235,9 +235,12 @@ def _ensure_privacy(
         return any(info.reconstruction_ssim for info in folder.manifest(one).variants.values())
 
     measured = {one.version: one for one in (*base.models, model) if one.model == model.model and is_measured(one)}
-    if model.version in measured:
-        return measured[model.version]
     if not measured and scenario.workload.max_similarity in (0, 1):  # nothing may leave the device, or everything
+        return model
+    model = measured.get(model.version, model)
+    manifest = folder.manifest(model)
+    missing = [name for name in manifest.list_allowed_variants(scenario.allowance) if not manifest.variants[name].reconstruction_ssim]
+    if not missing:
         return model
     with TemporaryDirectory(prefix="drlctl-") as name:
         try:
@@ -245,7 +248,7 @@ def _ensure_privacy(
 
             tell(f"measuring what the cuts of {model.model} reveal of a picture, which may take minutes")
             copy = shutil.copytree(folder.get_model_dir(model), Path(name) / "model")
-            attack_model(copy, lambda *_: None).store(copy)
+            attack_model(copy, lambda *_: None, variants=missing).store(copy)
         except DrlctlError as exc:
             tell(f"under a privacy limit, {model.model} stays on the devices, because its cuts cannot be measured: {exc}")
             return model

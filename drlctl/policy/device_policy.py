@@ -60,7 +60,8 @@ class RunningPolicy:
         self._policy = policy
         self._max_drift = max_drift
         self._allowance: Allowance | None = None
-        self._degraded: set[Decision] = set()
+        self._degraded: dict[Decision, float] = {}
+        """The expected error of each degraded decision."""
         self._network = BundlePolicy(policy.bundle)
         self._chooser = chooser
         self._errors: deque[str] = deque(maxlen=NUM_RECENT)
@@ -79,7 +80,8 @@ class RunningPolicy:
         if allowance == self._allowance:
             return
         self._allowance = allowance
-        self._degraded = {each for each in self._policy.cost_model.decisions if allowance.classify(manifest, each) == LossLevel.DEGRADED}
+        errors = zip(self._policy.cost_model.decisions, self._policy.cost_model.mean("expected_error"), strict=True)
+        self._degraded = {each: error for each, error in errors if allowance.classify(manifest, each) == LossLevel.DEGRADED}
         with suppress(InvalidInput):  # the policy needs a choice that is no longer allowed, so the device replaces its decisions
             catalogue = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
             present = self.fallback.cost_model
@@ -123,8 +125,9 @@ class RunningPolicy:
         watch = self.fallback
         if self._chooser is not None:
             decision = self._chooser.decide(observation, watch.speeds)
-            if decision.to_candidate() in self._degraded and not self._may_degrade(observation):
-                raise InvalidDecision(f"{decision.label()} is degraded, which goals.degrade does not allow for this request")
+            error = self._degraded.get(decision.to_candidate())
+            if error is not None and error > self._find_max_error(observation):
+                raise InvalidDecision(f"{decision.label()} degrades this request further than goals.degrade allows")
             return decision, "policy"
         # `beyond` has the tiers, links and other parts whose drift is beyond the limit.
         if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
@@ -133,10 +136,11 @@ class RunningPolicy:
             self._refit_network()
         return self._network.decide(observation), "policy"
 
-    def _may_degrade(self, observation: Observation) -> bool:
+    def _find_max_error(self, observation: Observation) -> float:
+        """The largest error of a degraded decision in the action mask; negative if it has none."""
         rule = self.fallback.rule
         (allowed,) = rule.predictor.find_allowed(RawState.from_observation(observation))
-        return not self._degraded.isdisjoint(itertools.compress(rule.decisions, allowed))
+        return max(self._degraded.get(each, -1.0) for each in itertools.compress(rule.decisions, allowed))
 
     def _refit_network(self) -> None:
         self._network = BundlePolicy(self._network.bundle.replace_cost_model(self.fallback.cost_model))

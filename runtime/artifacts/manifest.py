@@ -22,7 +22,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.losses import Evidence
+from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION, compute_version
@@ -346,6 +346,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def decide_whole(self, variant: str) -> Decision:
         """The decision for all stages of a variant, in the cloud."""
         return Decision(model=self.model, variant=variant, cuts=(0, 0), exit=len(self.exit_ends) - 1)
+
+    def list_allowed_variants(self, allowance: Allowance) -> tuple[str, ...]:
+        """The variants that a policy may ever choose."""
+        return tuple(name for name in self.variants if allowance.allows(self, self.decide_whole(name)))
 
     def any_batch(self, variant: str, start: int, stop: int, exit: int | None) -> bool:
         """Whether the segment supports any batch size."""

@@ -70,7 +70,8 @@ class AuditView(msgspec.Struct, frozen=True):
     def describe(self) -> str:
         """The figures in words."""
         state = "is withdrawn, and " if self.is_withdrawn else ""
-        text = f"{self.choice} of {self.model} {state}had an agreement of {self.agreement:.0%} in {self.num_audited} audits"
+        plural = "" if self.num_audited == 1 else "s"
+        text = f"{self.choice} of {self.model} {state}had an agreement of {self.agreement:.0%} in {self.num_audited} audit{plural}"
         if self.confidence_error is None:
             return text
         return f"{text} (confidence off by {self.confidence_error:.2f} on average)"

@@ -28,7 +28,7 @@ from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
 
 LEAST_ACCURACY_SHARE = 0.8
-"""A backup is at least this accurate, relative to the best variant."""
+"""A backup is at least this accurate, relative to the best variant. Graceful degradation has its own limit instead."""
 REFUSALS = ("overload", "deadline")
 MAX_SENDS = 2
 """Most attempts of a request on servers. More would add load just when fewer servers are left."""
@@ -50,12 +50,12 @@ def list_backup_decisions(
             if allowance.classify(manifest, decision) <= max_loss:
                 accuracies[decision] = estimate_agreement(manifest, decision) or accuracy
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
-    backups: list[Decision] = []
-    for each in sorted(
-        times_s, key=lambda each: (allowance.classify(manifest, each) == LossLevel.DEGRADED, -accuracies[each], times_s[each])
-    ):
-        # Each further backup must be faster than the one before it, and nearly as accurate as the first.
-        if not backups or (times_s[each] < times_s[backups[-1]] and accuracies[each] >= LEAST_ACCURACY_SHARE * accuracies[backups[0]]):
+    degraded = {each for each in times_s if allowance.classify(manifest, each) == LossLevel.DEGRADED}
+    ranked = sorted(times_s, key=lambda each: (each in degraded, -accuracies[each], times_s[each]))
+    backups = ranked[:1]
+    for each in ranked[1:]:
+        is_accurate = each in degraded or accuracies[each] >= LEAST_ACCURACY_SHARE * accuracies[ranked[0]]
+        if is_accurate and times_s[each] < times_s[backups[-1]]:
             backups.append(each)
     return tuple(backups) or (decide_device_only(manifest),)
 

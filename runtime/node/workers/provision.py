@@ -53,19 +53,15 @@ class Provision:
         key = f"{manifest.model}@{manifest.version}"
         if self.is_loaded(manifest, allowance):
             return ModelCopied(key=key, manifest=manifest)  # this manifest may have newer measurements than the engine's
-        return self._load(LoadModel(key, manifest, variants=_list_variants(manifest, allowance), is_hurried=is_hurried))
+        return self._load(LoadModel(key, manifest, variants=manifest.list_allowed_variants(allowance), is_hurried=is_hurried))
 
     def is_loaded(self, manifest: Manifest, allowance: Allowance) -> bool:
         """Whether the worker has all allowed variants of this version."""
         loaded = self.workers.models.get(f"{manifest.model}@{manifest.version}")
-        return loaded is not None and set(_list_variants(manifest, allowance)) <= set(loaded.variants)
+        return loaded is not None and set(manifest.list_allowed_variants(allowance)) <= set(loaded.variants)
 
     def _load(self, call: LoadModel) -> ModelCopied:
         return ModelCopied(key=call.key, manifest=call.manifest, fixed_fractions=self.workers.call(call).fixed_fractions)
-
-
-def _list_variants(manifest: Manifest, allowance: Allowance) -> tuple[str, ...]:
-    return tuple(name for name in manifest.variants if allowance.allows(manifest, manifest.decide_whole(name)))
 
 
 class StoppableSession(Session):

@@ -17,6 +17,7 @@ from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.device.failover import list_backup_decisions
 from drlctl.runtime.node.device.outcomes import name_losses
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.identity import HostedModel
@@ -104,11 +105,20 @@ def test_a_named_technique_is_used_at_any_time_and_outside_the_cap() -> None:
     assert [each.losses for each in site.finish()] == ["int8"]
 
 
-def test_a_custom_policy_cannot_degrade_without_need() -> None:
+@pytest.mark.parametrize(
+    ("deadline_s", "variant", "served"),
+    [(10.0, "int8", ("", "fallback")), (0.09, "int8", ("int8", "policy")), (0.09, "pruned", ("int8", "fallback"))],
+)
+def test_a_custom_policy_degrades_no_further_than_needed(deadline_s: float, variant: str, served: tuple[str, str]) -> None:
     site = DegradingSite(chooser="greedy")
-    site.policy._chooser.decide = lambda *_: INT8
-    site.request(10.0)
-    assert [(each.losses, each.decided_by) for each in site.finish()] == [("", "fallback")]
+    site.policy._chooser.decide = lambda *_: replace(INT8, variant=variant)
+    site.request(deadline_s)
+    assert [(each.losses, each.decided_by) for each in site.finish()] == [served]
+
+
+def test_a_backup_may_degrade_as_far_as_the_policy() -> None:
+    weak = replace(LADDER, evidence=LADDER.evidence | {"pruned": replace(EVIDENCE, num_changed=EVIDENCE.num_examples // 2)})
+    assert [each.variant for each in list_backup_decisions(weak, Allowance(degrades=True))] == list(TIMES_S)
 
 
 def test_a_lossy_decision_contradicts_the_demand_for_an_exact_response() -> None:
