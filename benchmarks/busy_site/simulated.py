@@ -14,7 +14,7 @@ import json
 import math
 import random
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from statistics import fmean
 
@@ -63,9 +63,9 @@ ACTIONS: dict[str, Callable[[Manifest, Decision], bool]] = {
 class SiteModel:
     """A model in the work folder, with its pretrained policy."""
 
-    def __init__(self, work: Path, name: str, degrades: bool, without: Sequence[str]) -> None:
+    def __init__(self, work: Path, name: str, max_similarity: float, degrades: bool, without: Sequence[str]) -> None:
         folder = find_model_folder(work, name)
-        self.scenario = load_scenario(SCENARIO, settings=["goals.degrade=true"] * degrades)
+        self.scenario = load_scenario(SCENARIO, settings=[f"workload.max_similarity={max_similarity}", *["goals.degrade=true"] * degrades])
         self.manifest = load_manifest(folder)
         self.profile = measure_reference(folder, self.scenario)
         self.policy = make_general_policy(self.profile, self.scenario)
@@ -253,11 +253,8 @@ def main() -> None:
     parser.add_argument("--degrade", action="store_true", help="turn on graceful degradation")
     parser.add_argument("--without", nargs="+", choices=ACTIONS, default=[])
     given = parser.parse_args()
-    models = {
-        name: SiteModel(given.work, name, given.degrade, given.without)
-        for name in {"classifier", *(SITUATIONS[row].model for row in given.situations)}
-    }
-    manifest = models["classifier"].manifest
+    load_model = cache(partial(SiteModel, given.work, degrades=given.degrade, without=given.without))
+    manifest = load_manifest(find_model_folder(given.work, "classifier"))
     assert manifest.pictures is not None
     slowdown = SERVER_S / (manifest.full_reference_s + manifest.pictures.estimate_reference_s((given.work / "small/0.jpg").stat().st_size))
     print(f"{'SIMULATED, %':14}  on time   urgent  offloaded  failover   exact  agreement")
@@ -265,16 +262,17 @@ def main() -> None:
         situation = SITUATIONS[row]
         if situation.uplink_mbit is None and given.traces is None:
             continue
+        model = load_model(situation.model, situation.max_similarity)
         outcomes = []
         for seed in given.seeds:
-            site = VirtualSite(models[situation.model], slowdown, situation, situation.draw_rates(given.traces, seed), seed)
+            site = VirtualSite(model, slowdown, situation, situation.draw_rates(given.traces, seed), seed)
             outcomes += site.play(situation.draw_arrivals(given.work, seed))
         urgent = count_on_time([one for one in outcomes if one.deadline_s == DEADLINE_S])
         offloaded = 100 * fmean(one.status == "ok" and bool(one.route) for one in outcomes)
         failover = 100 * fmean(one.status == "ok" and one.first_decision is not None for one in outcomes)
         exact = 100 * fmean(one.status == "ok" and not one.losses for one in outcomes)
         decisions = [one.decision for one in outcomes if one.status == "ok" and one.decision is not None]
-        agreement = 100 * sum(estimate_agreement(site.model.manifest, each) or 0 for each in decisions) / len(outcomes)
+        agreement = 100 * sum(estimate_agreement(model.manifest, each) or 0 for each in decisions) / len(outcomes)
         print(
             f"{row:14}{count_on_time(outcomes):9.1f}{urgent:9.1f}{offloaded:11.1f}{failover:10.1f}{exact:8.1f}{agreement:11.1f}", flush=True
         )

@@ -133,6 +133,7 @@ REFUSED = {
     "mistyped privacy limit": (400, "did you mean", NUMBERS, GOOD | {"parameters": {"max_similarty": 0}}, {}),
     "unknown option": (400, "unknown option", f"{NUMBERS}?colour=red", GOOD, {}),
     "no edge": (503, "no upstream node", f"{NUMBERS}?decision=fp32+x0+d0-e0", GOOD, {}),
+    "exact but lossy": (400, "demands an exact", f"{NUMBERS}?exact=true&decision=fp32+x0+d0-e0+fp16", GOOD, {}),
     "announced size": (413, "at most", NUMBERS, b"", {"Content-Length": str(1 << 40)}),
     "another compression": (415, "gzip or deflate", NUMBERS, GOOD, {"Content-Encoding": "br"}),
     "not compressed": (400, "decompress", NUMBERS, GOOD, {"Content-Encoding": "gzip"}),

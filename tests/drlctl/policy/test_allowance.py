@@ -108,7 +108,10 @@ def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowanc
     assert not device.node.counters["fallbacks"]
 
 
-@pytest.mark.parametrize("setting", ['workload.allow_lossy=["int9"]', "goals.max_degraded=0.5", "goals.changed_answers=0.05"])
+@pytest.mark.parametrize(
+    "setting",
+    ['workload.allow_lossy=["int9"]', 'workload.allow_lossy=["int8-169"]', "goals.max_degraded=0.5", "goals.changed_answers=0.05"],
+)
 def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> None:
     with pytest.raises(InvalidConfig):
         resolve(scenario_of([setting]), None)

@@ -35,6 +35,7 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidRelease
+from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TIERS, Membership, RolloutView, Tier
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
@@ -370,6 +371,23 @@ def test_the_weights_of_a_trained_policy_stay_unless_the_owner_has_set_others(si
     assert (objective.miss, objective.uplink_per_byte) == (5, 1)
     for line, words in zip(told, ("made for other weights", "uplink_per_byte: default -> 1", "follows this change"), strict=True):
         assert words in line
+
+
+def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
+    tmp_path: Path, digits_model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attacked = []
+
+    def measure_privacy(engine: Engine, variant: str, *_: object) -> list[SimpleNamespace]:
+        attacked.append(variant)
+        return [SimpleNamespace(ssim=0.1)] * (engine.manifest.num_stages + 1)
+
+    monkeypatch.setattr("drlctl.operate.privacy.measure_privacy", measure_privacy)
+    site = found_site(tmp_path / "site", digits_model)
+    for degrades, variants in (("false", ["fp32"]), ("true", ["fp32", "int8"]), ("false", ["fp32", "int8"])):
+        publish(site, settings=["workload.max_similarity=0.5", f"goals.degrade={degrades}"], tell=print)
+        carry_out(site)
+        assert attacked == variants
 
 
 def test_each_version_gets_its_own_measurements_of_privacy(site: Path, versions: list[Path]) -> None:
