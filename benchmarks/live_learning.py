@@ -19,7 +19,7 @@ from stable_baselines3.common.monitor import Monitor
 import drlctl  # noqa: F401  # registers the environments
 from drlctl.envs.features.encoder import PRIOR_INDEX
 
-LIVE = "drlctl/OffloadLive-v0"
+LIVE = "drlctl/OffloadLive-v1"
 SCENARIO = "congested"
 HELD_OUT = (1001, 1002, 1003)
 PAUSE_S, PAUSE_STEP = 3.0, 100

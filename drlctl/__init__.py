@@ -1,9 +1,9 @@
 """drlctl: a deep-RL controller that decides for each request where and how a neural network runs: on device, edge or cloud.
 
-Importing it registers the Gymnasium environments `drlctl/OffloadSim-v0` and `drlctl/OffloadLive-v0`:
+Importing it registers the Gymnasium environments `drlctl/OffloadSim-v1` and `drlctl/OffloadLive-v1`:
 
     import drlctl, gymnasium
-    env = gymnasium.make("drlctl/OffloadSim-v0", scenario="congested")
+    env = gymnasium.make("drlctl/OffloadSim-v1", scenario="congested")
 
 The names in `__all__` are the public API (docs/reference/python.md).  All modules below this one may change with any version.
 
@@ -24,17 +24,16 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from drlctl.agents.policy import NoDecision, Policy
-    from drlctl.agents.wrappers.vecenv import make_sb3_vec
     from drlctl.api import evaluate, fit, load_policy, load_summary, simulate, train
     from drlctl.client.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
     from drlctl.client.client import AsyncClient, Client
     from drlctl.envs.cost.model import CostModel
     from drlctl.envs.cost.predictor import Predictor
     from drlctl.envs.features.encoder import Encoder
-    from drlctl.envs.make import make_live_devices, make_pettingzoo
     from drlctl.envs.scenario import Scenario, load_scenario
     from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost
     from drlctl.runtime.messages import Decision, Observation, Outcome
+    from drlctl.workflows.environments import make_live_devices, make_pettingzoo, make_sb3_vec
 
 __version__ = "0.3.0.dev0"
 
@@ -48,12 +47,11 @@ __all__ = [
 
 _MODULES = {
     "drlctl.agents.policy": ("NoDecision", "Policy"),
-    "drlctl.agents.wrappers.vecenv": ("make_sb3_vec",),
     "drlctl.api": ("evaluate", "fit", "load_policy", "load_summary", "simulate", "train"),
     "drlctl.envs.cost.model": ("CostModel",),
     "drlctl.envs.cost.predictor": ("Predictor",),
     "drlctl.envs.features.encoder": ("Encoder",),
-    "drlctl.envs.make": ("make_live_devices", "make_pettingzoo"),
+    "drlctl.workflows.environments": ("make_live_devices", "make_pettingzoo", "make_sb3_vec"),
     "drlctl.envs.scenario": ("Scenario", "load_scenario"),
     "drlctl.runtime.errors": ("DrlctlError", "InvalidInput", "PeerLost"),
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),

@@ -16,11 +16,11 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
     """Devices that share servers.  Each acts whenever its dispatcher asks for a decision, so one may act several times in a row.
 
     Agents are `device`, `device-1` and so on.  Their spaces are those of OffloadEnv, and `infos[agent]["action_mask"]` has the mask.
-    An agent's reward is minus the cost of its own requests that have ended, so the sum over all agents is minus the cost of the fleet.
+    An agent's reward is minus the cost of its own requests, so the sum over all agents is minus the cost of the fleet.
     All agents terminate together, after the last request.  Before its first request, an agent observes zeros.
     """
 
-    metadata: dict[str, Any] = {"name": "drlctl_fleet_v0", "render_modes": [], "is_parallelizable": False}  # noqa: RUF012
+    metadata: dict[str, Any] = {"name": "drlctl_fleet_v1", "render_modes": [], "is_parallelizable": False}  # noqa: RUF012
 
     def __init__(self, env: OffloadEnv, scenario: Scenario) -> None:
         """`env`: a simulated environment of the scenario."""
@@ -61,8 +61,8 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         self._cumulative_rewards[self.agent_selection] = 0.0
         features, _, terminated, truncated, info = self._env.step(action)
         self._clear_rewards()
-        for outcome in info["outcomes"]:
-            self.rewards[self._find_agent(outcome.request_id)] -= self._env.compute_cost(outcome)
+        for request_id, cost in info["charges"].items():
+            self.rewards[self._find_agent(request_id)] -= cost
         self._accumulate_rewards()
         if terminated or truncated:
             self.terminations = dict.fromkeys(self.agents, terminated)

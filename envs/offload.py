@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 import gymnasium
@@ -15,20 +14,16 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
 from drlctl.envs.objective import (
-    CONSTRAINED,
-    TERMS,
     TRAINING_TERM,
     JobProgress,
-    Objective,
-    OutcomeQuantities,
     OwnPrice,
     price_job,
-    price_terms,
 )
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.render import RENDER_MODES, Renderer
+from drlctl.envs.rewards import Rewards
 from drlctl.envs.system import System, SystemStep
-from drlctl.runtime.errors import PeerError, SystemFailure
+from drlctl.runtime.errors import InvalidDecision, PeerError, SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
 
 FeatureDict = dict[str, npt.NDArray[Any]]
@@ -49,56 +44,27 @@ def make_action_space(cost_model: CostModel, view: ViewChoice) -> spaces.Space[A
     return space
 
 
+def check_action(space: spaces.Space[Any], action: object) -> npt.NDArray[np.int64]:
+    """An action, or those of a vector environment, as an array.  Raises InvalidDecision unless it is in the space."""
+    indices = np.asarray(action)
+    if indices.dtype.kind not in "iu" or indices not in space:
+        raise InvalidDecision(f"expected an action of integers in {space}, got {action!r}")
+    return indices
+
+
 class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     """Offloading of inference requests from a device to an edge server and a cloud server.
 
-    Requests with deadlines arrive at a device.  For each one the agent chooses how to run the deep-learning model: which layers run
-    on the device, on the edge and in the cloud, at which exit the request leaves the network, and in which variant and codec.
-    The device asks when a machine has a credit, so a request may have waited, and a later one may come first.
-
-    | | |
-    |---|---|
-    | Action space | `Discrete(K)` |
-    | Observation space | `Dict("state": Box(S), "candidates": Box(K, F), "mask": MultiBinary(K))` |
-    | import | `gymnasium.make("drlctl/OffloadSim-v0", scenario="congested")`, or `drlctl/OffloadLive-v0` for real nodes |
-
-    ## Action space
-
-    Action `k` chooses `env.unwrapped.cost_model.decisions[k]`, one of at most 64 combinations of cuts, exit, variant and codec.
-
-    ## Observation space
-
-    | Key | Shape | Range | Contents |
-    |---|---|---|---|
-    | `state` | `(S,)` | -5 to 5 | queues, link rates, delays, and the deadline of the request |
-    | `candidates` | `(K, F)` | -5 to 5 | predicted cost, latency, waiting time and error of each decision |
-    | `mask` | `(K,)` | 0 or 1 | 0 if the decision is not allowed, is hopeless, or is a detour (see `Predictor.find_sensible`) |
-
-    docs/reference/features.md describes every feature.  `action_masks` returns the mask for MaskablePPO.  An action with mask 0
-    is executed like any other.
-
-    ## Rewards
-
-    The reward is minus the price of all requests that ended since the last decision.  The price is a weighted sum of latency, missed
-    deadlines, wrong answers, energy and other quantities, with the weights in the scenario's `[objective]`.  Most requests end several
-    steps after their decision.  The rewards of an episode sum to minus the price of all its requests.
-
-    ## Starting state
-
-    All queues are empty.  The seed determines arrivals, inputs, link rates and background load.
-
-    ## Episode end
-
-    1. Termination: every request of the episode (`workload.num_requests`) has ended.
-    2. Truncation: the system failed, for example because a node stopped.
+    docs/train/mdp.md defines its observations, actions, rewards and episodes.  Action `k` is `env.unwrapped.cost_model.decisions[k]`.
 
     ## Information
 
     | Key | Contents |
     |---|---|
     | `outcomes` | an `Outcome` for each request that ended since the last decision |
-    | `reward_terms` | the reward by term |
-    | `costs` | the sums of `miss`, `error`, `uplink_bytes` and `energy_joules` of those requests, for constrained learning |
+    | `reward_terms` | the reward by term, among them `shaping` |
+    | `charges` | minus the reward, by the id of the request that caused it |
+    | `costs` | the sums of `miss`, `error`, `uplink_bytes` and `energy_joules` of the ended requests, for constrained learning |
     | `decision`, `request_id` | the decision of this step and its request |
     | `observation` | the next request's observation in physical units, an `Observation`; None after the last one |
     | `is_success` | share of the episode's ended requests that were answered in time |
@@ -112,10 +78,8 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     ## Training job
 
-    If a training job runs beside the requests (`[job]` in the scenario), the agent also sets its local steps per round (tau).  The action
-    space is then `MultiDiscrete([K, T])`, and the second number is an index into `cost_model.job.taus`.  It has an effect only when
-    a tau is due.  Observations also have `taus` with shape `(T, G)` and `tau_mask` with shape `(T,)`.  The reward also has a term for
-    the decrease of the job's loss.
+    With `[job]` in the scenario, the second number of an action is an index into `cost_model.job.taus`.
+    Observations then also have `taus` with shape `(T, G)` and `tau_mask` with shape `(T,)`.
     """
 
     metadata: dict[str, Any] = {"render_modes": list(RENDER_MODES), "render_fps": 10}  # noqa: RUF012  # gymnasium's own declaration
@@ -124,25 +88,26 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self,
         system: System,
         cost_model: CostModel,
-        objective: Objective | None = None,
+        *,
+        shaping: bool = True,
+        expected_error: bool = True,
         own_price: OwnPrice | None = None,
         view: ViewChoice = None,
         render_mode: str | None = None,
     ) -> None:
-        """`objective`: the weights of the reward, by default those of the cost model.  Closing the environment closes the system.
+        """`make_sim` describes the options.  Closing the environment closes the system.
 
-        `own_price`: a price of requests in place of the objective's; `view`: what the agent sees (envs/features/view.py).
         `render_mode`: `human` shows a window with nodes, links and the last decision, `rgb_array` lets `render` return that picture.
         Raises MissingExtra if matplotlib is needed and not installed.
         """
         self.cost_model = cost_model
-        self.objective = objective or cost_model.objective
+        self.objective = cost_model.objective
         self._system = system
         self.render_mode = render_mode
         self._renderer = Renderer(render_mode) if render_mode is not None else None
         self._last: tuple[Decision | None, tuple[Outcome, ...]] = (None, ())
-        self._price: OwnPrice = own_price or partial(price_terms, self.objective)
-        self._terms = dict.fromkeys(() if own_price else TERMS, 0.0)
+        self._shaping = shaping
+        self._rewards = Rewards(cost_model, own_price, expected_error=expected_error)
         self._encoder = Encoder(cost_model)
         self._view = make_view(cost_model, view)
         self.observation_space = self._view.space
@@ -167,6 +132,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
                 " this host was too busy to decide within topology.decision_budget_s; try again on an idle host"
             )
         self._num_ended = self._num_answered = 0
+        self._rewards.prepaid.clear()
         self._early = step.outcomes
         self._step = step
         self._last = (None, ())
@@ -174,40 +140,34 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return self._encode(step.observation), {"request_id": step.observation.request_id, "observation": step.observation}
 
     def step(self, action: Action) -> tuple[FeatureDict, float, bool, bool, dict[str, Any]]:
-        """Decide the observed request and wait for the next one.  The class describes the returned values."""
+        """Decide the observed request and wait for the next one.  Raises InvalidDecision for an action outside the space."""
         if self._step is None or self._step.observation is None:
             raise SystemFailure("no request awaits a decision; call reset first")
-        decision = self._decision(action, self._step.observation)
-        info: dict[str, Any] = {"decision": decision, "request_id": self._step.observation.request_id}
+        indices = np.atleast_1d(check_action(self.action_space, action)).tolist()
+        decision = self._decision(indices, self._step.observation)
+        request_id = self._step.observation.request_id
+        info: dict[str, Any] = {"decision": decision, "request_id": request_id}
+        predicted = {request_id: self._rewards.predict_cost(self._raw, indices[0])} if self._shaping else {}
         try:
             step = self._system.execute(decision)
         except (SystemFailure, PeerError) as exc:  # truncate, so that training goes on with the next episode
-            self._step = None
-            info |= {
-                "error": str(exc),
-                "outcomes": (),
-                "reward_terms": dict(self._terms),
-                "is_success": self._compute_success(),
-                "waited_s": 0.0,
-            }
-            info["costs"] = dict.fromkeys(CONSTRAINED, 0.0)
-            return self._copy_observation(), 0.0, False, True, info
+            step = SystemStep(observation=None, outcomes=())
+            info["error"] = str(exc)
         outcomes = self._early + step.outcomes
         self._early = ()
         self._step = step
-        terms = self._sum_reward_terms(outcomes)
+        self._num_ended += len(outcomes)
+        self._num_answered += sum(outcome.status == "ok" for outcome in outcomes)
+        info |= self._rewards.charge(predicted, outcomes)
+        info |= {"outcomes": outcomes, "observation": step.observation, "waited_s": step.waited_s}
+        info["is_success"] = self._num_answered / self._num_ended if self._num_ended else 1.0
         if self.cost_model.job is not None:
-            terms[TRAINING_TERM] = -price_job(self.objective, JobProgress(step.loss_drop))
-        info |= {"outcomes": outcomes, "reward_terms": terms, "is_success": self._compute_success(), "observation": step.observation}
-        info["costs"] = {name: float(sum(getattr(OutcomeQuantities(one), name) for one in outcomes)) for name in CONSTRAINED}
-        info["waited_s"] = step.waited_s
+            info["reward_terms"][TRAINING_TERM] = -price_job(self.objective, JobProgress(step.loss_drop))
         self._last = (decision, outcomes)
         self._show()
-        if step.observation is None:
-            observation = self._copy_observation()
-        else:
-            observation = self._encode(step.observation)
-        return observation, sum(terms.values()), step.observation is None, False, info
+        observation = self._copy_observation() if step.observation is None else self._encode(step.observation)
+        is_truncated = "error" in info
+        return observation, sum(info["reward_terms"].values()), step.observation is None and not is_truncated, is_truncated, info
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
         """Return the mask of valid actions as sb3-contrib's MaskablePPO expects it: bool [K], or [K + T] with a training job."""
@@ -217,10 +177,6 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         if self._features.tau_mask is None:
             return mask
         return np.concatenate((mask, self._features.tau_mask[0]))
-
-    def compute_cost(self, outcome: Outcome) -> float:
-        """The cost of a request that has ended, as it counts in the rewards."""
-        return float(sum(self._price(OutcomeQuantities(outcome)).values()))
 
     def render(self) -> Any:
         """With `rgb_array`, return the picture [height, width, 3].  With `human`, return None; the window updates at every step."""
@@ -241,7 +197,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             self._renderer.close()
 
     def _encode(self, observation: Observation) -> FeatureDict:
-        raw = RawState.from_observation(observation)
+        raw = self._raw = RawState.from_observation(observation)
         self._features = self._encoder.encode(raw)
         self._seen = self._view(raw, self._features)
         return self._copy_observation()
@@ -253,25 +209,9 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             return one
         return {name: array[0].copy() for name, array in self._seen.items()}
 
-    def _decision(self, action: Action, observation: Observation) -> Decision:
-        indices = np.atleast_1d(action)
+    def _decision(self, indices: list[int], observation: Observation) -> Decision:
         job = self.cost_model.job
-        decision: Decision = self.cost_model.decisions[int(indices[0])]
+        decision = self.cost_model.decisions[indices[0]]
         if job is None or observation.job is None or not observation.job.tau_due:
             return decision
-        return msgspec.structs.replace(decision, tau=job.taus[int(indices[1])])
-
-    def _sum_reward_terms(self, outcomes: tuple[Outcome, ...]) -> dict[str, float]:
-        """Minus the sum of each cost term over the outcomes.  Also updates the counts for `is_success`."""
-        terms = dict(self._terms)
-        for outcome in outcomes:
-            self._num_ended += 1
-            self._num_answered += outcome.status == "ok"
-            for name, value in self._price(OutcomeQuantities(outcome)).items():
-                terms[name] = terms.get(name, 0.0) - value
-        return terms
-
-    def _compute_success(self) -> float:
-        if self._num_ended:
-            return self._num_answered / self._num_ended
-        return 1.0
+        return msgspec.structs.replace(decision, tau=job.taus[indices[1]])

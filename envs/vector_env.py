@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
-from gymnasium.vector import AutoresetMode, VectorEnv
+from gymnasium.vector import AutoresetMode, VectorEnv, VectorWrapper
 from gymnasium.vector.utils import batch_space
 
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
 from drlctl.envs.objective import CONSTRAINED, OwnPrice
 from drlctl.envs.observation_batch import RawState
-from drlctl.envs.offload import FeatureDict, make_action_space
+from drlctl.envs.offload import FeatureDict, check_action, make_action_space
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
@@ -23,12 +23,19 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
+VectorStep = tuple[FeatureDict, npt.NDArray[Any], npt.NDArray[np.bool_], npt.NDArray[np.bool_], dict[str, Any]]
+"""Features, rewards [N], terminated [N], truncated [N], infos."""
+if TYPE_CHECKING:
+    OffloadWrapper = VectorWrapper[FeatureDict, npt.NDArray[np.int64], FeatureDict, npt.NDArray[np.int64], npt.NDArray[Any]]
+else:  # Gymnasium 1.2 takes no types here
+    OffloadWrapper = VectorWrapper
+
 
 class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray[Any]]):
-    """N simulated copies of `OffloadEnv` that step together, for fast training.  Spaces and rewards of each are the same.
+    """N simulated copies of `OffloadEnv` that step together, for fast training.  Spaces and returns of each are the same.
 
-    All episodes end together, after a step for each request.  The same step resets them (`AutoresetMode.SAME_STEP`): it returns
-    the first observations of the next episodes, and `infos["final_obs"]` has the last ones of the old episodes.
+    All episodes end together, after a step for each request.  By default the next step ignores its actions, and starts new episodes.
+    With `autoreset_mode="SameStep"`, the last step does that, and `infos["final_obs"]` has the batch of the last observations.
 
     Every request takes one step here.  That includes those that the device answers or refuses without a decision, which `OffloadEnv`
     leaves out.  The action has no effect on them.
@@ -51,8 +58,6 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     ended: EndedBatch
     """The requests that ended in the last step."""
 
-    metadata: dict[str, Any] = {"autoreset_mode": AutoresetMode.SAME_STEP, "render_modes": []}  # noqa: RUF012
-
     def __init__(
         self,
         scenario: Scenario,
@@ -61,13 +66,19 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         *,
         split: str = "validation",
         decisions: Sequence[Decision] | None = None,
-        expected_error: bool = False,
+        shaping: bool = True,
+        expected_error: bool = True,
         pool_size: int = POOL_SIZE,
         own_price: OwnPrice | None = None,
         view: ViewChoice = None,
         varied_share: float = 0.0,
+        autoreset_mode: AutoresetMode | str = AutoresetMode.NEXT_STEP,
     ) -> None:
-        """`view` selects the form of the observations (envs/features/view.py).  The other arguments and the errors are `VectorSim`'s."""
+        """`make_sim` describes the options.  `pool_size`, `varied_share` and the errors are `VectorSim`'s."""
+        self.metadata = {"autoreset_mode": AutoresetMode(autoreset_mode), "render_modes": []}
+        if self.metadata["autoreset_mode"] == AutoresetMode.DISABLED:
+            raise InvalidInput("autoreset_mode must be NextStep or SameStep, because all episodes start together; got Disabled")
+        self._shaping = shaping
         self.sim = choose_simulator(scenario)(
             scenario,
             profile,
@@ -89,6 +100,9 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self.observation_space = batch_space(self.single_observation_space, num_envs)
         self.action_space = batch_space(self.single_action_space, num_envs)
         self._observation: FeatureDict = {}
+        self._pending_cost: npt.NDArray[Any] | float = 0.0
+        self._next_episodes: RawState | None = None
+        """After the last step of the episodes: the first observations of the next ones."""
 
     def reset(
         self, *, seed: int | Sequence[int | None] | None = None, options: dict[str, Any] | None = None
@@ -107,29 +121,42 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             seeds = [int(self.np_random.integers(2**31)) if one is None else int(one) for one in given]
             if any(one is not None for one in given):
                 self.np_random = np.random.default_rng(seeds)
-        self._observation = self._encode(self.sim.reset(seeds))
-        return self._observation, {}
+        return self._begin(self.sim.reset(seeds)), {}
 
-    def step(
-        self, actions: npt.NDArray[np.int64]
-    ) -> tuple[FeatureDict, npt.NDArray[Any], npt.NDArray[np.bool_], npt.NDArray[np.bool_], dict[str, Any]]:
-        """Decide one request in every environment: `actions` int64 [N], or [N, 2] with a training job."""
-        if self.cost_model.job is None:
-            step = self.sim.step(actions)
-        else:
-            step = self.sim.step(actions[:, 0], actions[:, 1])
+    def step(self, actions: npt.NDArray[np.int64]) -> VectorStep:
+        """Decide one request in every environment: `actions` int [N], or [N, 2] with a training job.  Raises InvalidDecision."""
+        actions = check_action(self.action_space, actions)
+        nowhere = np.zeros(self.num_envs, np.bool_)
+        if self._next_episodes is not None:
+            return self._begin(self._next_episodes), np.zeros(self.num_envs), nowhere, nowhere.copy(), {}
+        step = self.sim.step(actions) if self.cost_model.job is None else self.sim.step(*actions.T)
         self.ended = step.ended
+        costs = {name: np.bincount(step.ended.env, getattr(step.ended.quantities, name), self.num_envs) for name in CONSTRAINED}
         infos: dict[str, Any] = {
             "num_ended": np.bincount(step.ended.env, minlength=self.num_envs),
             "num_answered": np.bincount(step.ended.env, step.ended.answered, self.num_envs).astype(np.int64),
-            "costs": {name: np.bincount(step.ended.env, getattr(step.ended.quantities, name), self.num_envs) for name in CONSTRAINED},
+            "costs": _add_masks(costs, ~nowhere),
             "loss_drop": step.loss_drop,
             "job_reward": step.job_reward,
         }
-        if step.done.any():
-            infos |= {"final_obs": self._observation, "_final_obs": step.done.copy()}
-        self._observation = self._encode(step.raw)
-        return self._observation, step.reward, step.done, np.zeros(self.num_envs, dtype=np.bool_), infos
+        is_over = step.done.any()
+        pending_cost = self.sim.pending_cost if self._shaping and not is_over else 0.0
+        rewards = step.reward + self._pending_cost - pending_cost  # as in envs/rewards.py
+        self._pending_cost = pending_cost
+        if not is_over:
+            self._observation = self._encode(step.raw)
+        elif self.metadata["autoreset_mode"] == AutoresetMode.NEXT_STEP:
+            self._next_episodes = step.raw
+        else:
+            infos["final_obs"] = self._observation
+            self._begin(step.raw)
+        return self._observation, rewards, step.done, nowhere, _add_masks(infos, ~nowhere)
+
+    def _begin(self, raw: RawState) -> FeatureDict:
+        self._pending_cost = 0.0
+        self._next_episodes = None
+        self._observation = self._encode(raw)
+        return self._observation
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
         """Return the masks of valid actions: bool [N, K], or [N, K + T] with a training job."""
@@ -143,3 +170,8 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self.raw = raw
         self.features = self.encoder.encode(raw)
         return self._view(raw, self.features)  # an array if the user's view makes one
+
+
+def _add_masks(infos: dict[str, Any], mask: npt.NDArray[np.bool_]) -> dict[str, Any]:
+    """Gymnasium's wrappers expect `_key` beside each key, which tells the environments that have it."""
+    return infos | {f"_{key}": mask for key in infos}

@@ -31,7 +31,7 @@ class OwnAgent:
         """`decisions`: all valid decisions of the evaluation; `catalogue` is not used, because the agent has its own."""
         torch.set_num_threads(1)  # the nodes need the other processors
         self.agent = PPO.load(path, device="cpu")
-        trained_in = gymnasium.make("drlctl/OffloadSim-v0", scenario=SCENARIO, profile=PROFILE)
+        trained_in = gymnasium.make("drlctl/OffloadSim-v1", scenario=SCENARIO, profile=PROFILE)
         self.candidates = decisions.restrict(trained_in.unwrapped.cost_model.decisions)
         self.encoder = Encoder(self.candidates)
 

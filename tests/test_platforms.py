@@ -95,7 +95,7 @@ def test_posix_is_gone(python: Python) -> None:
 def test_the_environments_play(python: Python) -> None:
     code = """
 import drlctl, gymnasium
-for env in gymnasium.make("drlctl/OffloadSim-v0"), gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=2):
+for env in gymnasium.make("drlctl/OffloadSim-v1"), gymnasium.make_vec("drlctl/OffloadSim-v1", num_envs=2):
     env.reset(seed=0)
     env.action_space.seed(0)
     print(sum(env.step(env.action_space.sample())[1] for _ in range(30)) < 0)

@@ -35,7 +35,7 @@ class PPOConfig(Config, kw_only=True):
     reward_scale: Positive = 1.0
     """Factor on all rewards.  Before it, they are scaled so that a request costs about 0.5."""
     shaping: bool = True
-    """Whether rewards are shaped (agents/wrappers/shaping.py)."""
+    """Whether rewards are shaped (envs/rewards.py)."""
     learning_rate: Positive = 2e-3
     """Initial rate.  It falls linearly to `final_learning_rate_fraction` of this."""
     final_learning_rate_fraction: Fraction = 0.05

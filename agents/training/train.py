@@ -39,7 +39,6 @@ from drlctl.agents.tuning.tau_rules import TauTuner
 from drlctl.agents.wrappers.device_steps import DeviceSteps
 from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.request_env import RequestEnv
-from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards
 from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.catalogue import build_catalogue_costs, hash_decisions
@@ -49,7 +48,7 @@ from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import choose_training_steps, list_event_driven_features
-from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper
 from drlctl.runtime.errors import InvalidBundle
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
@@ -143,7 +142,8 @@ def train(
         profile,
         fleet.num_envs,
         decisions=chosen,
-        expected_error=True,
+        shaping=settings.shaping and fleet.num_devices == 1,  # DeviceSteps has its own rewards
+        autoreset_mode="SameStep",
         varied_share=scenario.training.varied_share,
     )
     cost_model = env.cost_model
@@ -180,7 +180,14 @@ def train(
         # A run is one environment.  The runs of a group play the same episode, so that their rewards differ only by their decisions.
         num_runs = GROUP_SIZE * max(1, min(num_envs // GROUP_SIZE, NUM_TAU_GROUPS))
         runs = OffloadVectorEnv(
-            scenario, profile, num_runs, decisions=chosen, expected_error=True, pool_size=1, varied_share=scenario.training.varied_share
+            scenario,
+            profile,
+            num_runs,
+            decisions=chosen,
+            shaping=False,
+            autoreset_mode="SameStep",
+            pool_size=1,
+            varied_share=scenario.training.varied_share,
         )
         imitated_rule = TauTuner(scenario, profile, num_held_out).tune_threshold().rule
         assert imitated_rule is not None
@@ -200,7 +207,7 @@ def _wrap(env: OffloadVectorEnv, settings: PPOConfig | DQNConfig, usual_cost: fl
     group_size = math.gcd(env.num_envs, GROUP_SIZE) if isinstance(settings, PPOConfig) else 1
     if env.scenario.topology.num_devices > 1:
         return SB3VecEnv(RequestEnv(DeviceSteps(env, unit), cost_model, group_size))
-    request_env = RequestEnv(ShapedRewards(env) if settings.shaping else env, cost_model, group_size)
+    request_env = RequestEnv(env, cost_model, group_size)
     return scale_rewards(request_env, settings.reward_scale / unit, usual_cost)
 
 

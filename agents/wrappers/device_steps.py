@@ -15,11 +15,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.cost.delay_price import price_delay
 from drlctl.envs.cost.fleet_price import FleetPrice
 from drlctl.envs.offload import FeatureDict
-from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper, VectorStep
 
 
 class SortedSteps(NamedTuple):

@@ -15,17 +15,16 @@ from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
 from drlctl.agents.wrappers.groups import draw_group_seeds
-from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.offload import FeatureDict
-from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper, VectorStep
 
 TAU_FEATURES = ("taus", "tau_mask")
 _SALT = 0x5EED
 
 
 class RequestEnv(OffloadWrapper):
-    """Wraps an OffloadVectorEnv or its ShapedRewards.  An action is the index of a decision.
+    """Wraps an OffloadVectorEnv.  An action is the index of a decision.
 
     Rewards exclude the training job's progress, because it is rewarded rarely, with the worth of many requests, and hardly depends on
     how requests are decided.  Evaluations include it (agents/tuning/held_out.py).

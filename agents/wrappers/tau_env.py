@@ -16,11 +16,10 @@ from numpy.typing import NDArray
 from drlctl.agents.policy import TauRule
 from drlctl.agents.tuning.held_out import Chooser
 from drlctl.agents.wrappers.groups import GROUP_SIZE, draw_group_seeds
-from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.features.encoder import Features
 from drlctl.envs.observation_batch import JOB_ROW
 from drlctl.envs.offload import FeatureDict
-from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper, VectorStep
 from drlctl.runtime.errors import InvalidConfig
 
 _SALT = 0x7A5

@@ -6,50 +6,13 @@ from typing import Any, cast
 
 import gymnasium
 import numpy as np
-from gymnasium.vector import VectorEnv, VectorWrapper
-from gymnasium.wrappers.vector import TransformReward
+from gymnasium.vector import AutoresetMode, VectorEnv, VectorWrapper
 from numpy.typing import NDArray
 from stable_baselines3.common.vec_env import VecEnv
 from stable_baselines3.common.vec_env.base_vec_env import VecEnvIndices, VecEnvObs, VecEnvStepReturn
 
-from drlctl.agents.wrappers.request_env import RequestEnv
-from drlctl.agents.wrappers.shaping import ShapedRewards
-from drlctl.envs.make import AnyProfile, AnyScenario, make_sim_vec
 from drlctl.envs.observation_batch import RAW_FIELDS
 from drlctl.envs.vector_env import OffloadVectorEnv
-
-
-def make_sb3_vec(
-    scenario: AnyScenario = "congested",
-    num_envs: int = 64,
-    *,
-    profile: AnyProfile = None,
-    shaping: bool = True,
-    reward_scale: float = 1.0,
-    details: bool = False,
-    **options: Any,
-) -> SB3VecEnv:
-    """Make `num_envs` simulated environments, as a `VecEnv` for the algorithms of stable-baselines3 and sb3-contrib.
-
-    An action is the index of a decision in `env.get_attr("cost_model")[0].decisions`.  Rewards are minus costs, times `reward_scale`.
-    `shaping`: charge a request's cost when it is decided, not when it ends.  The sum over an episode stays the same.
-    With several devices, `shaping` has no effect, because it would simulate the whole fleet in each step.
-    `details`: put these into each info, which takes time:
-
-    | info | contents |
-    |---|---|
-    | `outcomes` | a dictionary for each request that ended in this step: `request`, `cost`, `latency_s`, `answered` |
-    | `reward_terms` | minus the cost of these requests by term, before shaping and `reward_scale` |
-    | `raw` | the next observation in physical units |
-
-    `options`: keyword arguments of OffloadVectorEnv, for example `view` and `own_price` for observations and rewards of your own.
-    A training job beside the requests keeps its initial tau, and its progress is not rewarded.
-    `scenario`, `profile` and errors as for `make_sim`.
-    """
-    env = make_sim_vec(num_envs, scenario, profile, **{"expected_error": True, **options})
-    is_shaped = shaping and env.scenario.topology.num_devices == 1
-    requests = RequestEnv(ShapedRewards(env) if is_shaped else env, env.cost_model)
-    return SB3VecEnv(TransformReward(requests, lambda rewards: rewards * reward_scale), details=details)
 
 
 class SB3VecEnv(VecEnv):
@@ -60,6 +23,7 @@ class SB3VecEnv(VecEnv):
 
     def __init__(self, env: VectorEnv[Any, Any, Any], *, details: bool = False) -> None:
         """With `details`, each info also has the `outcomes`, `reward_terms` and `raw` that `make_sb3_vec` describes."""
+        assert env.metadata["autoreset_mode"] == AutoresetMode.SAME_STEP
         self.env = env  # before the base class reads its attributes
         self._details = details
         super().__init__(env.num_envs, env.single_observation_space, env.single_action_space)

@@ -35,7 +35,6 @@ from drlctl.agents.training.algorithms import PairedPPO, fit_inputs, get_scorer,
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
 from drlctl.agents.training.eval_callback import make_network_chooser
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.wrappers.shaping import OffloadWrapper, ShapedRewards, VectorStep
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.predictor import Predictor
@@ -45,7 +44,7 @@ from drlctl.envs.make import list_shipped_profiles, load_shipped_profile
 from drlctl.envs.objective import price_miss
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict
-from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper, VectorStep
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.profiling.profile import Profile, load_profile
 from drlctl.runtime.transport.link_rates import TraceRate
@@ -120,7 +119,7 @@ class WithRuleCost(AllFeatures):
         return features.as_dict()
 
 
-class FleetRewards(ShapedRewards):
+class FleetRewards(OffloadWrapper):
     """In a fleet, the next steps are mostly those of other devices, and tell little about a decision.
 
     So a decision there is judged alone, by its true cost and its queue price.  It is `truncated`, which MixedEnv turns into an end.
@@ -143,7 +142,7 @@ class FleetRewards(ShapedRewards):
 def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     """Environments of one world, with rewards that are savings relative to the cost of the queue price."""
     (scenario, profile, decisions), view = world, partial(WithRuleCost, rule_cost)
-    env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, expected_error=True, pool_size=NUM_ENVS, view=view)
+    env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, autoreset_mode="SameStep", pool_size=NUM_ENVS, view=view)
     env.encoder = Encoder(remove_tuning(env.cost_model))
     scale = USUAL_COST / (rule_cost + 3 * LEAST_RISK * price_miss(scenario.objective, scenario.workload.deadline_s))
     return TransformReward(FleetRewards(env), lambda rewards: (rule_cost + rewards) * scale)

@@ -12,8 +12,8 @@ from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
 from drlctl.agents.wrappers.groups import GROUP_SIZE
-from drlctl.agents.wrappers.shaping import OffloadWrapper, VectorStep
 from drlctl.envs.offload import FeatureDict
+from drlctl.envs.vector_env import OffloadWrapper, VectorStep
 
 
 class MixedEnv(VectorEnv[FeatureDict, NDArray[np.int64], NDArray[Any]]):

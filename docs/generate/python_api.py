@@ -15,12 +15,11 @@ from msgspec import Struct
 import drlctl
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
 from drlctl.client.submitter import RequestOptions
-from drlctl.envs.make import make_sim, make_sim_vec
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import PolicySummary
-from drlctl.workflows.live_env import make_live
+from drlctl.workflows.environments import make_live, make_sim, make_sim_vec
 
 
 class Section(NamedTuple):
@@ -52,14 +51,14 @@ print(summary.policies["cloud-only"].difference.phrase)
     ),
     Section(
         "Environments",
-        "`import drlctl` registers two Gymnasium environments. `drlctl/OffloadSim-v0` is a simulator. `drlctl/OffloadLive-v0` starts the"
+        "`import drlctl` registers two Gymnasium environments. `drlctl/OffloadSim-v1` is a simulator. `drlctl/OffloadLive-v1` starts the"
         " nodes of the scenario as processes and sends real requests. Both have the same spaces and rewards. `gymnasium.make` passes its"
         " keyword arguments to `make_sim` and `make_live`, and `gymnasium.make_vec` to `make_sim_vec`.",
         """\
 import drlctl
 import gymnasium
 
-env = gymnasium.make("drlctl/OffloadSim-v0", scenario="congested")
+env = gymnasium.make("drlctl/OffloadSim-v1", scenario="congested")
 features, info = env.reset(seed=1)
 cost, ended, truncated = 0.0, False, False
 while not (ended or truncated):

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.console.output import note
+from drlctl.envs.live.emulated_model import ensure_emulated_models
 from drlctl.envs.live.system import LiveSystem, connect_live
 from drlctl.envs.live.training_job import build_job_access
 from drlctl.envs.scenario import Scenario
@@ -27,7 +28,6 @@ from drlctl.policy.choosers import allow_policy, name_chooser
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.config import list_named_files
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.config import NodeConfig, make_node_configs
 from drlctl.runtime.node.launch import RunningNodes, check_fits_host
 from drlctl.runtime.profiling.profile import Profile
@@ -61,12 +61,14 @@ def launch_site(
     http: str = "",
     folder: Path | None = None,
     logs: Path | None = None,
+    profile: Profile | None = None,
 ) -> RunningNodes:
     """Start a new site whose description is the scenario.  The controller is among the result's `processes`.
 
     `chooser`: a rule, class or agent for each model without one of `policies`; empty: the generalist.
     `http`: HOST:PORT at which the first device takes requests and shows the live page; empty for none.
     `folder` and `logs`: the folders of the site and of the logs; None: temporary ones.
+    `profile`: the stage times that emulated tiers follow; None: those of this host.
     Raises like `publish` and `launch_nodes`.
     """
     check_fits_host(scenario.topology, scenario.num_devices)
@@ -78,7 +80,7 @@ def launch_site(
         with edit_members(folder) as members:
             members.has_open_pages = True
         choosers = dict.fromkeys(scenario.models, name_chooser(chooser))
-        publish(folder, ensure_models(scenario.models), policies, description=scenario, choosers=choosers, tell=note)
+        publish(folder, ensure_emulated_models(scenario, profile), policies, description=scenario, choosers=choosers, tell=note)
         nodes.processes["controller"] = start_unit(make_controller_unit(folder), logs or folder)
 
         options = _allow_scenario(scenario, chooser)
@@ -105,7 +107,7 @@ def launch_site(
 def launch_live_site(scenario: Scenario, bundle: Bundle, profile: Profile, split: str) -> LiveSystem:
     """Like `launch_live`, on a new site that has released the bundle.  The bundle keeps the objective and factors of its training."""
     trained = replace(scenario, objective=bundle.manifest.cost_model.objective, queue_factors=None, fleet_factors=None)
-    nodes = launch_site(trained, [ModelPolicy(bundle)])
+    nodes = launch_site(trained, [ModelPolicy(bundle)], profile=profile)
     edge = nodes.directory / f"{NODE_NAME}-{scenario.topology.list_names('edge')[0]}"
     return connect_live(scenario, nodes, profile, split, keys=str(edge / "keys"))  # only a node may send the background load
 

@@ -12,11 +12,10 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.manifest import load_manifest, write_manifest
 from drlctl.runtime.errors import MissingExtra, UnknownModel
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile

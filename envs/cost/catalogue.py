@@ -24,6 +24,7 @@ from typing import NamedTuple
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.cost.delay_price import price_delay
 from drlctl.envs.cost.model import CostModel, build_cost_model
@@ -49,6 +50,10 @@ _MAX_PAIRS = 20_000_000
 _NUM_DRAWN_FIRST = 7
 """The factors of the first 7 terms are drawn before the prices, and those of later terms after them.  So a new term changes no other
 random number, and no catalogue of a scenario in which it has no weight."""
+_SYSTEMS = tuple(itertools.product((0.02, 0.1, 0.5), (2.0, 6.0, 20.0), (1.0, 4.0)))
+"""The systems for which actions are chosen: the device's time in seconds, the edge's speed-up, and the deadline relative to that time."""
+_CLOUD_SPEEDUP = 3.0
+"""Relative to the edge."""
 _SLOWDOWNS = ((0.1, 1.0, 5.0, 30.0), (0.05, 1.0, 5.0), (0.05, 1.0))
 """Slowdown factors of device, edge and cloud that a catalogue for unknown machines covers."""
 _LARGER_FILES = (1.0, 10.0, 100.0)
@@ -65,7 +70,7 @@ def hash_decisions(decisions: Sequence[Decision]) -> str:
 
 
 def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000) -> CostModel:
-    """The cost model of at most `limit` of the decisions, in their order.  The same arguments give the same catalogue.
+    """The cost model of at most `limit` of the decisions, in their order.  Load, links, speeds and deadline have no influence.
 
     The catalogue always contains the decisions from `list_always_included`.  Raises InvalidInput if `limit` is smaller than their number.
     """
@@ -78,8 +83,19 @@ def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, sampl
 @functools.lru_cache(maxsize=16)
 def _choose_decisions(cost_model: CostModel, limit: int, samples: int) -> tuple[Decision, ...]:
     """The catalogue's decisions.  Choosing takes up to seconds, and each simulator and policy of a run asks again."""
-    indices = _cover(_sample_regrets(cost_model, samples, seed=0), list_always_included(cost_model), limit)
+    num = max(1, min(samples, _MAX_PAIRS // cost_model.num_decisions) // len(_SYSTEMS))
+    regrets = [_sample_regrets(_move_to_system(cost_model, *system), num, seed) for seed, system in enumerate(_SYSTEMS)]
+    indices = _cover(np.hstack(regrets), list_always_included(cost_model), limit)
     return tuple(cost_model.decisions[index] for index in indices)
+
+
+def _move_to_system(cost_model: CostModel, device_s: float, edge_speedup: float, deadline_factor: float) -> CostModel:
+    """The cost model with the speeds and the deadline of one of `_SYSTEMS`.  Latency, unless it is free, costs 1 for each deadline."""
+    longest_s = zip(TIERS, (device_s, device_s / edge_speedup, device_s / edge_speedup / _CLOUD_SPEEDUP), strict=True)
+    moved = cost_model.slowed({tier: time_s / (max(getattr(cost_model, f"{tier}_s")) or 1) for tier, time_s in longest_s})
+    deadline_s = deadline_factor * device_s
+    objective = replace(cost_model.objective, latency_per_s=bool(cost_model.objective.latency_per_s) / deadline_s)
+    return replace(moved, deadline_s=deadline_s, objective=objective)
 
 
 def build_general_catalogue(cost_model_all: CostModel, samples: int = 100) -> CostModel:

@@ -22,6 +22,7 @@ import msgspec
 import numpy as np
 
 from drlctl.envs.inputs import perturb_picture
+from drlctl.envs.live.emulated_model import ensure_emulated_models
 from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
 from drlctl.envs.live.training_job import LiveJob, build_job_access, make_live_job
 from drlctl.envs.scenario import Scenario
@@ -44,7 +45,7 @@ from drlctl.runtime.messages import (
     Submit,
     TauSpec,
 )
-from drlctl.runtime.models.build import ensure_model, ensure_models
+from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs import find_codec
@@ -433,7 +434,7 @@ def launch_live(
     require_posix()
     if profile is not None:
         profile.check_runs_live()
-    model_dirs = ensure_models(scenario.models)
+    model_dirs = ensure_emulated_models(scenario, profile)
     nodes = launch_nodes(
         scenario.topology,
         *model_dirs,

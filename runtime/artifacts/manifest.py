@@ -27,7 +27,7 @@ from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION, compute_version
 from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, describe_unknown_name
-from drlctl.runtime.files import resolve_below
+from drlctl.runtime.files import resolve_below, write_json
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 from drlctl.runtime.messages.artifacts import Sha256
 from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
@@ -433,6 +433,11 @@ def name_segment(start: int, stop: int, exit: int | None = None) -> str:
     if exit is None:
         return f"{start}-{stop}"
     return f"{start}-{stop}x{exit}"
+
+
+def write_manifest(manifest: Manifest, directory: Path) -> None:
+    """Write a model directory's manifest atomically."""
+    write_json(directory / MANIFEST_NAME, manifest)
 
 
 def load_manifest(directory: Path) -> Manifest:

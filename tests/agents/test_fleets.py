@@ -21,12 +21,13 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder
 from drlctl.envs.features.field import BOUND
-from drlctl.envs.make import make_sim_vec, resolve
+from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import FleetFactors, load_scenario
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.metrics import find_worst_device_cost
+from drlctl.workflows.environments import make_sim_vec
 
 
 def fleet(name: str, num_devices: int, num_requests: int) -> Pair:

@@ -65,7 +65,7 @@ def test_both_simulators_use_a_budget_and_keep_it(budget: str, num_requests: int
 
 
 def test_an_environment_tells_the_costs_of_the_constraints() -> None:
-    with gymnasium.make("drlctl/OffloadSim-v0", scenario="congested") as env:
+    with gymnasium.make("drlctl/OffloadSim-v1", scenario="congested") as env:
         env.reset(seed=0)
         infos = [env.step(action)[4] for action in range(env.action_space.n)]
     outcomes = [outcome for info in infos for outcome in info["outcomes"]]

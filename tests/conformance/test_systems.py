@@ -185,7 +185,7 @@ def test_closing_twice_is_once(system: System, cost_model: CostModel) -> None:
 
 def test_rewards_sum_to_costs(system: System, cost_model: CostModel) -> None:
     """An episode's rewards sum to minus the costs of its outcomes."""
-    env = OffloadEnv(system, cost_model)
+    env = OffloadEnv(system, cost_model, expected_error=False)
     env.reset(seed=SEED)
     total, outcomes, over = 0.0, [], False
     while not over:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 import drlctl
-from drlctl.envs.make import make_sim
+from drlctl.envs.objective import compute_cost
+from drlctl.workflows.environments import make_sim
 
 pettingzoo_test = pytest.importorskip("pettingzoo.test", reason="the extra pettingzoo is not installed")
 pytestmark = pytest.mark.slow
@@ -21,16 +22,18 @@ def test_it_passes_the_tests_of_pettingzoo() -> None:
 
 def test_each_agent_pays_for_its_own_requests() -> None:
     """Together they get the rewards of the Gymnasium environment."""
-    env = drlctl.make_pettingzoo(FLEET)
+    env = drlctl.make_pettingzoo(FLEET, expected_error=False)
     env.reset(seed=3)
     returns = dict.fromkeys(env.agents, 0.0)
     for agent in env.agent_iter():
         _, reward, terminated, _, _ = env.last()
         returns[agent] += reward
         env.step(None if terminated else 3)
-    single = make_sim(FLEET)
+    single = make_sim(FLEET, shaping=False, expected_error=False)
     single.reset(seed=3)
     steps = [single.step(3) for _ in range(FLEET.num_requests)]
     outcomes = [outcome for *_, info in steps for outcome in info["outcomes"]]
     assert sum(returns.values()) == pytest.approx(sum(reward for _, reward, *_ in steps))
-    assert returns["device-2"] == pytest.approx(-sum(single.compute_cost(outcome) for outcome in outcomes if outcome.request_id >= 16))
+    assert returns["device-2"] == pytest.approx(
+        -sum(compute_cost(FLEET.objective, outcome) for outcome in outcomes if outcome.request_id >= 16)
+    )

@@ -15,13 +15,15 @@ import msgspec
 import numpy as np
 import pytest
 from gymnasium.utils.env_checker import check_env
+from gymnasium.wrappers import vector as wrappers
 from stable_baselines3.common.env_checker import check_env as check_env_for_sb3
 
 import drlctl
 import drlctl.envs
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
-from drlctl.envs.make import build_catalogue_costs, make_sim, resolve
+from drlctl.envs.make import resolve
 from drlctl.envs.objective import TERMS, compute_cost
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.register import LIVE_ID, SIM_ID, register_envs
@@ -29,9 +31,10 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import SystemStep
 from drlctl.envs.vector_env import OffloadVectorEnv
-from drlctl.runtime.errors import InvalidConfig, InvalidProfile, SystemFailure
+from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile, SystemFailure, UnknownModel
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import save_profile
+from drlctl.workflows.environments import make_sim
 from tests.envs.busy import busy_scenario
 from tests.envs.profiles import make_profile
 from tests.envs.simulation.event_driven.episodes import with_free_results, without_overheads
@@ -68,7 +71,7 @@ def cost_model() -> CostModel:
 @pytest.fixture
 def env(cost_model: CostModel) -> Iterator[OffloadEnv]:
     """An environment with the simulator."""
-    made = OffloadEnv(EventSystem(busy_scenario(), make_profile()), cost_model)
+    made = OffloadEnv(EventSystem(busy_scenario(), make_profile()), cost_model, expected_error=False)
     yield made
     made.close()
     made.close()
@@ -84,7 +87,9 @@ def test_an_episode_s_rewards_sum_to_its_costs(env: OffloadEnv) -> None:
         observation, reward, done, truncated, info = env.step(env.action_space.sample())
         assert not truncated
         assert env.observation_space.contains(observation)
-        assert set(info["reward_terms"]) == set(TERMS)
+        assert set(info["reward_terms"]) == {*TERMS, "shaping"}
+        assert reward == pytest.approx(-sum(info["charges"].values()))
+        assert info["charges"][info["request_id"]] > 0
         assert reward == pytest.approx(sum(info["reward_terms"].values()))
         assert env.cost_model.find(info["decision"]) >= 0
         total += reward
@@ -116,7 +121,7 @@ def test_a_broken_system_truncates() -> None:
     for _ in range(4):
         assert not env.step(np.int64(0))[3]
     observation, reward, terminated, truncated, info = env.step(np.int64(0))
-    assert (reward, terminated, truncated) == (0.0, False, True)
+    assert (reward < 0, terminated, truncated) == (True, False, True)
     assert "the edge's process is gone" in info["error"]
     assert env.observation_space.contains(observation)
     with pytest.raises(SystemFailure, match="reset first"):
@@ -167,7 +172,10 @@ def test_scenarios_and_profiles_are_found_by_name_and_file(tmp_path: Path) -> No
     assert resolve(busy_scenario(), None)[1].model == "digits-cnn"
     with pytest.raises(InvalidConfig, match="unknown scenario"):
         make_sim("nowhere")
-    with pytest.raises(InvalidProfile, match="drlctl has no profile"):
+    with pytest.raises(InvalidProfile, match="only one of them"):
+        make_sim(profile=make_profile(), model="grocery")
+    assert make_sim(busy_scenario().replace_model("other"), model="digits-cnn").cost_model.model == "digits-cnn"
+    with pytest.raises(UnknownModel):
         make_sim(msgspec.structs.replace(busy_scenario(), model="other"))
 
 
@@ -215,8 +223,9 @@ def test_the_vectorised_environment_equals_single_ones(cost_model: CostModel) ->
     vectorised one's at its start.
     """
     scenario, profile = with_free_results(busy_scenario()), without_overheads(make_profile())
-    vector = OffloadVectorEnv(scenario, profile, 3, decisions=cost_model.decisions, pool_size=3)
-    env = OffloadEnv(EventSystem(scenario, profile), vector.cost_model)
+    plain = {"shaping": False, "expected_error": False}
+    vector = OffloadVectorEnv(scenario, profile, 3, decisions=cost_model.decisions, pool_size=3, autoreset_mode="SameStep", **plain)
+    env = OffloadEnv(EventSystem(scenario, profile), vector.cost_model, **plain)
     actions = np.random.default_rng(0).integers(cost_model.num_decisions, size=(300, 3))
     many, _ = vector.reset(seed=10)
     one, _ = env.reset(seed=11)
@@ -238,7 +247,7 @@ def test_the_vectorised_environment_equals_single_ones(cost_model: CostModel) ->
 @pytest.mark.slow
 def test_the_vectorised_environment_follows_gymnasium() -> None:
     """The vectorised environment has batched spaces, resets itself, and accepts a list of seeds or none."""
-    env = gymnasium.make_vec(SIM_ID, num_envs=4, scenario=busy_scenario(), profile=make_profile(), pool_size=8)
+    env = gymnasium.make_vec(SIM_ID, num_envs=4, scenario=busy_scenario(), profile=make_profile(), pool_size=8, autoreset_mode="SameStep")
     assert env.metadata["autoreset_mode"] == gymnasium.vector.AutoresetMode.SAME_STEP
     for seed in (None, 3, [1, 2, None, 4]):
         observation, _ = env.reset(seed=seed)
@@ -280,7 +289,7 @@ def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
     assert made.observation_space.contains(features)
     assert info["observation"].request_id == info["request_id"]
     _, reward, _, _, info = made.step(np.int64(0))
-    assert info["reward_terms"].keys() <= {"late"}
+    assert info["reward_terms"].keys() <= {"late", "shaping"}
     assert reward == sum(info["reward_terms"].values())
     made.close()
 
@@ -289,7 +298,7 @@ def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
 @pytest.mark.parametrize("seed", [7, np.int64(7), [7, 8, 9], np.array([7, 8, 9])], ids=["int", "numpy int", "list", "array"])
 def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
     def second_episodes(first: Any) -> list[list[float]]:
-        envs = gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=3, scenario="calm", pool_size=3)
+        envs = gymnasium.make_vec("drlctl/OffloadSim-v1", num_envs=3, scenario="calm", pool_size=3)
         envs.reset(seed=first)
         return envs.reset()[0]["state"].tolist()
 
@@ -299,7 +308,7 @@ def test_resets_without_a_seed_follow_from_the_last_seeds(seed: Any) -> None:
 @pytest.mark.slow
 def test_each_environment_needs_a_seed() -> None:
     with pytest.raises(ValueError, match="each of the 3 environments, got 2"):
-        gymnasium.make_vec("drlctl/OffloadSim-v0", num_envs=3, scenario="calm").reset(seed=[7, 8])
+        gymnasium.make_vec("drlctl/OffloadSim-v1", num_envs=3, scenario="calm").reset(seed=[7, 8])
 
 
 @pytest.mark.parametrize(("mode", "num_frames"), [("human", 2), ("rgb_array", 0)])
@@ -312,3 +321,55 @@ def test_only_a_window_is_drawn_without_a_call_of_render(
         made.reset(seed=1)
         made.step(np.int64(0))
     assert renderer.draw.call_count == num_frames
+
+
+@pytest.mark.slow
+def test_vector_wrappers_report_the_same_episodes_with_and_without_shaping() -> None:
+    scenario = load_scenario("congested", settings=["workload.num_requests=10"])
+    returns = []
+    for shaping in (True, False):
+        counted = wrappers.RecordEpisodeStatistics(gymnasium.make_vec(SIM_ID, 2, scenario=scenario, shaping=shaping, pool_size=2))
+        envs = wrappers.DictInfoToList(wrappers.NormalizeObservation(wrappers.FlattenObservation(counted)))
+        envs.reset(seed=0)
+        rewards = np.array([envs.step(np.ones(2, int))[1] for _ in range(21)])
+        assert list(counted.length_queue) == [10] * 4
+        assert rewards[:10].all() == shaping
+        returns.append(list(counted.return_queue))
+    assert returns[0] == pytest.approx(returns[1])
+
+
+def test_a_lone_request_pays_its_expected_error_and_nearly_all_of_its_cost_at_its_decision() -> None:
+    env = make_sim(load_scenario("calm", settings=["workload.num_requests=1"]))
+    action = int(np.argmax(env.cost_model.device_s))
+    env.reset(seed=0)
+    predicted = env._rewards.predict_cost(env._raw, action)
+    _, reward, _, _, info = env.step(np.int64(action))
+    assert -reward == pytest.approx(predicted, rel=0.05)
+    assert 0 < info["costs"]["error"] == env.cost_model.expected_error[action]
+
+
+@pytest.mark.parametrize("action", [-1, 64, 0.5, True, [0, 0], None])
+def test_an_action_outside_the_space_is_refused_and_changes_nothing(env: OffloadEnv, action: Any) -> None:
+    _, info = env.reset(seed=0)
+    with pytest.raises(InvalidDecision):
+        env.step(action)
+    assert env.step(np.int64(0))[-1]["request_id"] == info["request_id"]
+    with pytest.raises(InvalidDecision):
+        OffloadVectorEnv(busy_scenario(), make_profile(), 1, decisions=env.cost_model.decisions).step(np.array([action]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "workload.deadline_s=0.15",
+        "workload.rate_per_s=2",
+        "topology.uplink.rate.median_bytes_per_s=1e4",
+        "topology.device.full_model_s=0.37",
+        "topology.edge.full_model_s=0.1",
+        "topology.edge.cores=4",
+        "topology.num_devices=3",
+    ],
+)
+def test_actions_keep_their_meaning_in_a_sweep(setting: str) -> None:
+    assert make_sim(load_scenario("congested", settings=[setting])).cost_model.decisions == make_sim().cost_model.decisions

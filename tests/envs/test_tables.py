@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from drlctl.envs.live.system import launch_live
-from drlctl.envs.make import make_sim, resolve
+from drlctl.envs.make import resolve
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
@@ -17,6 +17,7 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile, load_profile, save_profile
 from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.config import TableConfig
+from drlctl.workflows.environments import make_sim
 
 TABLE = """\
 tier,block,seconds,bytes,joules

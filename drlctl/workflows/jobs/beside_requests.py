@@ -23,11 +23,10 @@ from drlctl.envs.system import JobReport
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.operate.publishing import publish
 from drlctl.operate.releasing import LOOK_S, find_rollout_end
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, write_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, PeerLost
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.models.build import build_version, ensure_model
-from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.site.releases import Order, ReleaseFolder
 from drlctl.workflows.jobs.site_job import SiteJob

@@ -33,7 +33,7 @@ import onnx
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples
-from drlctl.runtime.artifacts.manifest import Manifest, PictureInput
+from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, write_manifest
 from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
@@ -41,7 +41,7 @@ from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, attach_variants
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
 from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
-from drlctl.runtime.models.building.measure import measure, write_manifest
+from drlctl.runtime.models.building.measure import measure
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.backbone import mark_as_one_answer

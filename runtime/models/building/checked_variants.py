@@ -20,14 +20,13 @@ import onnx
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.artifacts.manifest import Manifest, VariantInput
+from drlctl.runtime.artifacts.manifest import Manifest, VariantInput, write_manifest
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.deviation import Deviation, combine_deviations
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.building.adapted_variants import adapt_other_model, lower_resolution
 from drlctl.runtime.models.building.comparison import UNCUT, Case, compare
-from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.models.building.variant_files import WrittenVariant, write_segments, write_whole
 from drlctl.runtime.models.graph.onnx_file import measure_graph
 from drlctl.runtime.models.graph.staged_graph import StagedGraph

@@ -18,10 +18,9 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sample_indices, save_examples
-from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, PictureInput, VariantInfo
+from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
-from drlctl.runtime.files import write_json
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, take_exits
 from drlctl.runtime.inference.engine import Engine
@@ -169,8 +168,3 @@ def _calibrate_exits(info: VariantInfo, exit_ends: tuple[int, ...], results: Exi
     taken = take_exits(results.entropies, thresholds)
     shares = np.bincount(taken, minlength=len(exit_ends)) / len(taken)
     return replace(info, exit_thresholds=thresholds, exit_shares=tuple(shares.tolist()))
-
-
-def write_manifest(manifest: Manifest, directory: Path) -> None:
-    """Write a model directory's manifest atomically."""
-    write_json(directory / MANIFEST_NAME, manifest)

@@ -16,7 +16,9 @@ pytestmark = pytest.mark.slow
 
 
 def make_pairs(*settings: str) -> RequestEnv:
-    env = OffloadVectorEnv(*resolve(load_scenario("congested", settings=["workload.num_requests=5", *settings]), None), 4)
+    env = OffloadVectorEnv(
+        *resolve(load_scenario("congested", settings=["workload.num_requests=5", *settings]), None), 4, autoreset_mode="SameStep"
+    )
     return RequestEnv(env, env.cost_model, group_size=2)
 
 

@@ -143,7 +143,7 @@ def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_first_update_imitates_the_rule() -> None:
     """The rule wants the least tau in quiet times and the greatest in busy ones.  The job begins with neither."""
-    inner = OffloadVectorEnv(*scenario_and_profile(), 16 * GROUP_SIZE, expected_error=True)
+    inner = OffloadVectorEnv(*scenario_and_profile(), 16 * GROUP_SIZE, shaping=False, autoreset_mode="SameStep")
     rule = ThresholdTau((1, 1, 20, 20), slow_bytes_per_s=0.0, busy_per_s=6.0)
     env = TauEnv(inner, lambda features: features.candidates[:, :, PRIOR_INDEX].argmin(axis=1), rule)
     agent = make_ppo(SB3VecEnv(env), TAU_CONFIG, TAU_PRIOR_INDEX, 1, TauPPO)

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 def test_the_file_decides_as_the_agent_in_its_environment(tmp_path: Path, algorithm: str, has_job: bool, view: Any) -> None:
     scenario = test_job_view.scenario()
     scenario, profile = with_job(scenario, make_profile(scenario), test_job_view.BESIDE if has_job else None)
-    env = gymnasium.make("drlctl/OffloadSim-v0", scenario=scenario, profile=profile, view=view).unwrapped
+    env = gymnasium.make("drlctl/OffloadSim-v1", scenario=scenario, profile=profile, view=view).unwrapped
     if algorithm == "dqn":
         agent = DQN("MlpPolicy", drlctl.make_sb3_vec(scenario, 2, profile=profile, view=view), buffer_size=10, seed=0)
     else:

@@ -13,7 +13,6 @@ from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.training.train import scale_rewards
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.request_env import RequestEnv
-from drlctl.agents.wrappers.shaping import ShapedRewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.vector_env import OffloadVectorEnv
@@ -31,8 +30,10 @@ def _decisions() -> tuple[Decision, ...]:
 
 def _env(*, shaping: bool) -> RequestEnv:
     scenario = short_scenario(NUM_REQUESTS)
-    env = OffloadVectorEnv(scenario, make_profile(scenario), NUM_ENVS, decisions=_decisions(), pool_size=NUM_ENVS)
-    return RequestEnv(ShapedRewards(env) if shaping else env, env.cost_model)
+    env = OffloadVectorEnv(
+        scenario, make_profile(scenario), NUM_ENVS, decisions=_decisions(), pool_size=NUM_ENVS, shaping=shaping, autoreset_mode="SameStep"
+    )
+    return RequestEnv(env, env.cost_model)
 
 
 def _run_episodes(env: VectorEnv[Any, Any, Any]) -> tuple[np.ndarray, np.ndarray]:

@@ -10,6 +10,7 @@ from drlctl.envs.cost.catalogue import (
     LEAST_GAIN,
     MAX_DECISIONS,
     _choose_decisions,
+    _cover,
     build_catalogue,
     build_catalogue_costs,
     build_general_catalogue,
@@ -96,9 +97,9 @@ def test_more_members_lose_less() -> None:
 def test_greedy_chooses_as_exhaustive_evaluation_would() -> None:
     """Lazy greedy selection chooses the same members as evaluating all gains in every step."""
     model = build_cost_model(make_profile(), make_fixed_scenario(), MODEL.decisions[:67])
-    lazy = {model.find(decision) for decision in build_catalogue(model, limit=9, samples=600).decisions}
     chosen = list_always_included(model)
     relative = np.stack([brute_force_regret(model, (decision,), 600, 0, priced=True) for decision in model.decisions], axis=1)
+    lazy = set(_cover(relative.T, chosen, 9))
     while len(chosen) < 9:
         best = relative[:, chosen].min(axis=1)
         gains = np.maximum(best[:, None] - relative, 0).sum(axis=0)

@@ -20,13 +20,14 @@ from gymnasium.utils.env_checker import check_env
 import drlctl  # noqa: F401  # registers the environments
 from drlctl.envs.inputs import InputsConfig, perturb_picture
 from drlctl.envs.live.system import LiveSystem, launch_live
-from drlctl.envs.make import load_shipped_profile, make_live_devices
+from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario, override_settings
 from drlctl.envs.simulation.calibration import NUM_REQUESTS, calibrate, compute_residuals, fit_overheads, make_calibration_scenario
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision, Outcome
+from drlctl.workflows.environments import make_live_devices
 from tests.runtime.live_helpers import wait_until
 
 pytestmark = pytest.mark.timed
@@ -43,7 +44,7 @@ def short(num_requests: int = 12, rate_per_s: float = 60.0) -> Scenario:
 def test_gymnasium_accepts_the_live_environment(digits_model: Path) -> None:
     """The live environment passes Gymnasium's `check_env`, and leaves no process after closing."""
     others = set(psutil.Process().children())
-    with gymnasium.make("drlctl/OffloadLive-v0", scenario=short(), disable_env_checker=True).unwrapped as env:
+    with gymnasium.make("drlctl/OffloadLive-v1", scenario=short(), disable_env_checker=True).unwrapped as env:
         assert isinstance(env, OffloadEnv)
         assert len(set(psutil.Process().children()) - others) == 3
         check_env(env)
@@ -55,7 +56,7 @@ def test_gymnasium_accepts_the_live_environment(digits_model: Path) -> None:
 def test_a_dead_device_truncates_the_episode(digits_model: Path) -> None:
     """If the device is killed, the episode is truncated with a reason in `info`, and no process is left."""
     others = set(psutil.Process().children())
-    with gymnasium.make("drlctl/OffloadLive-v0", scenario=short(200), disable_env_checker=True).unwrapped as env:
+    with gymnasium.make("drlctl/OffloadLive-v1", scenario=short(200), disable_env_checker=True).unwrapped as env:
         assert isinstance(env, OffloadEnv)
         env.reset(seed=1)
         (device,) = [child for child in set(psutil.Process().children()) - others if "device" in " ".join(child.cmdline())]

@@ -9,13 +9,14 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.features.encoder import STATE_FIELDS
 from drlctl.envs.features.job import JOB_FIELDS
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.live.training_job import LiveJob
-from drlctl.envs.make import build_catalogue_costs, load_shipped_profile
+from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import Scenario, load_scenario

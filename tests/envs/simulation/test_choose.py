@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.make import make_sim
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.compiled.simulator import VectorSim
@@ -22,6 +21,7 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Overheads
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import ConstantRate
+from drlctl.workflows.environments import make_sim
 from tests.envs.busy import busy_scenario, without_admission
 from tests.envs.profiles import make_fixed_scenario, make_profile
 

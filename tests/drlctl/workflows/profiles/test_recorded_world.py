@@ -13,7 +13,6 @@ from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.controller.recorder import Recorded
 from drlctl.envs.cost.ranges import compute_shortest_gap_s
 from drlctl.envs.cost.speeds import TierSpeed
-from drlctl.envs.make import make_sim
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
@@ -26,6 +25,7 @@ from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
+from drlctl.workflows.environments import make_sim
 from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology, trace_uplink
 from drlctl.workflows.profiles.site_profile import fit_to_requests
 from tests.envs.profiles import make_observation

@@ -15,9 +15,8 @@ from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.scenario import load_scenario
 from drlctl.policy.generalist import measure_reference, restrict_to_profile
 from drlctl.runtime.artifacts.losses import Evidence
-from drlctl.runtime.artifacts.manifest import PictureInput, load_manifest
+from drlctl.runtime.artifacts.manifest import PictureInput, load_manifest, write_manifest
 from drlctl.runtime.messages import Breakdown, Outcome, Speed
-from drlctl.runtime.models.building.measure import write_manifest
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.profiling.profiler import complete_reference

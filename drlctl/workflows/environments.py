@@ -1,0 +1,179 @@
+"""The factories of all environments.  They take the arguments of `make_sim`, and some of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from gymnasium.wrappers.vector import TransformReward
+
+from drlctl.agents.wrappers.request_env import RequestEnv
+from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
+from drlctl.envs.live.system import launch_live
+from drlctl.envs.make import AnyProfile, AnyScenario, list_shipped_profiles, load_shipped_profile, resolve
+from drlctl.envs.offload import OffloadEnv
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.runtime.errors import InvalidInput, InvalidProfile, describe_unknown_name
+from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.messages import Decision
+from drlctl.site.devices import SiteDevice, ask_status
+from drlctl.site.folder import find_site_dir
+from drlctl.workflows.profiles.profiling import ensure_pair
+from drlctl.workflows.training.measured_site import fit_site_world
+
+if TYPE_CHECKING:
+    from drlctl.agents.wrappers.vecenv import SB3VecEnv
+    from drlctl.envs.multi_agent import FleetEnv
+
+
+def make_sim(
+    scenario: AnyScenario = "congested",
+    profile: AnyProfile = None,
+    *,
+    model: str = "",
+    split: str = "validation",
+    decisions: Sequence[Decision] | None = None,
+    **options: Any,
+) -> OffloadEnv:
+    """Make `drlctl/OffloadSim-v1`, an environment on the event-driven simulator.  All environments take these arguments:
+
+    | argument | meaning |
+    |---|---|
+    | `scenario` | the name of a shipped scenario, the path of a TOML file, or a Scenario |
+    | `model` | an added model in place of the scenario's.  As by `drlctl train`, it is profiled once, into the folder `profiles` |
+    | `profile` | the path of a profile, or a Profile.  It determines the model |
+    | `split` | the part of the data set that the inputs are drawn from, "validation" or "test" |
+    | `decisions` | the actions, in place of the default selection |
+    | `shaping` | whether a request is charged when it is decided (the default), or when it ends |
+    | `expected_error` | whether a wrong prediction counts by its probability, which is the default in simulators |
+    | `own_price`, `view` | a reward and an observation of your own |
+
+    Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does not fit.
+    """
+    scenario, profile = _load_pair(scenario, profile, model)
+    return OffloadEnv(EventSystem(scenario, profile, split=split), build_catalogue_costs(scenario, profile, split, decisions), **options)
+
+
+def make_sim_vec(
+    num_envs: int = 1, scenario: AnyScenario = "congested", profile: AnyProfile = None, *, model: str = "", **options: Any
+) -> OffloadVectorEnv:
+    """Make the vector form of `drlctl/OffloadSim-v1`.  Arguments and errors as for `make_sim` and OffloadVectorEnv."""
+    return OffloadVectorEnv(*_load_pair(scenario, profile, model), num_envs, **options)
+
+
+def make_sb3_vec(
+    scenario: AnyScenario = "congested", num_envs: int = 64, *, reward_scale: float = 1.0, details: bool = False, **options: Any
+) -> SB3VecEnv:
+    """Make `num_envs` simulated environments, as a `VecEnv` for the algorithms of stable-baselines3 and sb3-contrib.
+
+    An action is the index of a decision in `env.get_attr("cost_model")[0].decisions`.  Rewards are minus costs, times `reward_scale`.
+    `details`: put these into each info, which takes time:
+
+    | info | contents |
+    |---|---|
+    | `outcomes` | a dictionary for each request that ended in this step: `request`, `cost`, `latency_s`, `answered` |
+    | `reward_terms` | minus the cost of these requests by term, before shaping and `reward_scale` |
+    | `raw` | the next observation in physical units |
+
+    A training job beside the requests keeps its initial tau, and its progress is not rewarded.
+    Other arguments and errors as for `make_sim`.  It also raises MissingExtra without the extra `train`.
+    """
+    with needs_extra("train", "an environment of Stable-Baselines3"):
+        from drlctl.agents.wrappers.vecenv import SB3VecEnv
+
+    env = make_sim_vec(num_envs, scenario, autoreset_mode="SameStep", **options)
+    return SB3VecEnv(TransformReward(RequestEnv(env, env.cost_model), lambda rewards: rewards * reward_scale), details=details)
+
+
+def make_pettingzoo(scenario: AnyScenario = "congested", profile: AnyProfile = None, *, model: str = "", **options: Any) -> FleetEnv:
+    """Make a PettingZoo environment on the event-driven simulator, with an agent for each device (`topology.num_devices`).
+
+    Arguments and errors as for `make_sim`.  It also raises MissingExtra without the extra `pettingzoo`.
+    """
+    with needs_extra("pettingzoo", "a PettingZoo environment"):
+        from drlctl.envs.multi_agent import FleetEnv
+
+    scenario, profile = _load_pair(scenario, profile, model)
+    return FleetEnv(make_sim(scenario, profile, **options), scenario)
+
+
+def make_live(
+    scenario: AnyScenario | None = None, profile: AnyProfile = None, *, site: str | Path | bool = False, device: str = "", **options: Any
+) -> OffloadEnv:
+    """Make `drlctl/OffloadLive-v1`, an environment on real nodes.  Without `site` it starts their processes, and `close` stops them.
+
+    `site`: the folder of a running site on this host, or True for the default one.  The environment is then one more client of `device`,
+    and replays that device's recorded arrivals for `model`.  The default of both is the first.  Actions are the released policy's choices.
+    Other arguments and errors as for `make_live_devices`.  With `site` it raises InvalidInput for a model or device that cannot be used.
+    """
+    if not site:
+        if device:
+            raise InvalidInput("`device` chooses among those of a site; give `site` too, or leave it out")
+        return make_live_devices(scenario or "congested", profile, **options)[0]
+    if scenario or profile or {"split", "decisions"} & options.keys():
+        raise InvalidInput("a site has its own description and measurements; leave out `scenario`, `profile`, `split` and `decisions`")
+    return _attach_to_site(site, device, **options)
+
+
+def make_live_devices(
+    scenario: AnyScenario = "congested",
+    profile: AnyProfile = None,
+    *,
+    model: str = "",
+    split: str = "test",
+    decisions: Sequence[Decision] | None = None,
+    expected_error: bool = False,
+    waits: bool = True,
+    **options: Any,
+) -> list[OffloadEnv]:
+    """Make one live environment for each of the scenario's devices (`topology.num_devices`), with a common edge and cloud.
+
+    Step each environment in its own thread.  With the same seed for all, they run the episode of the simulators.
+    Closing the first closes them all.  Other arguments and errors as for `make_sim`.
+    `waits`: if the agent is too late for the device, the workload waits for it, and `info["waited_s"]` says how long.  With False,
+    requests keep arriving, and the device's fallback decides them.
+    """
+    scenario, profile = _load_pair(scenario, profile, model)
+    cost_model = build_catalogue_costs(scenario, profile, "validation", decisions)
+    first = launch_live(scenario, profile=profile, split=split, waits=waits)
+    try:
+        return [OffloadEnv(system, cost_model, expected_error=expected_error, **options) for system in (first, *first.other_devices)]
+    except BaseException:
+        first.close()
+        raise
+
+
+def _attach_to_site(
+    site: str | Path | Literal[True], device: str, *, model: str = "", expected_error: bool = False, waits: bool = True, **options: Any
+) -> OffloadEnv:
+    measured = fit_site_world(find_site_dir() if site is True else Path(site), model, only_connected=True)
+    names = [one.name for one in measured.devices]
+    if device and device not in names:
+        raise InvalidInput(describe_unknown_name("connected device with requests", device, names))
+    index = names.index(device) if device else 0
+    # The environment sends the model's examples, and not an application's inputs.  `live_profile` is the site's profile for those.
+    world = Pair(measured.pair.scenario, measured.live_profile)
+    decisions = measured.keep_allowed(measured.policy.bundle)  # those within the site's limits on privacy and lossy choices
+    speeds = read_reported_speeds(ask_status(measured.folder, names[index]).telemetry, world.profile.model_version)
+    cost_model = fit_to_speeds(build_cost_model(world.profile, world.scenario, decisions), speeds)
+    system = SiteDevice(measured.folder, names[index], world, measured.model_dir, decisions, index=index, waits=waits)
+    return OffloadEnv(system, cost_model, expected_error=expected_error, **options)
+
+
+def _load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Pair:
+    """A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host."""
+    if not isinstance(scenario, Scenario):
+        scenario = load_scenario(scenario)
+    if not (profile or scenario.profile):
+        name = model or scenario.model
+        profile = load_shipped_profile(name) if name in list_shipped_profiles() else ensure_pair(scenario, name).profile
+    found = resolve(scenario, profile)
+    if model not in ("", found.profile.model):
+        raise InvalidProfile(f"the profile is that of {found.profile.model!r}, but `model` is {model!r}; give only one of them")
+    return found

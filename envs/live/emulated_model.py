@@ -1,0 +1,51 @@
+"""The models of emulated nodes, with the stage times of the profile that the simulators use.
+
+An emulated tier takes a multiple of the times in the model's manifest, which this host has measured.  A profile from another host has
+other proportions: its int8 variant may be much faster, for example.  So live nodes get a copy of the model with the profile's.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+from pathlib import Path
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.envs.scenario import Scenario
+from drlctl.runtime.artifacts.manifest import load_manifest, write_manifest
+from drlctl.runtime.files import get_cache_dir
+from drlctl.runtime.messages import TIERS
+from drlctl.runtime.models.build import ensure_models
+from drlctl.runtime.models.folders import ensure_folder, name_folder
+from drlctl.runtime.profiling.profile import Profile
+
+
+def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple[Path, ...]:
+    """The folders of the scenario's models.  A copy keeps its version, and the full model's time.  Raises like `ensure_models`."""
+    source, *others = ensure_models(scenario.models)
+    tier = next((tier for tier in TIERS if scenario.topology.tier(tier).emulated), None)
+    if profile is None or tier is None:
+        return source, *others
+    manifest = load_manifest(source)
+    full = profile.variants[profile.full_variant]
+    scale = manifest.full_reference_s / (sum(full.stage_s[tier]) + full.head_s[tier][-1])
+    changed = {}
+    for name, info in profile.variants.items():
+        stages_s, heads_s = (tuple(round(scale * time_s, 9) for time_s in part[tier]) for part in (info.stage_s, info.head_s))
+        own = manifest.variants[name]
+        if not np.allclose(stages_s + heads_s, own.stage_reference_s + own.head_reference_s):
+            changed[name] = replace(own, stage_reference_s=stages_s, head_reference_s=heads_s)
+    if not changed:
+        return source, *others
+    manifest = replace(manifest, variants=manifest.variants | changed)
+
+    def write(target: Path) -> None:
+        shutil.copytree(source, target, dirs_exist_ok=True)
+        write_manifest(manifest, target)
+
+    copy = name_folder(get_cache_dir() / "emulated", manifest.model, hashlib.sha256(msgspec.json.encode(manifest)).hexdigest())
+    ensure_folder(copy, write)
+    return copy, *others

@@ -1,0 +1,65 @@
+"""The rewards of a single environment: what it charges for each request, and when.
+
+A step decides one request, but that request ends several steps later.  Reward shaping moves its cost to its decision:
+
+    shaped reward = reward + phi(next state) - phi(state)        phi = -(expected cost of the unfinished requests)
+
+So a decision pays its predicted cost at once, and the end of the request corrects that.  phi is 0 before and after an episode, so the
+return does not change.  The vector environment does the same with its simulator's `pending_cost`.
+
+Unlike the source, phi(next state) is not discounted.  A request would otherwise count less the more steps it takes to end.
+Source: after Ng, Harada, Russell, "Policy invariance under reward transformations", ICML 1999.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.objective import CONSTRAINED, TERMS, OutcomeQuantities, OwnPrice, price_terms, sum_terms
+from drlctl.envs.observation_batch import RawState
+from drlctl.runtime.messages import Outcome
+
+
+class Rewards:
+    """Prices the requests of one episode after another."""
+
+    def __init__(self, cost_model: CostModel, own_price: OwnPrice | None, *, expected_error: bool) -> None:
+        self._predictor = Predictor(cost_model)
+        self._price: OwnPrice = own_price or partial(price_terms, cost_model.objective)
+        self._terms = dict.fromkeys(() if own_price else TERMS, 0.0)
+        paths = zip(cost_model.exit_path_decision, cost_model.exit_path_exit, cost_model.expected_error, strict=True)
+        self._errors = {(cost_model.decisions[owner], exit): error for owner, exit, error in paths if expected_error}
+        self.prepaid: dict[int, float] = {}
+        """What each decided or ended request of the episode has paid in advance."""
+
+    def predict_cost(self, raw: RawState, action: int) -> float:
+        """The expected cost of an action for one request, with the time that it has already waited."""
+        expected = self._predictor.compute_quantities(self._predictor.run_exit_paths(raw))
+        expected = expected._replace(latency_s=expected.latency_s + raw.waited_s)
+        return float(self._predictor.cost_model.mixture[action] @ sum_terms(self._price(expected), expected)[:, 0])
+
+    def charge(self, predicted: dict[int, float], outcomes: Sequence[Outcome]) -> dict[str, Any]:
+        """The `reward_terms`, `charges` and `costs` of a step's info.  `predicted`: what requests pay in advance, by their ids."""
+        # A live request may be decided twice, or may have ended before its decision arrived.
+        predicted = {key: cost for key, cost in predicted.items() if key not in self.prepaid}
+        self.prepaid |= predicted
+        charges = defaultdict(float, predicted)
+        terms = defaultdict(float, self._terms, shaping=-sum(predicted.values()))
+        ended = list(map(self._measure, outcomes))
+        for outcome, quantities in zip(outcomes, ended, strict=True):
+            for name, cost in {**self._price(quantities), "shaping": -self.prepaid.setdefault(outcome.request_id, 0.0)}.items():
+                terms[name] -= cost
+                charges[outcome.request_id] += cost
+        costs = {name: float(sum(getattr(each, name) for each in ended)) for name in CONSTRAINED}
+        return {"reward_terms": dict(terms), "charges": dict(charges), "costs": costs}
+
+    def _measure(self, outcome: Outcome) -> OutcomeQuantities:
+        """A reused response, and that of a backup which is no action, always counts with its measured error."""
+        if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
+            return OutcomeQuantities(outcome)
+        return OutcomeQuantities(outcome, self._errors.get((outcome.decision.to_candidate(), outcome.exit)))

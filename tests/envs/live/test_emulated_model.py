@@ -1,0 +1,33 @@
+"""Tests of the stage times that emulated nodes get."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.live.emulated_model import ensure_emulated_models
+from drlctl.envs.make import resolve
+from drlctl.envs.scenario import load_scenario
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.messages import TIERS, Tier
+from drlctl.runtime.profiling.reference import build_manifest_profile
+
+
+@pytest.mark.parametrize("tier", TIERS)
+def test_an_emulated_tier_takes_the_simulated_time_for_every_decision(digits_model: Path, tier: Tier) -> None:
+    scenario, profile = resolve("congested", None)
+    (manifest,) = map(load_manifest, ensure_emulated_models(scenario, profile))
+    assert manifest.version == load_manifest(digits_model).version
+    slowdown = scenario.topology.tier(tier).compute_slowdown(manifest.full_reference_s)
+    costs = build_cost_model(profile, scenario)
+    costs = costs.restrict([each for each in costs.decisions if each.codec == "identity"])
+    live_s = [slowdown * manifest.expected_s(each, tier) for each in costs.decisions]
+    assert live_s == pytest.approx(costs.mean(f"{tier}_s"), rel=0.02, abs=7e-4)  # the profile's stages include the call's overhead
+
+
+def test_no_copy_is_made_for_real_tiers_or_a_profile_of_this_build(digits_model: Path) -> None:
+    scenario, shipped = resolve("congested", None)
+    assert ensure_emulated_models(load_scenario("local"), shipped) == (digits_model,)
+    assert ensure_emulated_models(scenario, build_manifest_profile(load_manifest(digits_model))) == (digits_model,)
