@@ -44,6 +44,8 @@ URGENT_AFTER, BLIND_AFTER = 40, 200
 """Numbers of degraded responses without an audit after which the next one is urgent, and after which the device reports a risk.
 
 The first shrinks as the suspicion of a choice grows."""
+MAX_DELAY = 10
+"""An urgent audit that needs the device waits for a gap between requests, but at most for this many more degraded responses."""
 UNKNOWN_AGREEMENT = 0.5
 """Expected of a choice that the build has not measured."""
 LOW_DEBT = 0.25
@@ -118,8 +120,9 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         if self._is_urgent(sample) or self._random.random() < SAMPLED_SHARE:
             self._waiting.append(sample)
 
-    def _is_urgent(self, sample: _Sample) -> bool:
-        return self._unchecked[sample.request.hosted.version] >= URGENT_AFTER * min(1.0, math.exp(1 - self._find_log(sample).suspicion))
+    def _is_urgent(self, sample: _Sample, delay: int = 0) -> bool:
+        limit = URGENT_AFTER * min(1.0, math.exp(1 - self._find_log(sample).suspicion))
+        return self._unchecked[sample.request.hosted.version] >= limit + delay
 
     def _find_log(self, sample: _Sample) -> AuditLog:
         """The log of a sample's choice, which is added if it is new."""
@@ -146,6 +149,10 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         times_s = {one: self._expect_s(original, one, is_urgent, at_s) for one in decisions}
         if min(times_s.values(), default=math.inf) > DEADLINE_S or hosted not in self._node.models.held.values():
             return
+        decision = min(decisions, key=times_s.__getitem__)
+        if hosted.plan(decision).top == DEVICE and self._device.requests and not self._is_urgent(self._audited, MAX_DELAY):
+            self._waiting.append(self._audited)
+            return
         caller = self._node.clients.find(b"auditor", 0)
         self._running = DeviceRequest(
             request_id=make_local_id(caller.number, next(self._ids)),
@@ -163,7 +170,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             expires_at_s=at_s + DEADLINE_S,
             is_late=not is_urgent,
             keeps_place=True,
-            submit=replace(original.submit, decision=min(decisions, key=times_s.__getitem__)),
+            submit=replace(original.submit, decision=decision),
             caller=caller,
         )
         self._device.own_requests.append(self._running)

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -20,7 +21,7 @@ from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.audit_log import WITHDRAWN_S, AuditLog
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import AuditView, GoalView
-from drlctl.runtime.node.features.audits import Auditor, _summarise
+from drlctl.runtime.node.features.audits import MAX_DELAY, URGENT_AFTER, Auditor, _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.protocol.events import CancelRun, Instruction, Tick
 from drlctl.runtime.protocol.policy import RequestLimits
@@ -110,6 +111,14 @@ def test_a_withdrawn_choice_takes_its_combinations_with_it() -> None:
     manifest = replace(OWN, evidence={"int8": EVIDENCE, "jpeg75": EVIDENCE})
     allowance = Allowance(degrades=True, withdrawn=frozenset(["int8"]))
     assert [allowance.allows(manifest, replace(each, codec="jpeg75")) for each in (INT8, EXACT)] == [False, True]
+
+
+def test_an_urgent_audit_on_a_busy_device_waits_for_a_gap_but_not_for_ever() -> None:
+    camera = Camera(*AUDITED)
+    camera.auditor._device = Mock(requests={0: "unfinished"}, own_requests=camera.device.own_requests)
+    for number, num_audits in ((URGENT_AFTER + MAX_DELAY - 1, 0), (1, 1)):
+        camera.ask(number, deadline_s=TIGHT_S)
+        assert camera.device.node.counters["audits"] == num_audits
 
 
 def test_an_audit_gives_way_to_a_request() -> None:
