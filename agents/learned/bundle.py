@@ -199,7 +199,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         if digest != self.manifest.catalogue_digest:
             raise InvalidBundle(
                 f"the bundle was trained for catalogue {self.manifest.catalogue_digest[:12]}, got {digest[:12]}, "
-                "because the model, topology or objective differs; train a bundle for this scenario"
+                "because the model, its techniques or the objective differ; train a bundle for this scenario"
             )
 
     def compare_origin(self, scenario: str, cost_model: CostModel) -> list[str]:
