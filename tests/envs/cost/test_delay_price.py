@@ -61,3 +61,10 @@ def test_the_price_of_a_goal_acts_like_the_weight_of_a_miss(rate_per_s: float) -
     by_weight = price_queues(replace(MODEL, objective=replace(WEIGHTS, miss=99.0 + 2 * (3 * MODEL.deadline_s + 100))), raw)
     raw.prices = np.array([[2.0], [0.0], [0.0]])
     np.testing.assert_allclose(price_queues(MODEL, raw), by_weight)
+
+
+def test_under_a_privacy_limit_the_device_is_worth_the_offloads_that_it_enables() -> None:
+    private = MODEL.restrict([each for each in MODEL.decisions if each.cuts[0] > 0])
+    device_s = private.mean("device_s")
+    saved = 100 + 3 * private.deadline_s - private.mean("expected_error")
+    np.testing.assert_allclose(price_queues(private, observe(1000.0, 3.0, 4.0)), 0.45 * max(saved / device_s) * device_s)
