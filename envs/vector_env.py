@@ -32,7 +32,7 @@ else:  # Gymnasium 1.2 takes no types here
 
 
 class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray[Any]]):
-    """N simulated copies of `OffloadEnv` that step together, for fast training.  Spaces and returns of each are the same.
+    """N simulated copies of `OffloadEnv` that step together, for fast training.  Each has the same spaces and the same MDP.
 
     All episodes end together, after a step for each request.  By default the next step ignores its actions, and starts new episodes.
     With `autoreset_mode="SameStep"`, the last step does that, and `infos["final_obs"]` has the batch of the last observations.

@@ -93,7 +93,9 @@ def test_the_usual_factors_keep_64_devices_from_rushing_to_one_server() -> None:
 def test_each_step_gets_the_cost_of_its_request_and_the_next_step_of_its_device() -> None:
     """The recording begins within an episode, and goes on into the next."""
     scenario, profile = fleet("congested", 3, 5)
-    inner = make_sim_vec(1, replace(scenario, fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0)), profile)
+    inner = make_sim_vec(
+        1, replace(scenario, fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0)), profile, shaping=False, autoreset_mode="SameStep"
+    )
     env = DeviceSteps(inner)
     env.reset(seed=1)
     ids, costs = [], {}

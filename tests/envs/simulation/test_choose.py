@@ -49,7 +49,7 @@ def test_other_scenarios_are_simulated_by_events(edge: dict[str, Any]) -> None:
     env = make_sim(scenario, make_profile())
     _, info = env.reset(seed=1)
     assert info["request_id"] == 0
-    vector = OffloadVectorEnv(scenario, make_profile(), 2)
+    vector = OffloadVectorEnv(scenario, make_profile(), 2, autoreset_mode="SameStep")
     observation, _ = vector.reset(seed=1)
     for _ in range(20):
         observation, reward, done, _, infos = vector.step(vector.action_masks().argmax(axis=1))

@@ -40,7 +40,7 @@ def scenario(num_requests: int = 120) -> Scenario:
 
 def make_sim(kind: type[VectorSim] | type[EventSim], job: TrainingJob | None = BESIDE) -> VectorSim | EventSim:
     profile = without_overheads(make_profile(scenario()))
-    return kind(*with_job(scenario(), profile, job), len(SEEDS), decisions=list_valid_decisions(profile)[:40])
+    return kind(*with_job(scenario(), profile, job), len(SEEDS), decisions=list_valid_decisions(profile)[:40], expected_error=False)
 
 
 SIMULATORS = pytest.mark.parametrize("kind", [VectorSim, EventSim])
@@ -96,7 +96,7 @@ def make_env() -> OffloadEnv:
     """The single environment with the same job."""
     profile = without_overheads(make_profile(scenario()))
     beside, known = with_job(scenario(), profile, BESIDE)
-    return OffloadEnv(EventSystem(beside, known), build_cost_model(known, beside, list_valid_decisions(profile)[:40]))
+    return OffloadEnv(EventSystem(beside, known), build_cost_model(known, beside, list_valid_decisions(profile)[:40]), expected_error=False)
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
