@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.runtime.messages import Contribution, FitJob
-from drlctl.runtime.training.common.tasks import Prepare
+from drlctl.runtime.messages import FitJob, Round
+from drlctl.runtime.training.common.tasks import Evaluate, Prepare
 from drlctl.runtime.training.federated.server_trainer import ServerTrainer
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, LocalSteps
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.workflows.jobs.fit_checks import resolve_job
@@ -32,39 +32,15 @@ class Federated:
         """One more round.  `compare`: with the estimates for adaptive tau."""
         self._num_rounds += 1
         done = self._round(self._num_rounds, tau, compare=compare)
-        assert done.weights is not None, done.error
         self._weights = done.weights
         return done
 
     def test_loss(self) -> float | None:
         """Of the present weights, as the server reports it."""
-        return self._server.evaluate(Evaluate(job=self._job.name, weights=self._weights)).test_loss
+        return self._server.evaluate(Evaluate(weights=self._weights)).test_loss
 
     def _round(self, number: int, tau: int, *, compare: bool) -> Aggregated:
-        decoded = [self._contribution(client, number, tau, compare=compare) for client in self._clients]
-        task = Aggregate(
-            job=self._job.name,
-            weights=self._weights,
-            updates=tuple(each.update for each in decoded if each.update is not None),
-            estimates=tuple(each.estimate for each in decoded if each.estimate is not None),
-            gradients=tuple(each.gradient for each in decoded if each.gradient is not None),
-        )
-        return self._server.aggregate(task)
-
-    def _contribution(self, client: ClientTrainer, number: int, tau: int, *, compare: bool) -> Decoded:
-        """One client's update as the server decodes it."""
-        weights = pack([self._weights])
-        steps = LocalSteps(job=self._job.name, round=number, tau=tau, weights=weights, compare=compare, sent_round=number - 1)
-        done = client.local_steps(steps)
-        assert done.header is not None
-        contribution = Contribution(
-            request_id=1 << 50,
-            job=self._job.name,
-            header=done.header,
-            compressor=self._job.compressor,
-            parameters=done.parameters,
-            estimate=done.estimate,
-        )
-        decoded = self._server.decode(Decode(contribution=contribution, payload=done.payload))
-        assert decoded.update is not None, decoded.error
-        return decoded
+        steps = LocalSteps(order=Round(round=number, tau=tau, compare=compare), weights=pack([self._weights]), sent_round=number - 1)
+        replies = [client.local_steps(steps) for client in self._clients]
+        updates = tuple(self._server.decode(Decode(contribution=done.contribution, payload=done.payload)).update for done in replies)
+        return self._server.aggregate(Aggregate(weights=self._weights, updates=updates))

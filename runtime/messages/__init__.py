@@ -86,7 +86,7 @@ from drlctl.runtime.messages.edges import (
 )
 from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, DecisionOrigin, DeviceReport, Drift, Ended, Part
 from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec
-from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Uploaded, Wanted
+from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Wanted
 from drlctl.runtime.messages.releases import (
     NodeReport,
     PolicyView,
@@ -113,14 +113,12 @@ from drlctl.runtime.messages.requests import (
     Work,
 )
 from drlctl.runtime.messages.secure_aggregation import (
-    MASKED,
     KeyBook,
     KeyPair,
     KeyShares,
     Masking,
     MaskKeys,
     Revealed,
-    SealedShares,
     Survivors,
 )
 from drlctl.runtime.messages.site import DeviceAnswer, DeviceCall, JoinQuery, Membership, MembershipQuery, Place, ServerPlace, SiteMessage
@@ -136,8 +134,9 @@ from drlctl.runtime.messages.telemetry import (
     Trends,
 )
 from drlctl.runtime.messages.training import (
+    Call,
+    CallId,
     Contribution,
-    Declined,
     Enrolment,
     FitInvite,
     FitPhase,
@@ -151,10 +150,12 @@ from drlctl.runtime.messages.training import (
     MaskingCost,
     Outcomes,
     PeerState,
+    Reply,
     Role,
     Round,
     RoundRecord,
-    Score,
+    Routed,
+    Scores,
     Scoring,
     SetTau,
     Tally,

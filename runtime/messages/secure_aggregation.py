@@ -1,14 +1,12 @@
 """Messages of secure aggregation: the server learns only the sum of the clients' updates.
 
-server ──Round (masking)──► client ──MaskKeys──► server ──KeyBook──► client ──KeyShares──► server ──SealedShares──► client
-client, after its local steps ──Contribution (masked)──► server ──Survivors──► client ──Revealed──► server
+Four calls and their replies:  Masking ► MaskKeys,  KeyBook ► KeyShares,  Round ► Contribution (masked),  Survivors ► Revealed
 
 Each client adds random masks to its update. Those that it derives from its `mask` key and another client's cancel in the sum. One more
 comes from its own seed. It splits that key and that seed into secret shares, and seals each share for one other client, with the `seal`
 keys. At the end, the clients reveal the shares with which the server removes the masks that have not cancelled.
 runtime/training/secure/ does all this, and this module has only the messages.
 
-Only the contribution is acknowledged. If another message is lost, its client leaves the round and the others continue.
 Clients have numbers 1..num_clients in each round, in the order in which they were drawn.
 """
 
@@ -21,15 +19,14 @@ import msgspec
 from drlctl.runtime.messages.common import Tagged
 from drlctl.runtime.messages.training_job import MIN_HIDDEN
 
-MASKED = "masked"
-"""The compressor's name in a masked Contribution. Its one tensor is int32, to be read as uint32 (runtime/training/secure/masker.py)."""
 PublicKey = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 """X25519 public key."""
 
 
-class Masking(msgspec.Struct, frozen=True, kw_only=True):
+class Masking(Tagged, kw_only=True):
     """A client's place in a round of secure aggregation."""
 
+    round: int
     number: int
     num_clients: int
     threshold: int
@@ -53,49 +50,34 @@ class KeyPair(msgspec.Struct, frozen=True, kw_only=True):
     mask: PublicKey
 
 
-class _InRound(Tagged, kw_only=True):
-    """A message from or to one client in one round of a job."""
-
-    job: str
-    client: str
-    round: int
-
-
-class MaskKeys(_InRound, kw_only=True):
+class MaskKeys(Tagged, kw_only=True):
     """Client to server: its public keys for this round."""
 
     keys: KeyPair
 
 
-class KeyBook(_InRound, kw_only=True):
+class KeyBook(Tagged, kw_only=True):
     """Server to client: the keys of all clients that sent theirs in time, by number."""
 
+    round: int
     keys: dict[int, KeyPair]
 
 
-class KeyShares(_InRound, kw_only=True):
+class KeyShares(Tagged, kw_only=True):
     """Client to server: shares of its secrets for the other clients, each encrypted for its receiver."""
 
     sealed: dict[int, bytes]
 
 
-class SealedShares(_InRound, kw_only=True):
-    """Server to client: the encrypted shares that the other clients sent for it. The client masks its update with them."""
-
-    sealed: dict[int, bytes]
-
-
-class Survivors(_InRound, kw_only=True):
+class Survivors(Tagged, kw_only=True):
     """Server to client: the numbers of the clients whose masked updates arrived."""
 
+    round: int
     numbers: tuple[int, ...]
 
 
-class Revealed(_InRound, kw_only=True):
+class Revealed(Tagged, kw_only=True):
     """Client to server: one share for each other client: of its own seed if its update arrived, else of its mask key. Never both."""
 
     mask_keys: dict[int, bytes]
     own_seeds: dict[int, bytes]
-
-
-MaskingMessage = MaskKeys | KeyBook | KeyShares | SealedShares | Survivors | Revealed

@@ -1,12 +1,12 @@
 """Messages of a training job, from its start to its end.
 
 session ──FitStart──► every node ──FitReady──► session          the job's configuration and the node's role
-client  ──Join──────► aggregator                                 repeated until the first Round arrives
-aggregator ──Round──► clients ──Contribution──► aggregator       weights down, updates up
+client  ──Join──────► aggregator                                 a heartbeat
+aggregator ──Call───► client ──Reply──► aggregator               for example a Round with weights, and a Contribution with an update
 session ──FitInvite─► edge ──► devices ──Enrolment──► session    for devices that the session cannot reach
 session ──FitQuery──► server ──FitReport──► session              progress
 
-Split and centralised training have further messages (raw_training_data.py), and so have large weights (weights.py).
+Split and centralised training have further calls (raw_training_data.py), and large weights travel in parts (weights.py).
 The session is the process that starts and follows the job, such as `drlctl fit`. In shapes, P is the number of values that each round
 sends, and F that of the frozen ones.
 """
@@ -19,8 +19,8 @@ import msgspec
 
 from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, Fraction, Name, NotNegative, Positive, Tagged
 from drlctl.runtime.messages.computation_aware import AirCost
-from drlctl.runtime.messages.raw_training_data import SplitStep, Upload, Uploaded, Wanted
-from drlctl.runtime.messages.secure_aggregation import Masking, MaskingMessage
+from drlctl.runtime.messages.raw_training_data import SplitStep, Upload, Wanted
+from drlctl.runtime.messages.secure_aggregation import KeyBook, KeyShares, Masking, MaskKeys, Revealed, Survivors
 from drlctl.runtime.messages.training_job import FitJob
 from drlctl.runtime.messages.weights import PartTaken, TensorPart, Weights, WeightsQuery
 
@@ -197,6 +197,10 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Compares the first and the last weights of a job on the clients' own data. Only the last round has it."""
     left_out: dict[str, str] = {}
     """Client, or attempt at this round -> why it does not count. Those in `missing` that were just silent are not repeated here."""
+    tau_by: Literal["", "configuration", "adaptive", "policy"] = ""
+    """Who chose `tau`. Empty in records of older versions."""
+    serving_s: float | None = None
+    """The 95th percentile of the inference latency during the round, on the client where it was highest. None without requests."""
 
 
 class FitReport(Tagged, kw_only=True):
@@ -239,60 +243,61 @@ class SetTau(Tagged, kw_only=True):
 # ---------------------------------------------------------------- aggregators and clients
 
 
-class Join(Tagged, kw_only=True):
-    """Client or edge to the aggregator above: ready for a Round. Repeated until one arrives, and after a long time without one."""
+class Routed(Tagged, kw_only=True, omit_defaults=True):
+    """A message between a client and the nodes above it, which relays forward."""
 
     job: str
     client: Name
+    """The client that sends it, or that a Call is for."""
+    request_id: int = 0
+    """With tensors: the id of the transfer, which its Ack repeats. Each node on the path assigns its own."""
+
+
+class Join(Routed, kw_only=True):
+    """Client or edge to the aggregator above: a heartbeat."""
+
     num_examples: Count
     base: Digest = ""
     """Digest of the base network that the client holds. A client that needs another one receives it with its next Round."""
     is_busy: bool = False
-    """Whether it is only a sign of life, because the client trains, or weights are on their way."""
+    """Whether the client works on a call, or tensors are in transit."""
 
 
-class Round(Tagged, kw_only=True):
+class Round(Tagged, kw_only=True, omit_defaults=True):
     """Aggregator to client: train from these weights. They follow as a float32 tensor [P], and for a client that lacks the base network
     its weights as another, float32 [F].
     """
 
-    request_id: int
-    """The id of the transfer, which its Ack repeats."""
-    job: str
-    client: str
-    """Name of the receiver."""
     round: Count
-    """Number of the attempt, so that a late update is not counted in another round."""
+    """Number of the attempt. A repeated round gets a new one."""
     tau: AtLeastOne
-    reply_within_s: NotNegative
-    """Time until the round ends. Clients stop by then, and edges set their devices an earlier deadline."""
     compare: bool = False
     """Whether the client compares its own weights with these (adaptive tau)."""
-    masking: Masking | None = None
-    """The client's place in a round of secure aggregation."""
-    num_rounds: int = 0
+    num_rounds: Count = 0
     """Global aggregations that led to these weights."""
     loss: Finite | None = None
     """Test loss of these weights, or of the last evaluated ones; None without an evaluation or a finite loss."""
     drift: Fraction | None = None
     """Client drift of the previous round; None if the server does not measure it."""
     scoring: Scoring = "no"
+    sealed: dict[int, bytes] = {}
+    """With secure aggregation: the shares that the other clients have sealed for this one. It masks its update with them."""
+    copy: Count = 0
+    """With backup copies: 0 is the client's own part of the data, 1 that of the next client, and so on. Only 0 comes with weights."""
+
+    @property
+    def trains(self) -> bool:
+        """Whether the client takes local steps, and does not only evaluate."""
+        return self.scoring in {"no", "first"}
 
 
-class Score(Tagged, kw_only=True):
-    """Client to server, before its answer to a Round: how well that round's weights do. Edges pass it on."""
+class Scores(msgspec.Struct):
+    """How well a round's weights do on the held-back examples of one or more devices."""
 
-    job: str
-    client: Name
-    num_rounds: Count
-    """Number of global aggregations that led to the scored weights."""
-    tally: Tally | None
-    outcomes: list[Outcomes] = []
-    """The outcomes of each class, in place of `tally` if the round compares versions. With secure aggregation, only their sum."""
-
-    def __post_init__(self) -> None:
-        if sum(map(sum, self.outcomes)) >= 1 << 32:
-            raise ValueError("expected the outcomes of fewer than 2^32 examples")
+    tallies: dict[Name, Tally] = {}
+    by_class: list[Outcomes] = []
+    """In place of `tallies` if the round compares versions. With secure aggregation, a device sends only the sum over its classes."""
+    by_client: dict[Name, Outcomes] = {}
 
 
 class UpdateHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -314,48 +319,53 @@ class UpdateHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 class Contribution(Tagged, kw_only=True, omit_defaults=True):
     """Client to aggregator: its update. The compressor's frames follow as tensors of bytes, and then the gradient of `estimate`, if any."""
 
-    request_id: int
-    """The id of the transfer, which its Ack repeats."""
-    job: str
-    header: UpdateHeader
-    compressor: str
-    parameters: bytes
+    header: UpdateHeader | None = None
+    """None if the round only evaluates."""
+    parameters: bytes = b""
     """Header of the compressor, a runtime.transport.codecs.raw.TensorHeader in msgpack."""
     estimate: tuple[float, float] | None = None
     """(rho, beta) for adaptive tau. The gradient at the global weights follows as the last tensor, float32 [T]."""
+    scores: Scores | None = None
+    left_out: dict[Name, str] = {}
+    """From an edge: device -> why the update lacks it."""
 
 
-class Declined(Tagged, kw_only=True):
-    """Client to aggregator: no update for this round. In split training also from server to device: the round is given up."""
+class Gossip(Routed, kw_only=True):
+    """Peer to peer: the weights of the sender, float32 [P], and half of its gossip weight."""
 
-    job: str
-    client: Name
-    round: int
-    message: str
-
-
-class Gossip(Tagged, kw_only=True):
-    """Peer to peer: the weights of the sender, float32 [P], and half of its gossip weight. Nodes between pass the message on."""
-
-    request_id: int
-    """The id of the transfer, which its Ack repeats. Each node on the path assigns its own."""
-    job: str
-    source: str
     target: str
     weight: Annotated[float, msgspec.Meta(gt=0, le=1)]
     """The weights of all peers add up to 1."""
 
 
-class PeerState(Tagged, kw_only=True):
-    """Peer to observer: its weights, one float32 tensor [P], or none if its training failed. These bytes do not count for the job."""
+class PeerState(Routed, kw_only=True):
+    """Peer to observer: its weights after a round, one float32 tensor [P]. These bytes do not count for the job."""
 
-    request_id: int
-    job: str
-    client: str
-    round: Count
+    header: UpdateHeader
     weight: Positive
-    num_examples: AtLeastOne
-    metrics: dict[str, float]
+
+
+CallId = tuple[Annotated[bytes, msgspec.Meta(max_length=8)], int]
+"""Random bytes that change when the caller restarts, and a number that rises with each call."""
+
+
+class Call(Routed, kw_only=True):
+    """Aggregator to client: a remote call (runtime/training/common/calls.py). A client accepts only the bodies of its job."""
+
+    id: CallId
+    within_s: Annotated[float, msgspec.Meta(ge=0)]
+    """Time for which the caller waits, which may be infinite. The client stops by then."""
+    body: Round | Masking | KeyBook | Survivors | SplitStep | Wanted
+
+
+class Reply(Routed, kw_only=True):
+    """Answer to Call: a body, or an error."""
+
+    id: CallId
+    body: Contribution | MaskKeys | KeyShares | Revealed | SplitStep | Upload | PeerState | None = None
+    error: str = ""
+    dwell_s: NotNegative = 0.0
+    """Time since the call arrived."""
 
 
 TrainingMessage = (
@@ -368,17 +378,10 @@ TrainingMessage = (
     | FitStop
     | SetTau
     | Join
-    | Round
-    | Score
-    | Contribution
-    | Declined
-    | Wanted
-    | Upload
-    | Uploaded
-    | SplitStep
+    | Call
+    | Reply
     | Gossip
     | PeerState
-    | MaskingMessage
     | WeightsQuery
     | Weights
     | TensorPart

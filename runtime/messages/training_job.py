@@ -307,7 +307,7 @@ class FitJob(Config, kw_only=True):
 
     It should be longer than the largest message takes on the link."""
     step_retries: Count = 3
-    """`split` only: repetitions of a message before the device gives up the round."""
+    """`split` only: repetitions of a message before the edge gives up the device's round."""
     seed: Count = 0
     """Seed of the first weights that the model has not learned, and of the clients drawn for each round."""
     folder: str = ""

@@ -22,7 +22,7 @@ from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import NOBODY, Receipt, StartEpisode, StatusReport, extract_client
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS, UNREACHED, Condition
 from drlctl.runtime.node.pipeline import Pipeline
-from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Faulted, Hooks, Notice, RequestHook, UpstreamLost
+from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Faulted, Hooks, Notice, RequestHook
 from drlctl.runtime.protocol import events
 from drlctl.runtime.protocol.clients import Clients, KnownClient
 from drlctl.runtime.protocol.episode_start import EpisodeStarts
@@ -183,9 +183,7 @@ class NodeMachine:
 
     def _on_unreachable(self, peer: Peer, at_s: float) -> None:
         peer.connection.forget_transfers()
-        if peer is self.peers.above:  # the start of an episode keeps waiting for this peer
-            self.notify(UpstreamLost(at_s))
-        else:
+        if peer is not self.peers.above:  # for that one, the start of an episode keeps waiting
             self.episodes.note_lost(peer.name)
             self.out += self.episodes.answer()
         for attempt in [each for each in peer.attempts.values() if each.state == "upstream"]:

@@ -19,12 +19,6 @@ from drlctl.runtime.protocol.request import Attempt, Request, Response
 AnyRequest = TypeVar("AnyRequest", bound=Request, contravariant=True)  # noqa: PLC0105
 
 
-class UpstreamLost(msgspec.Struct, frozen=True):
-    """The home edge of a device, or the cloud of an edge, is unreachable or was replaced."""
-
-    at_s: float
-
-
 class EpisodeBegan(msgspec.Struct, frozen=True):
     """A client has started an episode. `is_reset`: no other client is present, so shared state starts anew too."""
 
@@ -45,7 +39,7 @@ class RestChanged(msgspec.Struct, frozen=True):
     at_s: float
 
 
-Notice = Event | UpstreamLost | EpisodeBegan | Faulted | RestChanged
+Notice = Event | EpisodeBegan | Faulted | RestChanged
 
 
 class Extension:

@@ -107,13 +107,16 @@ class Inspected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 class TrainingTask(msgspec.Struct, frozen=True, kw_only=True):
     """A task for the training thread. Each architecture in runtime/training has its kinds in `tasks.py`."""
 
+    number: int = 0
+    """Rises with each task of a node. The result repeats it."""
+
 
 class TrainingResult(msgspec.Struct, frozen=True, kw_only=True):
     """A result of the training thread."""
 
-    job: str
+    number: int = 0
     error: str = ""
-    """Reason if the task failed. The other fields then only identify it."""
+    """Reason if the task failed. The result is then of this base class."""
 
 
 class TrainerDone(msgspec.Struct, frozen=True, kw_only=True):

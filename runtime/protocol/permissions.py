@@ -14,9 +14,7 @@ from drlctl.runtime.keys.keyring import Holder, Keyring, Role
 from drlctl.runtime.messages import (
     Ack,
     Cancel,
-    Contribution,
     Decided,
-    Declined,
     DevicesQuery,
     Enrolment,
     FitInvite,
@@ -25,29 +23,23 @@ from drlctl.runtime.messages import (
     FitStop,
     Gossip,
     Join,
-    KeyShares,
     Leaving,
     ManifestQuery,
-    MaskKeys,
     Message,
     OfferQuery,
     PartTaken,
     PeerState,
     Ping,
     Refused,
+    Reply,
     ResumeEpisode,
-    Revealed,
     Rollout,
-    Score,
     SetTau,
-    SplitStep,
     StartEpisode,
     StatusQuery,
     Submit,
     TensorPart,
     Tier,
-    Upload,
-    Uploaded,
     Weights,
     WeightsQuery,
     Work,
@@ -58,7 +50,7 @@ log = logging.getLogger(__name__)
 
 MAX_LOGGED = 1000
 """Most refusal reasons that are logged. They can contain text from the sender, who could otherwise fill the disk."""
-_FROM_CLIENTS = (Join, Enrolment, Score, Declined, SplitStep, Upload, Uploaded, PeerState, MaskKeys, KeyShares, Revealed)
+_FROM_CLIENTS = (Join, Enrolment, Reply, Gossip, PeerState)
 """Training messages whose field `client` is the name of the sender."""
 _EPISODES = (StartEpisode, ResumeEpisode)
 _PARTS = (TensorPart, PartTaken)
@@ -66,7 +58,7 @@ _JOBS = (FitStart, FitInvite, FitStop, FitQuery, SetTau, WeightsQuery, Weights)
 ALLOWED: dict[Role, tuple[type[Message], ...]] = {
     "client": (Submit, Cancel, Decided, *_EPISODES, StatusQuery, ManifestQuery),
     "trainer": (*_JOBS, *_PARTS, StatusQuery, ManifestQuery),
-    "peer": (Work, Cancel, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, Contribution, Gossip, *_PARTS, OfferQuery, *_FROM_CLIENTS),
+    "peer": (Work, Cancel, Ack, Ping, Leaving, *_EPISODES, StatusQuery, SetTau, *_PARTS, OfferQuery, *_FROM_CLIENTS),
     "edge": (OfferQuery,),
     "operator": (DevicesQuery, OfferQuery, StatusQuery),
     "invited": (),
@@ -145,10 +137,6 @@ def trusts_edge(keyring: Keyring | None, address: str) -> bool:
 
 def _get_claimed_name(message: Message) -> str:
     """The name under which the sender takes part in a training job; empty if the message has none."""
-    if isinstance(message, Contribution):
-        return message.header.client
-    if isinstance(message, Gossip):
-        return message.source
     if isinstance(message, _FROM_CLIENTS):
         return message.client
     return ""

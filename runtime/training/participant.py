@@ -1,21 +1,19 @@
 """A node's participation in training jobs: one job at a time, in the role that the session assigned.
 
-The node's state machine (runtime/node/machine.py) passes training messages, the training thread's results and ticks to its `Participant`.
-A session is the connection of the command that runs the job, such as `drlctl fit`. A role is the state machine of this node's part, such
-as client or server; `root` names the job's server. A trainer is the user who follows the job.
-`Ports` addresses messages to the nodes above and below.
+The node's state machine passes training messages, the training thread's results and ticks to its `Participant`, which resumes the job's
+coroutines. A session is the connection of the command that runs the job, such as `drlctl fit`. A trainer is the user who follows the job.
 
 1. A job begins with a session's FitStart, or with a signed FitInvite that the edge passes down to a device.
 2. The server or observer asks the session for the first weights (WeightsQuery).
 3. The training thread gets `Prepare`, and loads the network and the data.
-4. On `Prepared`, the participant creates the role, and answers with FitReady or an Enrolment. The role then gets the job's messages.
+4. On `Prepared`, the participant starts the role (roles.py), and answers with FitReady or an Enrolment.
 5. FitStop ends the job, and the training thread gets `Forget`.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
-from typing import TypeVar
 
 import numpy as np
 from msgspec import convert
@@ -23,6 +21,7 @@ from msgspec.structs import asdict, replace
 
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import (
+    Ack,
     Enrolment,
     Failure,
     FitInvite,
@@ -33,42 +32,31 @@ from drlctl.runtime.messages import (
     FitStop,
     JobView,
     Join,
-    Message,
     PartTaken,
+    Routed,
     SetTau,
     TensorPart,
     Weights,
     WeightsQuery,
 )
 from drlctl.runtime.protocol.events import Instruction, Note, Received, Send, TrainingResult
-from drlctl.runtime.training.central.client import CentralClient
-from drlctl.runtime.training.central.server import CentralServer
+from drlctl.runtime.training.common.calls import MAX_REASON_CHARS, JobNode
 from drlctl.runtime.training.common.invitations import Invitations, ReadInvitation, trust_nobody
+from drlctl.runtime.training.common.loop import JobLoop
 from drlctl.runtime.training.common.parts import Parts, pack_weights
-from drlctl.runtime.training.common.ports import TRANSFER_BASE, Ports
-from drlctl.runtime.training.common.relay import Relay
-from drlctl.runtime.training.common.role import MAX_REASON_CHARS, RoleBase
+from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared
-from drlctl.runtime.training.federated.backup_client import BackupClient
 from drlctl.runtime.training.federated.client import FederatedClient
-from drlctl.runtime.training.federated.edge_aggregator import EdgeAggregator
-from drlctl.runtime.training.federated.server import FederatedServer
-from drlctl.runtime.training.gossip.observer import GossipObserver
-from drlctl.runtime.training.gossip.peer import GossipPeer
-from drlctl.runtime.training.secure.client import SecureClientRole
-from drlctl.runtime.training.secure.server import SecureServer
-from drlctl.runtime.training.split.client import SplitClient
-from drlctl.runtime.training.split.server import SplitServerRole
+from drlctl.runtime.training.federated.tasks import StepsTaken
+from drlctl.runtime.training.roles import start_role
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
-
-Carrier = TypeVar("Carrier", Received, Send)
 
 ORPHANED_S = 300.0
 """A node leaves a job on the clients' own data after this time without a message or a new signature of a trainer."""
 
 
 class Participant:
-    """Passes training messages and results to the role of the current job."""
+    """Starts and stops jobs, and passes events to the current one."""
 
     def __init__(self, ports: Ports, slowdown: float, read_invitation: ReadInvitation = trust_nobody) -> None:
         self._ports = ports
@@ -77,13 +65,14 @@ class Participant:
         self._wanted_at_s = 0.0
         """Last time at which a trainer showed that it still follows the current job."""
         self._start: FitStart | None = None
-        """The start of the current job; None without a job. `_prepared` and `_role` are set once the training thread is ready."""
-        self._number = 0
-        """Number of the last start. The result of a stopped start may arrive after a new start of the same job."""
+        """The start of the current job; None without a job. `_node` and `role` are set once the training thread is ready."""
+        self._numbers = itertools.count(1)
+        self._preparing = 0
+        """Number of the last start's Prepare. The result of a stopped start may arrive after a new start of the same job."""
         self._start_requests: list[tuple[bytes, int]] = []
         """(connection, request id) of each FitStart that waits for its FitReady."""
-        self._prepared: Prepared | None = None
-        self._role: RoleBase | None = None
+        self._node: JobNode | None = None
+        self.role: JobLoop | FederatedClient | None = None
         self._is_invited = False
         """Whether this node joined the current job by an invitation from the node above."""
         self._lacks_weights = False
@@ -102,119 +91,110 @@ class Participant:
     @property
     def next_tick_at_s(self) -> float:
         """Time at which `tick` is due."""
-        if self._role is None:
+        if self._node is None:
             return math.inf
-        return self._role.next_tick_at_s
+        return self._node.next_tick_at_s
 
     def on_message(self, event: Received) -> list[Instruction]:
         """A training message from a session or another node."""
         if not isinstance(event.message, TensorPart | PartTaken):
-            return self._split_tensors(self._on_whole(self._mark_if_busy(self._parts.complete(event))), event.at_s)
+            self._on_whole(self._parts.complete(event))
+            return self._resume(event.at_s)
         if not self.job or event.message.job != self.job:
             return []
         if self._decides_rounds:  # the trainer sends nothing else while it moves weights
             self._wanted_at_s = event.at_s
         return [*self._parts.on_part(event, event.message)]
 
-    def _on_whole(self, event: Received) -> list[Instruction]:
+    def _on_whole(self, event: Received) -> None:
         """Handle a message whose tensors have all arrived."""
-        match event.message:
+        peer = event.peer
+        if isinstance(event.message, Routed) and event.source == "down" and event.payload.frames:
+            self._ports.down(peer, Ack(request_id=event.message.request_id))
+        match message := event.message:
             case FitStart():
-                return self._on_start(event.peer, event.message, event.at_s)
+                self._on_start(peer, message, event.at_s)
             case FitInvite() if event.source == "up":
-                return self._on_invitation(event.message, event.at_s)
-            case FitInvite(request_id=request_id, job=job):
-                if self.job not in {"", job}:
-                    return [self._refuse_as_busy(event.peer, request_id)]
-                return self._invitations.invite(event.peer, event.message)
+                self._on_invitation(message, event.at_s)
+            case FitInvite() if self.job not in {"", message.job}:
+                self._refuse(peer, message.request_id, self._explain_busy())
+            case FitInvite():
+                self._invitations.invite(peer, message)
             case Enrolment():
-                self._invitations.on_enrolment(event.peer, event.message)
-                return []
-            case Weights(job=job) if job == self.job and self._lacks_weights:
+                self._invitations.on_enrolment(peer, message)
+            case Weights(job=self.job) if self._lacks_weights:
                 self._lacks_weights = False
-                return [self._prepare(event.payload)]
+                self._prepare(event.payload)
             case WeightsQuery():
-                return [self._give_weights(event.peer, event.message)]
-            case FitQuery(request_id=request_id, job=job):
-                if job == self.job:
+                self._give_weights(peer, message)
+            case FitQuery():
+                if message.job == self.job:
                     self._wanted_at_s = event.at_s
-                if job != self.job or self._role is None:
-                    return [self._refuse(event.peer, request_id, f"no job {job!r} is running on this node")]
-                report = self._role.report(request_id, event.message.since_round)
-                return [self._ports.down_control(event.peer, report)]
-            case FitStop(job=job, erase=erase) if event.source == "up":
-                if self._is_invited and job == self.job:
-                    return self.abandon(erase=erase)
-                return []
-            case FitStop():
-                return [*self._invitations.stop(event.message), *self._on_stop(event.peer, event.message)]
-            case SetTau(job=job) if job == self.job and not self._decides_rounds:
-                if event.source == "down":
-                    return self._ports.up_control(event.message)
-                return []
-            case _ if self._role is not None and getattr(event.message, "job", None) == self.job:
-                return self._role.on_message(event)
-            case _:
-                return []
+                if message.job == self.job and self._node:
+                    self._ports.down(peer, self._report(message.request_id, message.since_round))
+                else:
+                    self._refuse(peer, message.request_id, f"no job {message.job!r} is running on this node")
+            case FitStop() if event.source != "up":
+                self._on_stop(peer, message)
+            case FitStop(job=self.job) if self._is_invited:
+                self._leave(erase=message.erase)
+            case SetTau(job=self.job) if event.source == "down":
+                self._pass_tau(message.tau)
+            case Routed(job=self.job) if self._node:
+                if isinstance(message, Join) and self._parts.is_busy:  # a call or a reply may be in transit
+                    event = replace(event, message=replace(message, is_busy=True))
+                self._node.now_s = max(self._node.now_s, event.at_s)
+                self._node.receive(event)
 
     def set_tau(self, tau: int, at_s: float) -> list[Instruction]:
         """Send the tau of a decision on this node to the server, if the job's tau is decided."""
         if self._start is None or self._start.job.tau.rule != "decided":
             return []
-        if isinstance(self._role, FederatedClient):
-            self._role.job_view.decide(at_s)
-        # Handle it like a SetTau from below: the job's server applies it, and any other node passes it up.
-        message: Message = SetTau(job=self.job, tau=tau)
-        return self.on_message(Received(source="down", message=message, payload=NO_PAYLOAD, num_bytes=0, at_s=at_s))
+        if isinstance(self.role, FederatedClient):
+            self.role.job_view.decide(at_s)
+        self._pass_tau(tau)
+        return self._flush(at_s)
+
+    def _pass_tau(self, tau: int) -> None:
+        if isinstance(self.role, JobLoop):
+            self.role.decided_tau = tau
+        else:
+            self._ports.up(SetTau(job=self.job, tau=tau))
 
     def on_done(self, result: TrainingResult, at_s: float) -> list[Instruction]:
-        """A result of the training thread. Results of earlier jobs are dropped."""
-        if self._start is None or result.job != self.job:
-            return []
-        if isinstance(result, Prepared):
-            if result.number == self._number:
-                return self._on_prepared(result, at_s)
-            return []
-        if self._role is None:
-            return []
-        return self._split_tensors(self._role.on_done(result, at_s), at_s)
+        """A result of the training thread. Those that nobody awaits are dropped."""
+        if self._start and result.number == self._preparing:
+            self._on_prepared(self._start, result, at_s)
+        elif self._node and result.number in self._node.results:
+            if not isinstance(result, StepsTaken):
+                self._node.results[result.number] = result
+            elif isinstance(self.role, FederatedClient):
+                self.role.job_view.advance(result.round, result.num_steps)
+        return self._resume(at_s)
 
     def tick(self, at_s: float) -> list[Instruction]:
-        """Call the role's `tick` if it is due, or leave a job whose trainer has gone."""
+        """Resume the coroutines whose deadlines have passed, or leave a job whose trainer has gone."""
         if self._start is not None and self._start.job.data.is_own and at_s - self._wanted_at_s > ORPHANED_S:
             details = {"job": self.job, "reason": f"no trainer has followed it for {ORPHANED_S:g} s"}
-            return [Note(text="the node leaves a job", details=details, level="warning"), *self.abandon()]
-        if self._role is not None and at_s >= self._role.next_tick_at_s:
-            return self._split_tensors(self._role.tick(at_s), at_s)
-        return []
+            return [Note(text="the node leaves a job", details=details, level="warning"), *self.abandon(at_s)]
+        return self._resume(at_s)
 
-    def on_undelivered(self, transfer_id: int, at_s: float) -> list[Instruction]:
+    def on_undelivered(self, transfer_id: int) -> None:
         """A payload to the node above was not sent."""
-        if self._role is None or transfer_id < TRANSFER_BASE:
-            return []
-        return self._split_tensors(self._role.on_undelivered(transfer_id, at_s), at_s)
+        if self._node:
+            self._node.on_undelivered(transfer_id)
+            if transfer_id == self._ports.last_transfer:
+                self._node.sent_round = -1
 
-    def on_upstream_lost(self, at_s: float) -> list[Instruction]:
-        """The node above does not respond."""
-        if self._role is None:
-            return []
-        return self._role.on_upstream_lost(at_s)
-
-    def abandon(self, *, erase: bool = False) -> list[Instruction]:
-        """Leave the current job, for example after an error, because its state may be wrong. `erase` also deletes its saved state."""
-        if self._start is None:
-            return []
-        job = self.job
-        self._start = self._prepared = self._role = None
-        self._start_requests = []
-        self._is_invited = self._lacks_weights = False
-        self._parts = Parts("")
-        return [Forget(job=job, erase=erase)]
+    def abandon(self, at_s: float) -> list[Instruction]:
+        """Leave the current job, for example after an error, because its state may be wrong."""
+        self._leave()
+        return self._flush(at_s)
 
     def view(self, at_s: float) -> JobView | None:
         """Progress of a job that trains on this node, or None."""
-        if self._role is not None and isinstance(self._role, FederatedClient):
-            return self._role.view(at_s)
+        if isinstance(self.role, FederatedClient):
+            return self.role.job_view.view(at_s, self._ports.unacknowledged_bytes)
         return None
 
     @property
@@ -222,166 +202,150 @@ class Participant:
         """Whether this node is the job's server or observer, which keeps the records."""
         return self._start is not None and self._start.role in {"root", "observer"}
 
-    # ------------------------------------------------------------ large tensors
+    def _resume(self, at_s: float) -> list[Instruction]:
+        if self._node:
+            self._node.now_s = max(self._node.now_s, at_s)
+            self._node.run()
+        return self._flush(at_s)
 
-    def _split_tensors(self, instructions: list[Instruction], at_s: float) -> list[Instruction]:
-        """Return the instructions, with large tensors split into parts."""
+    def _flush(self, at_s: float) -> list[Instruction]:
+        """Take the instructions so far, with large tensors split into parts. Heartbeats say busy while tensors are in transit."""
+        instructions = self._ports.out
+        self._ports.out = []
         out: list[Instruction] = [*self._parts.drop_stalled(at_s)]
-        for instruction in instructions:
-            out += self._parts.send(self._mark_if_busy(instruction), at_s) if isinstance(instruction, Send) else [instruction]
+        for each in instructions:
+            if not isinstance(each, Send):
+                out.append(each)
+            elif isinstance(each.message, Join) and (self._parts.is_busy or self._ports.is_sending(at_s)):
+                out.append(replace(each, message=replace(each.message, is_busy=True)))
+            else:
+                out += self._parts.send(each, at_s)
         return out
 
-    def _mark_if_busy(self, carrier: Carrier) -> Carrier:
-        """A Join is a client's request for a round. While weights are in transit, mark it as busy, so that they are not sent again."""
-        if isinstance(carrier.message, Join) and self._parts.is_busy:
-            return replace(carrier, message=replace(carrier.message, is_busy=True))
-        return carrier
+    def _give_weights(self, peer: bytes, query: WeightsQuery) -> None:
+        loop = self.role
+        if not isinstance(loop, JobLoop) or query.job != self.job or loop.job.architecture == "local":
+            self._refuse(peer, query.request_id, f"this node has no weights of job {query.job!r}")
+            return
+        base = loop.node.prepared.base
+        payload = pack_weights([loop.weights, np.zeros(0, np.float32) if base is None else base])
+        self._ports.out.append(Send(target="down", peer=peer, message=Weights(request_id=query.request_id, job=query.job), payload=payload))
 
-    def _give_weights(self, peer: bytes, query: WeightsQuery) -> Instruction:
-        weights = self._role.weights if self._role is not None and query.job == self.job else None
-        if weights is None or self._prepared is None:
-            return self._refuse(peer, query.request_id, f"this node has no weights of job {query.job!r}")
-        if self._prepared.base is not None:
-            frozen = self._prepared.base
-        else:
-            frozen = np.zeros(0, np.float32)
-        return Send(
-            target="down", peer=peer, message=Weights(request_id=query.request_id, job=query.job), payload=pack_weights([weights, frozen])
-        )
+    def _report(self, request_id: int, since_round: int = 0) -> FitReport:
+        if isinstance(self.role, JobLoop):
+            return self.role.report(request_id, since_round)
+        return FitReport(request_id=request_id, job=self.job, phase="training" if self._node else "joining", round=0)
 
     # ------------------------------------------------------------ starting and stopping
 
-    def _on_start(self, peer: bytes, start: FitStart, at_s: float) -> list[Instruction]:
+    def _on_start(self, peer: bytes, start: FitStart, at_s: float) -> None:
         if self._start is not None and self._start.job != start.job:
-            return [self._refuse_as_busy(peer, start.request_id)]
+            self._refuse(peer, start.request_id, self._explain_busy())
+            return
         self._wanted_at_s = at_s
-        if self._prepared is not None:  # the job already runs here
-            return [self._report_ready(peer, start.request_id, self._prepared)]
-        if start.role == "peer" and self._ports.name not in start.clients:
-            known = ", ".join(start.clients)
-            return [self._refuse(peer, start.request_id, f"the peers are {known}, and not this node, {self._ports.name!r}")]
-        self._start_requests.append((peer, start.request_id))
-        out = self._begin(start, is_invited=False) if self._start is None else []
-        if self._lacks_weights:  # `_begin` may just have set it, and `out` is empty then
-            return [self._ports.down_control(peer, WeightsQuery(request_id=start.request_id, job=self.job))]
-        return out
+        if self._node:  # the job already runs here
+            self._ports.down(peer, self._make_ready(self._node, start.request_id))
+        elif start.role == "peer" and self._ports.name not in start.clients:
+            self._refuse(peer, start.request_id, f"the peers are {', '.join(start.clients)}, and not this node, {self._ports.name!r}")
+        else:
+            self._start_requests.append((peer, start.request_id))
+            if self._start is None:
+                self._begin(start, is_invited=False)
+            if self._lacks_weights:
+                self._ports.down(peer, WeightsQuery(request_id=start.request_id, job=self.job))
 
-    def _on_invitation(self, invite: FitInvite, at_s: float) -> list[Instruction]:
+    def _on_invitation(self, invite: FitInvite, at_s: float) -> None:
         """Handle an invitation. A new job replaces one from an earlier invitation, because the device may have missed that job's end."""
-        if self._start is not None and not self._is_invited:
-            return self._enrol(invite.job, error=self._explain_busy())
         try:
+            if self._start is not None and not self._is_invited:
+                raise NotAllowed(self._explain_busy())
             terms = self._read_invitation(invite)
+            if self._ports.name not in terms.clients:
+                raise NotAllowed("it is no client of this job")
         except NotAllowed as exc:
-            return self._enrol(invite.job, error=str(exc))
-        job = terms.job
-        if self._ports.name not in terms.clients:
-            return self._enrol(job.name, error="it is no client of this job")
+            self._enrol(invite.job, str(exc))
+            return
         self._wanted_at_s = at_s
-        if self._start is not None and self._start.job == job:
-            return self._enrol(job.name, self._prepared)
-        start = FitStart(request_id=invite.request_id, job=job, role="client", client=terms.clients.index(self._ports.name))
-        return [*self.abandon(), *self._begin(start, is_invited=True), *self._enrol(job.name)]
+        if self._start is None or self._start.job != terms.job:
+            self._leave()
+            start = FitStart(request_id=invite.request_id, job=terms.job, role="client", client=terms.clients.index(self._ports.name))
+            self._begin(start, is_invited=True)
+        self._enrol(self.job)
 
-    def _enrol(self, job: str, prepared: Prepared | None = None, error: str = "") -> list[Instruction]:
-        """Answer an invitation. Without `prepared` and `error`, the answer says that this device is still loading."""
-        ready = _as_ready(0, prepared) if prepared is not None else None
-        return self._ports.up_control(Enrolment(job=job, client=self._ports.name, ready=ready, error=error[:MAX_REASON_CHARS]))
+    def _enrol(self, job: str, error: str = "") -> None:
+        """Answer an invitation: this device refuses, is ready, or is still loading."""
+        ready = self._make_ready(self._node, 0) if self._node and not error else None
+        self._ports.up(Enrolment(job=job, client=self._ports.name, ready=ready, error=error[:MAX_REASON_CHARS]))
 
-    def _begin(self, start: FitStart, *, is_invited: bool) -> list[Instruction]:
+    def _begin(self, start: FitStart, *, is_invited: bool) -> None:
         self._start = start
-        self._number += 1
+        self._preparing = next(self._numbers)
         self._parts = Parts(start.job.name)
+        self._ports.radio_joules = 0.0
         self._is_invited = is_invited
         self._lacks_weights = start.job.facts is not None and self._decides_rounds  # `facts` describe the job's model
-        if self._lacks_weights:
-            return []
-        return [self._prepare(NO_PAYLOAD)]
+        if not self._lacks_weights:
+            self._prepare(NO_PAYLOAD)
 
-    def _prepare(self, weights: Payload) -> Prepare:
-        assert self._start is not None
-        return Prepare(
-            job=self._start.job,
-            role=self._start.role,
+    def _prepare(self, weights: Payload) -> None:
+        start = self._start
+        assert start is not None
+        task = Prepare(
+            job=start.job,
+            role=start.role,
             node=self._ports.name,
-            client=self._start.client,
+            client=start.client,
             slowdown=self._slowdown,
-            number=self._number,
+            number=self._preparing,
             start=weights,
         )
+        self._ports.out.append(task)
 
-    def _on_prepared(self, prepared: Prepared, at_s: float) -> list[Instruction]:
-        requests = self._start_requests
-        self._start_requests = []
-        if self._is_invited:
-            enrolment = self._enrol(prepared.job, None if prepared.error else prepared, prepared.error)
+    def _on_prepared(self, start: FitStart, result: TrainingResult, at_s: float) -> None:
+        if isinstance(result, Prepared):
+            self._node = JobNode(start, result, self._ports, self._numbers, at_s)
+            self.role = start_role(self._node, start.role)
         else:
-            enrolment = []
-        if prepared.error or self._start is None:
             self._start = None
-            return [*enrolment, *(self._refuse(peer, request_id, prepared.error) for peer, request_id in requests)]
-        self._prepared = prepared
-        self._role = self._make_role(self._start, prepared, at_s)
-        return [*enrolment, *(self._report_ready(peer, request_id, prepared) for peer, request_id in requests), *self.tick(at_s)]
+        if self._is_invited:
+            self._enrol(start.job.name, result.error)
+        for peer, request_id in self._start_requests:
+            if self._node:
+                self._ports.down(peer, self._make_ready(self._node, request_id))
+            else:
+                self._refuse(peer, request_id, result.error)
+        self._start_requests = []
 
-    def _make_role(self, start: FitStart, prepared: Prepared, at_s: float) -> RoleBase:
-        match start.role:
-            case "root" if start.job.architecture == "centralised":
-                return CentralServer(start.job, start.clients, prepared, self._ports, at_s)
-            case "client" if start.job.architecture == "centralised":
-                return CentralClient(start.job, prepared, self._ports)
-            case "client" if start.job.architecture == "split":
-                return SplitClient(start.job, prepared, self._ports)
-            case "server":
-                return SplitServerRole(start.job, start.clients, self._ports)
-            case "root" if start.job.secure_aggregation:
-                return SecureServer(start.job, start.clients, prepared, self._ports, at_s)
-            case "client" if start.job.secure_aggregation:
-                return SecureClientRole(start.job, prepared, self._ports)
-            case "root":
-                return FederatedServer(start.job, start.clients, prepared, self._ports, at_s)
-            case "aggregator":
-                return EdgeAggregator(start.job, start.clients, prepared, self._ports)
-            case "relay":
-                return Relay(start.job, self._ports)
-            case "client" if start.job.stragglers is not None and start.job.stragglers.rule == "backup":
-                return BackupClient(start.job, start.clients, prepared, self._ports)
-            case "client":
-                return FederatedClient(start.job, prepared, self._ports)
-            case "observer":
-                return GossipObserver(start.job, start.clients, prepared, self._ports, at_s)
-            case "peer":
-                return GossipPeer(start.job, start.clients, prepared, self._ports)
+    def _on_stop(self, peer: bytes, stop: FitStop) -> None:
+        self._invitations.stop(stop)
+        if stop.job != self.job:
+            self._refuse(peer, stop.request_id, f"no job {stop.job!r} is running on this node")
+            return
+        for other, request_id in self._start_requests:
+            self._refuse(other, request_id, f"job {stop.job!r} was stopped before it was ready")
+        report = self._report(stop.request_id)
+        self._leave(erase=stop.erase)
+        self._ports.down(peer, report)
 
-    def _on_stop(self, peer: bytes, stop: FitStop) -> list[Instruction]:
-        request_id = stop.request_id
-        job = stop.job
-        if job != self.job:
-            return [self._refuse(peer, request_id, f"no job {job!r} is running on this node")]
-        report = self._role.report(request_id, 0) if self._role is not None else None
-        requests = self._start_requests
-        refusals = [self._refuse(other, number, f"job {job!r} was stopped before it was ready") for other, number in requests]
-        answer = report or FitReport(request_id=request_id, job=job, phase="joining", round=0)
-        return [*self.abandon(erase=stop.erase), *refusals, self._ports.down_control(peer, answer)]
+    def _leave(self, *, erase: bool = False) -> None:
+        """End the current job, if there is one. `erase` also deletes its saved state."""
+        if self._node:
+            self._node.cancel(*self._node.waiting)
+        if self._start:
+            self._ports.out.append(Forget(erase=erase))
+        self._start = self._node = self.role = None
+        self._start_requests = []
+        self._is_invited = self._lacks_weights = False
+        self._parts = Parts("")
 
-    def _report_ready(self, peer: bytes, request_id: int, prepared: Prepared) -> Instruction:
-        ready = _as_ready(request_id, prepared)
-        if self._role is not None and self._decides_rounds:  # it may have gone on without a session
-            ready = replace(ready, resumed_round=self._role.report(request_id, 0).round)
-        return self._ports.down_control(peer, ready)
-
-    def _refuse_as_busy(self, peer: bytes, request_id: int) -> Instruction:
-        return self._refuse(peer, request_id, self._explain_busy())
+    def _make_ready(self, node: JobNode, request_id: int) -> FitReady:
+        """A FitReady with the fields of the same name in `Prepared`. The job may have gone on without a session."""
+        return convert(asdict(node.prepared) | {"request_id": request_id, "resumed_round": self._report(request_id).round}, FitReady)
 
     def _explain_busy(self) -> str:
         if self._start is not None and self._start.job.data.is_own:
             return f"busy with job {self.job!r}; if its `drlctl fit` was killed, resume it, or wait for {ORPHANED_S / 60:g} minutes"
         return f"busy with job {self.job!r}; stop it first"
 
-    def _refuse(self, peer: bytes, request_id: int, message: str) -> Instruction:
-        return self._ports.down_control(peer, Failure(request_id=request_id, status="bad_input", message=message))
-
-
-def _as_ready(request_id: int, prepared: Prepared) -> FitReady:
-    """Convert `prepared` to a FitReady, copying the fields of the same name."""
-    return convert(asdict(prepared) | {"request_id": request_id, "resumed_round": len(prepared.records)}, FitReady)
+    def _refuse(self, peer: bytes, request_id: int, message: str) -> None:
+        self._ports.down(peer, Failure(request_id=request_id, status="bad_input", message=message))

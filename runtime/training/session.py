@@ -303,13 +303,10 @@ class FitSession:
             raise PeerLost(f"{name} has ended, and job {self.job.name!r} cannot continue without it")
 
     def _check_clients(self, report: FitReport) -> None:
-        """Raise PeerLost if no client is reachable. Otherwise the server would wait for deadlines, and an observer forever."""
+        """Raise PeerLost if no client is reachable. Otherwise the server would wait for deadlines."""
         if self.job.architecture == "centralised" and (report.joined or report.phase != "joining"):
             return  # the server already has examples to train on
-        clients = set(self._clients)
-        if self._places[self._server].role == "observer" and report.phase == "training":
-            clients.intersection_update(report.joined)  # without the peers whose training has failed
-        if all(map(self._is_cut_off, clients)):
+        if all(map(self._is_cut_off, self._clients)):
             gone = ", ".join(filter(self._is_gone, self._sort_nodes()))
             raise PeerLost(f"job {self.job.name!r} cannot continue without clients; ended nodes: {gone}")
 

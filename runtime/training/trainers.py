@@ -1,7 +1,7 @@
 """The trainer for a node's role in a job. Needs the `train` extra, so the training thread imports this module when a job starts.
 
 A trainer holds a node's networks and data. Its attribute `prepared` is its answer to `Prepare`. It has a method for each task of its role
-(`ANSWERS` in worker.py), and only one thread may use it.
+(`METHODS` in worker.py), and only one thread may use it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The training thread of a node. Networks and data stay in it; it exchanges only messages and arrays with the poll loop.
 
-A job begins with the task `Prepare`, which makes the trainer for the node's role, and ends with `Forget`. Each task in ANSWERS is
+A job begins with the task `Prepare`, which makes the trainer for the node's role, and ends with `Forget`. Each task in METHODS is
 a call of one of the trainer's methods. While it trains, the trainer calls `_after_step`, which paces and cancels its steps.
 
 Training yields to requests. On an emulated tier, a step takes `slowdown` times its duration on this host, excluding time in which the tier
@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -27,28 +27,22 @@ from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.host.job_thread import JobThread, lower_priority
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.training.central.tasks import CentralDone, CentralSteps, PackedExamples, PackExamples, StoredExamples, StoreExamples
+from drlctl.runtime.training.central.tasks import CentralSteps, PackExamples, StoreExamples
 from drlctl.runtime.training.common.parts import MAX_WEIGHTS_BYTES
-from drlctl.runtime.training.common.tasks import STEP, Forget, Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.common.tasks import STEP, CancelTask, Evaluate, Forget, Prepare, Prepared, Save
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
-    Aggregated,
-    CancelLocal,
     Decode,
-    Decoded,
-    Evaluate,
-    Evaluated,
-    LocalDone,
+    Encode,
     LocalSteps,
     StepsTaken,
 )
-from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
+from drlctl.runtime.training.gossip.tasks import Assess, GossipSteps
 from drlctl.runtime.training.secure.tasks import (
     AnswerMasking,
-    MaskingAnswered,
     Unmask,
 )
-from drlctl.runtime.training.split.tasks import SplitDone, SplitTask
+from drlctl.runtime.training.split.tasks import SplitTask
 
 LOWEST_PRIORITY = 19
 REPORT_INTERVAL_S = 0.02
@@ -59,22 +53,23 @@ MAX_TRIALS, TRIAL_S = 100, 0.5
 """Maximum number and duration of trial steps before a job's first step, on an emulated tier."""
 
 
-ANSWERS: dict[type[TrainingTask], tuple[str, type[TrainingResult]]] = {
-    LocalSteps: ("local_steps", LocalDone),
-    Decode: ("decode", Decoded),
-    Aggregate: ("aggregate", Aggregated),
-    Evaluate: ("evaluate", Evaluated),
-    Save: ("save", Saved),
-    GossipSteps: ("gossip_steps", GossipDone),
-    Assess: ("assess", Assessed),
-    SplitTask: ("answer", SplitDone),
-    PackExamples: ("pack", PackedExamples),
-    StoreExamples: ("store", StoredExamples),
-    CentralSteps: ("central_steps", CentralDone),
-    AnswerMasking: ("answer_masking", MaskingAnswered),
-    Unmask: ("unmask", Aggregated),
+METHODS: dict[type[TrainingTask], str] = {
+    LocalSteps: "local_steps",
+    Decode: "decode",
+    Aggregate: "aggregate",
+    Encode: "encode",
+    Evaluate: "evaluate",
+    Save: "save",
+    GossipSteps: "gossip_steps",
+    Assess: "assess",
+    SplitTask: "answer",
+    PackExamples: "pack",
+    StoreExamples: "store",
+    CentralSteps: "central_steps",
+    AnswerMasking: "answer_masking",
+    Unmask: "unmask",
 }
-"""Task -> the trainer's method for it and the type of its result. `make_failed_result` copies a result's required fields from its task."""
+"""Task -> the trainer's method for it."""
 
 
 class Cancelled(Exception):
@@ -95,8 +90,8 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         """The owner's present limit, which may be newer than `access`."""
         self._leaving = threading.Event()
         """Set from the moment at which a Forget is queued until it is carried out."""
-        self._cancelled_round = -1
-        """The round whose local steps must stop; -1 for none. The poll loop's thread sets it in `submit`."""
+        self._awaited: set[int] = set()
+        """Numbers of the queued and running tasks that are not cancelled. The poll loop's thread changes it in `submit`."""
         self._trainer: Any = None
         self._folder: Path | None = None
         self._slowdown = 1.0
@@ -104,69 +99,69 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         """The shortest duration of each kind of step on this host. An emulated tier takes `_slowdown` times as long."""
         self._step_began = (0.0, 0.0)
         """(`time.perf_counter()`, `busy_s()`) at the start of the current step."""
-        self._job = ""
-        """Name of the job during LocalSteps. Empty during other tasks, which report no steps."""
+        self._task = TrainingTask()
         self._num_steps = 0
         self._reported_at_s = 0.0
 
     def submit(self, task: TrainingTask) -> None:
         """Queue a task, whose result will appear in `done`. Cancelling and leaving the job take effect at once."""
-        if isinstance(task, CancelLocal):
-            self._cancelled_round = task.round
+        if isinstance(task, CancelTask):
+            self._awaited.discard(task.number)
             return
         if isinstance(task, Forget):
             self._leaving.set()
+        self._awaited.add(task.number)
         super().submit(task)
 
     def _try(self, task: TrainingTask) -> TrainingResult | None:
+        self._task = task
         try:
-            return self._run_task(task)
+            result = self._run_task(task) or TrainingResult()
         except Cancelled:
             return None
         except (DrlctlError, OSError) as exc:
-            return make_failed_result(task, str(exc))
+            result = TrainingResult(error=str(exc) or repr(exc))
         except Exception as exc:  # noqa: BLE001  # torch and users' networks may raise anything: the round fails, not the node
-            return make_failed_result(task, f"{type(exc).__name__}: {exc}")
+            result = TrainingResult(error=f"{type(exc).__name__}: {exc}")
+        finally:
+            self._awaited.discard(task.number)
+        return msgspec.structs.replace(result, number=task.number)
 
     def _run_task(self, task: TrainingTask) -> TrainingResult | None:
-        self._job = task.job if isinstance(task, LocalSteps) else ""
         if isinstance(task, Prepare):
-            return msgspec.structs.replace(self._prepare(task), number=task.number)
+            return self._prepare(task)
         if isinstance(task, Forget):
             self._trainer = None
-            self._cancelled_round = -1
             self._leaving.clear()
             if task.erase and self._folder is not None and self._folder.is_dir():
                 shutil.rmtree(self._folder)
             self._folder = None
             return None
-        method, _ = ANSWERS[type(task)]
-        takes_steps = isinstance(task, LocalSteps | GossipSteps | SplitTask | CentralSteps)
-        if not takes_steps:
-            return cast(TrainingResult, getattr(self._trainer, method)(task))
+        method = getattr(self._trainer, METHODS[type(task)])
+        if not isinstance(task, LocalSteps | GossipSteps | SplitTask | CentralSteps):
+            return method(task)
         self._num_steps = 0
         self._reported_at_s = time.perf_counter()
         lower_priority(LOWEST_PRIORITY)
         self._begin_step()
         began_s = time.perf_counter()
-        done = getattr(self._trainer, method)(task)
-        if isinstance(done, GossipDone | SplitDone):
-            done = msgspec.structs.replace(done, compute_s=time.perf_counter() - began_s)
-        return cast(TrainingResult, done)
+        done = method(task)
+        if isinstance(task, LocalSteps):  # it times its steps without the compression
+            return done
+        return msgspec.structs.replace(done, compute_s=time.perf_counter() - began_s)
 
     def _prepare(self, task: Prepare) -> Prepared:
         job = self._access.resolve(task.job, task.role, is_private=self.has_private_data)  # before any import, for every role
         task = msgspec.structs.replace(task, job=job)
         self._folder = task.folder
         if task.role == "relay":  # it only forwards messages, so it needs no trainer
-            return Prepared(job=job.name)
+            return Prepared()
         self._slowdown = task.slowdown
-        self._cancelled_round = -1
         self._steps = ShortestDurations()
         try:
             self._trainer, hardware = self._make_trainer(task)
         except ModuleNotFoundError as exc:
-            return Prepared(job=job.name, error=str(make_extra_error(f"this node has no {exc.name}, and training", "train")))
+            raise make_extra_error(f"this node has no {exc.name}, and training", "train") from exc
         prepared: Prepared = self._trainer.prepared
         num_bytes = np.dtype(np.float32).itemsize * (prepared.num_parameters + (0 if prepared.base is None else prepared.base.size))
         if num_bytes > MAX_WEIGHTS_BYTES:
@@ -203,40 +198,29 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
     def _begin_step(self) -> None:
         self._step_began = (time.perf_counter(), self._busy_s())
 
-    def _after_step(self, round_number: int, kind: str) -> None:
+    def _after_step(self, kind: str) -> None:
         """Wait until the emulated tier would have finished the step. Raises Cancelled if the round is out of date.
 
         `kind` is STEP for a local step, or names other work with a duration of its own, such as a gradient without a step.
         """
         began_s, busy_before_s = self._step_began
         shortest_s = self._steps.add(kind, time.perf_counter() - began_s)
-        while not (self.stopping.is_set() or self._leaving.is_set()) and round_number != self._cancelled_round:
+        while not (self.stopping.is_set() or self._leaving.is_set()) and self._task.number in self._awaited:
             trained_s = time.perf_counter() - began_s - (self._busy_s() - busy_before_s)  # time for requests does not count
             rest_s = self._slowdown * shortest_s - trained_s if self._slowdown > 1 else 0.0
             if rest_s <= 0:
                 self._begin_step()
                 if kind == STEP:
-                    self._report_steps(round_number)
+                    self._report_steps()
                 return
             self._leaving.wait(min(rest_s, MAX_WAIT_S))
         raise Cancelled
 
-    def _report_steps(self, round_number: int) -> None:
+    def _report_steps(self) -> None:
         """Report the number of finished steps of LocalSteps at intervals. LocalDone reports the end."""
         self._num_steps += 1
         now_s = time.perf_counter()
-        if self._job and now_s - self._reported_at_s >= REPORT_INTERVAL_S:
+        if isinstance(self._task, LocalSteps) and now_s - self._reported_at_s >= REPORT_INTERVAL_S:
             self._reported_at_s = now_s
-            self.done.append(StepsTaken(job=self._job, round=round_number, num_steps=self._num_steps))
+            self.done.append(StepsTaken(number=self._task.number, round=self._task.order.round, num_steps=self._num_steps))
             self._wake()
-
-
-def make_failed_result(task: TrainingTask, error: str) -> TrainingResult | None:
-    """The result of a failed task, with the fields that identify the task and the error. None for a task without a result."""
-    if isinstance(task, Prepare):
-        return Prepared(job=task.job.name, number=task.number, error=error)
-    if type(task) not in ANSWERS:
-        return None
-    _, kind = ANSWERS[type(task)]
-    identity = {field.name: getattr(task, field.name) for field in msgspec.structs.fields(kind) if field.required}
-    return kind(**identity, error=error)

@@ -87,9 +87,7 @@ class SimulatedJob:
         number = int(rounds.num_rounds[0])
         tau = int(rounds.tau_now[0])
         loss = float(rounds.loss[0])
-        message = Round(
-            request_id=0, job="", client="", round=number, tau=tau, reply_within_s=0.0, num_rounds=number, loss=loss, drift=drift
-        )
+        message = Round(round=number, tau=tau, num_rounds=number, loss=loss, drift=drift)
         self._view.begin(message, now_s)
         self._left_s = float(rounds.compute_work_s(_ALONE)[0])
         self._others_at_s = self._others.compute_last_arrival_s(rounds.up_bytes, now_s + self._left_s)

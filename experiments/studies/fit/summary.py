@@ -10,7 +10,7 @@ import msgspec
 
 from drlctl.experiments.studies.fit.comparison import VersionComparison, compare_versions
 from drlctl.runtime.messages import AirCost, FitJob, RoundRecord
-from drlctl.runtime.training.common.role import SILENT
+from drlctl.runtime.training.common.calls import SILENT
 
 NEAR_BEST = 0.99
 """For a job without a target: the share of its best accuracy that counts as converged."""

@@ -32,7 +32,7 @@ from drlctl.runtime.node.device.request import DeviceRequest, Signal
 from drlctl.runtime.node.device.request_flow import RequestFlow
 from drlctl.runtime.node.device.routes import Routes
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.plugins import RestChanged, UpstreamLost
+from drlctl.runtime.node.plugins import RestChanged
 from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Event, Inspected, Instruction, KeepRelease, Received, Send, Tick
 from drlctl.runtime.protocol.peers import heartbeat
@@ -319,7 +319,6 @@ class DeviceMachine:
         if after.name:  # the first choice of an edge replaces a connection without a name, and is no change
             node.counters["edge_changes"] += bool(before.name)
         self.observer.trends = Trends()
-        node.notify(UpstreamLost(event.at_s))
         node.out += node.episodes.change_edge(before.name, event.at_s)
 
     def _set_rest(self, at_s: float) -> None:

@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
-from drlctl.runtime.messages import TrainingMessage
-from drlctl.runtime.node.plugins import Extension, Faulted, Notice, UpstreamLost
+from drlctl.runtime.messages import Outcome, Routed, TrainingMessage
+from drlctl.runtime.node.plugins import Extension, Faulted, Notice, RequestHook
+from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Instruction, Received, Tick, TrainerDone, Undelivered
+from drlctl.runtime.protocol.request import Request
+from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.participant import Participant
 
 
-class Training(Extension):
+class Training(Extension, RequestHook[Request]):
     """Passes the events of training jobs to the node's Participant."""
 
-    handles = (*get_args(TrainingMessage), Tick, TrainerDone, Undelivered, UpstreamLost, Faulted)
+    handles = (*get_args(TrainingMessage), Tick, TrainerDone, Undelivered, Faulted)
 
     def __init__(self, participant: Participant) -> None:
         self.participant = participant
@@ -31,10 +34,13 @@ class Training(Extension):
             case TrainerDone():
                 out = participant.on_done(event.result, event.at_s)
             case Undelivered():
-                out = participant.on_undelivered(event.request_id, event.at_s)
-            case UpstreamLost():
-                out = participant.on_upstream_lost(event.at_s)
-            case Faulted(event=Tick() | TrainerDone()):
-                out = participant.abandon()
+                participant.on_undelivered(event.request_id)
+            case Faulted(event=Tick() | TrainerDone() | Received(message=Routed()) as cause):
+                out = participant.abandon(cause.at_s)
         self.next_tick_at_s = participant.next_tick_at_s
         return out
+
+    def on_outcome(self, caller: KnownClient, outcome: Outcome, request: Request | None) -> None:
+        """Note the latency of a request that was served while this device takes part in a job."""
+        if isinstance(client := self.participant.role, FederatedClient) and request is not None:
+            client.latencies_s.append(outcome.latency_s)

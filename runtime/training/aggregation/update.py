@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -35,6 +35,8 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     header: UpdateHeader
     delta: Vector
     """Float32 [P]. With secure aggregation, masked uint32 [P]."""
+    estimate: tuple[float, float, Vector] | None = None
+    """For adaptive tau: the client's rho and beta, and a sketch of its gradient at the global weights."""
 
 
 def cap_claimed_examples(claims: Mapping[str, int], max_claim: int) -> dict[str, int]:
@@ -94,3 +96,23 @@ def read_vector(payload: Payload, num_parameters: int) -> Vector | None:
     if len(vectors) == 1 and vectors[0].size == num_parameters:
         return vectors[0]
     return None
+
+
+def pool_metrics(headers: Sequence[UpdateHeader], has_traffic: bool) -> dict[str, float]:
+    """The metrics of clients that worked in parallel: the mean loss, the longest times, and the total costs.
+
+    `has_traffic`: whether they report bytes that the server cannot count itself.
+    """
+    losses = [header.metrics["loss"] for header in headers]
+    pooled = {"loss": float(np.average(losses, weights=[float(header.num_examples) for header in headers]))}
+    for name in ("compute_s", "transfer_s", "serving_s"):
+        pooled[name] = max(header.metrics.get(name, 0.0) for header in headers)
+    for name in ("joules", "raw_bytes", "uplink_up_bytes", "uplink_down_bytes") if has_traffic else ("joules",):
+        pooled[name] = sum(header.metrics.get(name, 0.0) for header in headers)
+    return pooled
+
+
+def chain_metrics(steps: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """The pooled metrics of consecutive steps as one: the last loss, the worst serving latency, and the sums of the others."""
+    sums = {name: sum(step[name] for step in steps) for name in steps[0]}
+    return sums | {"loss": steps[-1]["loss"], "serving_s": max(step["serving_s"] for step in steps)}

@@ -8,8 +8,6 @@ Source: McMahan et al., AISTATS 2017 (arXiv:1602.05629), section 2 (FedSGD).
 
 from __future__ import annotations
 
-import time
-
 import msgspec
 import numpy as np
 
@@ -21,7 +19,7 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import make_resume_error, resume_prepared, save_checkpoint
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import evaluate_network, make_server_network
-from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.common.tasks import AfterStep, Evaluate, Evaluated, Prepare, Prepared, Save
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 
@@ -35,7 +33,7 @@ class ExampleSource:
 
     def __init__(self, prepare: Prepare) -> None:
         self._examples = load_job_data(prepare.job).part(prepare.client)
-        self.prepared = Prepared(job=prepare.job.name, num_examples=len(self._examples.labels))
+        self.prepared = Prepared(num_examples=len(self._examples.labels))
 
     def pack(self, task: PackExamples) -> PackedExamples:
         """As many examples as fit into one message, at least one. Raises InvalidInput if `task.first` is out of range."""
@@ -44,7 +42,7 @@ class ExampleSource:
         if not 0 <= task.first < len(labels):
             raise InvalidInput(f"examples are numbered 0..{len(labels) - 1}, got {task.first}")
         stop = task.first + max(1, CHUNK_BYTES // max(1, images[0].nbytes))
-        return PackedExamples(job=task.job, first=task.first, payload=pack([images[task.first : stop], labels[task.first : stop]]))
+        return PackedExamples(payload=pack([images[task.first : stop], labels[task.first : stop]]))
 
 
 class CentralTrainer:
@@ -64,43 +62,35 @@ class CentralTrainer:
         """Takes the gradient steps on the examples of `_clients`; None before the first round."""
         self._clients: tuple[str, ...] = ()
         weights = flat.to_vector(self.network)
-        untrained = Prepared(job=self._job.name, num_parameters=weights.size, weights=weights, held=self._received.count_all_held())
+        untrained = Prepared(num_parameters=weights.size, weights=weights, held=self._received.count_all_held())
         self.prepared = resume_prepared(untrained, self._folder)
         self._optimiser_state = self._read_optimiser_state()
 
     def store(self, task: StoreExamples) -> StoredExamples:
-        """Store a chunk of examples. If it is malformed or the disk is full, the result has an error."""
-        error = ""
-        new_bytes = 0
-        try:
-            tensors = unpack(task.payload).tensors
-            if len(tensors) != 2:
-                raise InvalidTensor(f"expected images and labels, got {len(tensors)} tensors")
-            segment = Examples(images=tensors[0].copy(), labels=tensors[1].copy())
-            new_bytes = self._received.add(task.client, task.first, task.total, segment)
-        except (ValueError, OSError) as exc:  # InvalidTensor and MalformedMessage are ValueErrors
-            error = str(exc)
-        held = self._received.count_held(task.client)
-        return StoredExamples(job=task.job, client=task.client, held=held, new_bytes=new_bytes, error=error)
+        """Store a chunk of examples. Raises InvalidTensor or MalformedMessage if it is invalid, and OSError."""
+        tensors = unpack(task.payload).tensors
+        if len(tensors) != 2:
+            raise InvalidTensor(f"expected images and labels, got {len(tensors)} tensors")
+        new_bytes = self._received.add(task.client, task.first, task.total, Examples(images=tensors[0].copy(), labels=tensors[1].copy()))
+        return StoredExamples(held=self._received.count_held(task.client), new_bytes=new_bytes)
 
     def central_steps(self, task: CentralSteps) -> CentralDone:
-        """Train and evaluate. Raises InvalidTensor if the weights are no longer finite."""
-        began_s = time.perf_counter()
-        result = self._get_trainer(task.clients).run(task.weights, task.tau, lambda kind: self._after_step(task.round, kind))
-        compute_s = time.perf_counter() - began_s
+        """Train. Raises InvalidTensor if the weights are no longer finite."""
+        result = self._get_trainer(task.clients).run(task.weights, task.tau, self._after_step)
         weights = flat.to_vector(self.network)
         if not np.isfinite(weights).all():
-            raise InvalidTensor(f"weights have infinities or NaN after round {task.round}; lower the learning rate")
-        accuracy, loss = evaluate_network(self.network, self._test) if task.evaluate else (None, None)
-        return CentralDone(
-            job=task.job, round=task.round, weights=weights, loss=result.loss, accuracy=accuracy, test_loss=loss, compute_s=compute_s
-        )
+            raise InvalidTensor("the weights have infinities or NaN; lower the learning rate")
+        return CentralDone(weights=weights, loss=result.loss)
 
-    def save(self, task: Save) -> Saved:
+    def evaluate(self, task: Evaluate) -> Evaluated:
+        """Accuracy and loss on the test split. The network still has the task's weights from their round."""
+        accuracy, loss = evaluate_network(self.network, self._test)
+        return Evaluated(accuracy=accuracy, test_loss=loss)
+
+    def save(self, task: Save) -> None:
         """Write a checkpoint with the optimiser's state, if the job has a folder. Raises OSError."""
         if self._folder is not None and self._local is not None:
             save_checkpoint(self._folder, task, {}, {OPTIMISER_NAME: self._local.save()})
-        return Saved(job=task.job)
 
     def _read_optimiser_state(self) -> bytes:
         """The optimiser's state from an earlier start of the job; empty if there is none."""

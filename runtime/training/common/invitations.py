@@ -20,7 +20,6 @@ from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.keys.identity import OwnKey, is_signed
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.runtime.messages import Enrolment, FitInvite, FitJob, FitReport, FitStop
-from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.training.common.ports import Ports
 
 VALID_S = 300.0
@@ -84,35 +83,37 @@ class Invitations:
         self._answers: dict[bytes, Enrolment] = {}
         """Connection -> the device's answer, the latest last. A restarted device has another connection, so it is invited again."""
 
-    def invite(self, session: bytes, invite: FitInvite) -> list[Instruction]:
+    def invite(self, session: bytes, invite: FitInvite) -> None:
         """Pass the invitation on to the devices without a final answer to it, and tell the session all answers so far.
 
         `session`: the connection of the trainer's process that runs the job. An answer is final if the device is ready or has refused.
         A newly signed invitation goes to all devices again. A FitReport marks the end of the answers.
         """
-        below = self._ports.below
+        below = self._ports.downstream.below
         known = self._answers if invite.terms == self._terms else {}
         self._job = invite.job
         self._terms = invite.terms
         answers = [replace(answer, request_id=invite.request_id) for answer in known.values()]
         self._answers = {peer: answer for peer, answer in known.items() if peer in below and answer.is_final}
         end = FitReport(request_id=invite.request_id, job=self._job, phase="joining", round=0)
-        return [
-            *(self._ports.down_control(peer, invite) for peer in below if peer not in self._answers),
-            *(self._ports.down_control(session, message) for message in answers),
-            self._ports.down_control(session, end),
-        ]
+        for peer in below:
+            if peer not in self._answers:
+                self._ports.down(peer, invite)
+        for answer in answers:
+            self._ports.down(session, answer)
+        self._ports.down(session, end)
 
     def on_enrolment(self, device: bytes, enrolment: Enrolment) -> None:
         """Keep a device's answer."""
-        if enrolment.job == self._job and device in self._ports.below:
+        if enrolment.job == self._job and device in self._ports.downstream.below:
             self._answers.pop(device, None)
             self._answers[device] = enrolment
 
-    def stop(self, stop: FitStop) -> list[Instruction]:
+    def stop(self, stop: FitStop) -> None:
         """Tell the invited devices that the job has ended."""
         if not self._job or stop.job != self._job:
-            return []
+            return
         self._job = ""
         self._answers = {}
-        return [self._ports.down_control(peer, stop) for peer in self._ports.below]
+        for peer in self._ports.downstream.below:
+            self._ports.down(peer, stop)

@@ -1,41 +1,28 @@
 """Sending messages of training jobs, over the same links and with the same energy model as requests.
 
 Nodes form a tree: `up` leads towards the cloud, and `down` towards the devices. A session is the connection of the command that runs a job.
-The methods do no I/O. They return `Send` instructions, which the node carries out.
-A payload is the tensors of a message. Each message with a payload is a transfer: it gets an id, and the receiver acknowledges it.
+The methods do no I/O. They append `Send` instructions to `out`, which the node carries out.
+A message with tensors is a transfer: its `request_id` is set here, and the node above acknowledges it.
 """
 
 from __future__ import annotations
 
 import itertools
-from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio import Transmission, compute_active_joules
-from drlctl.runtime.messages import NUM_REQUEST_IDS, Ack, Contribution, Gossip, Message, PeerState, Round, SplitStep, Upload
-from drlctl.runtime.protocol.events import Instruction, Received, Send
+from drlctl.runtime.messages import NUM_REQUEST_IDS, Message
+from drlctl.runtime.protocol.events import Instruction, Send
 from drlctl.runtime.protocol.identity import Identity
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.transport.codecs.payload import Payload
+from drlctl.runtime.training.common.parts import STALLED_S
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 TRANSFER_BASE = NUM_REQUEST_IDS
 """First id of training transfers, above all ids of requests and probes."""
-
-WithPayload = Round | Contribution | Upload | Gossip | PeerState | SplitStep
-"""Messages that carry tensors. `Ports` sets their `request_id` to the id of the transfer."""
-
-
-class Sending(NamedTuple):
-    """A payload being sent."""
-
-    send: Send
-    transfer_id: int
-    num_bytes: int
-    sending_s: float
-    """Transmission time to the node above, estimated if the link does not report it; 0 to nodes below."""
 
 
 class Ports:
@@ -43,58 +30,59 @@ class Ports:
 
     def __init__(self, identity: Identity, peers: Peers, downstream: Downstream, power: tuple[ComputePower, RadioPower] | None) -> None:
         self.name = identity.name
+        self.downstream = downstream
+        self.out: list[Instruction] = []
+        self.last_transfer = -1
+        """Id of the last transfer to the node above."""
+        self.radio_joules = 0.0
+        """Modelled energy of the transfers since the last `take_joules`."""
+        self._sent_at_s = 0.0
         self._peers = peers
-        self._down = downstream
         self._power = power
         self._ids = itertools.count(TRANSFER_BASE)
 
-    def up(self, message: WithPayload, payload: Payload, at_s: float) -> Sending | None:
-        """Send a payload to the node above; None if it is not reachable."""
-        if self._peers.up is None or not self._peers.up.is_reachable:
+    def up(self, message: Message, payload: Payload = NO_PAYLOAD, at_s: float = 0.0) -> Send | None:
+        """Send to the node above; None if it is not reachable. Only a transfer needs the time."""
+        above = self._peers.up
+        if above is None or not above.is_reachable:
             return None
-        transfer_id = next(self._ids)
-        send = self._peers.up.send_payload(transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload, at_s)
-        return Sending(send=send, transfer_id=transfer_id, num_bytes=send.num_bytes, sending_s=send.sending_s)
+        if payload.frames:
+            self.last_transfer = next(self._ids)
+            self._sent_at_s = at_s
+            send = above.send_payload(self.last_transfer, replace(message, request_id=self.last_transfer), payload, at_s)
+            if self._power is not None:
+                sent = Transmission(at_s=0.0, num_bytes=send.num_bytes, duration_s=send.sending_s)
+                self.radio_joules += compute_active_joules(self._power[1], sent)
+        else:
+            send = above.send_control(message)
+        self.out.append(send)
+        return send
 
-    def up_control(self, message: Message) -> list[Instruction]:
-        """Send a small message to the node above; empty if it is not reachable."""
-        if self._peers.up is not None and self._peers.up.is_reachable:
-            return [self._peers.up.send_control(message)]
-        return []
-
-    def down(self, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
-        """Send a payload to a node below."""
-        transfer_id = next(self._ids)
-        send = self._down.send_payload(peer, transfer_id, msgspec.structs.replace(message, request_id=transfer_id), payload)
-        return Sending(send=send, transfer_id=transfer_id, num_bytes=send.num_bytes, sending_s=0.0)
-
-    def down_control(self, peer: bytes, message: Message) -> Send:
-        """Send a small message to a node below, or to a session."""
-        return self._down.send_control(peer, message)
+    def down(self, peer: bytes, message: Message, payload: Payload = NO_PAYLOAD) -> int:
+        """Send to a node below, or to a session. Returns the size in bytes."""
+        if payload.frames:
+            transfer = next(self._ids)
+            send = self.downstream.send_payload(peer, transfer, replace(message, request_id=transfer), payload)
+        else:
+            send = self.downstream.send_control(peer, message)
+        self.out.append(send)
+        return send.num_bytes or self.downstream.bytes_of(message, payload)
 
     @property
-    def below(self) -> list[bytes]:
-        """The nodes below. Some may have gone."""
-        return self._down.below
-
-    def acknowledge(self, event: Received) -> list[Instruction]:
-        """Tell the sender of a payload that it has arrived."""
-        assert isinstance(event.message, WithPayload)
-        ack = Ack(request_id=event.message.request_id)
-        if event.source == "down":
-            return [self.down_control(event.peer, ack)]
-        return self.up_control(ack)
-
-    def unacknowledged_bytes(self, transfer_id: int) -> int:
-        """Bytes of a payload to the node above that are not yet acknowledged."""
+    def unacknowledged_bytes(self) -> int:
+        """Bytes of the last transfer to the node above that are not yet acknowledged."""
         if self._peers.up is None:
             return 0
-        return self._peers.up.unacknowledged_bytes(transfer_id)
+        return self._peers.up.unacknowledged_bytes(self.last_transfer)
 
-    def joules(self, compute_s: float, sent_bytes: int, sending_s: float) -> float:
-        """Modelled energy of computing above idle and of sending; 0 on nodes without a battery."""
+    def is_sending(self, at_s: float) -> bool:
+        """Whether the last transfer to the node above seems to be still on the link."""
+        return self.unacknowledged_bytes > 0 and at_s < self._sent_at_s + STALLED_S
+
+    def take_joules(self, compute_s: float) -> float:
+        """Modelled energy of this computation above idle, and of the transfers since the last call; 0 on nodes without a battery."""
         if self._power is None:
             return 0.0
-        compute, radio = self._power
-        sent = Transmission(at_s=0.0, num_bytes=sent_bytes, duration_s=sending_s)
-        return compute.compute_above_idle_joules(compute_s) + (compute_active_joules(radio, sent) if sent_bytes else 0.0)
+        joules = self.radio_joules + self._power[0].compute_above_idle_joules(compute_s)
+        self.radio_joules = 0.0
+        return joules

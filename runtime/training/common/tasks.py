@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
@@ -20,8 +20,8 @@ from drlctl.runtime.training.aggregation.update import read_vectors
 from drlctl.runtime.training.tau.control import TauState
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
-AfterStep = Callable[[int, str], None]
-"""Called after each computation with the round and its kind; those of one kind take about the same time.
+AfterStep = Callable[[str], None]
+"""Called after each computation with its kind; those of one kind take about the same time.
 
 It may wait, to emulate a slower tier, or raise to stop.
 """
@@ -44,6 +44,17 @@ class Hardware(NamedTuple):
 ONE_CORE = Hardware()
 
 
+Done = TypeVar("Done")
+
+
+class Computation(TrainingTask, Generic[Done], frozen=True):
+    """A task that a method of the node's trainer performs, with the type of its result."""
+
+
+class CancelTask(TrainingTask, frozen=True):
+    """Stop the task with this number after its current step, because nobody awaits it. Not queued."""
+
+
 class Held(msgspec.Struct, frozen=True, kw_only=True):
     """Examples of a client that the server has: the first `num` of `total`."""
 
@@ -62,8 +73,6 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
     """Index of the client, which selects its part of the data; -1 for other roles."""
     slowdown: float
     """Duration of a local step relative to this host."""
-    number: int = 0
-    """Identifies the request to start the job at this node. `Prepared` repeats it."""
     start: Payload = NO_PAYLOAD
     """At the server: the initial weights and the base, from the program that starts the job."""
     hardware: Hardware = ONE_CORE
@@ -85,10 +94,8 @@ class Prepare(TrainingTask, frozen=True, kw_only=True):
 
 
 class Prepared(TrainingResult, frozen=True, kw_only=True):
-    """The node is ready for the job, or has an error."""
+    """The node is ready for the job."""
 
-    number: int = 0
-    """Number of the start request that this result answers (`Prepare.number`)."""
     num_examples: int = 0
     num_parameters: int = 0
     weights: np.ndarray | None = None
@@ -118,10 +125,9 @@ class Prepared(TrainingResult, frozen=True, kw_only=True):
     """The original weights of the job's model, even after a restart. Only at the server of a federated job."""
 
 
-class Save(TrainingTask, frozen=True, kw_only=True):
+class Save(Computation[TrainingResult], frozen=True, kw_only=True):
     """Save the server's state, from which a restarted server continues."""
 
-    job: str
     weights: np.ndarray
     records: tuple[RoundRecord, ...]
     attempt: int
@@ -129,13 +135,23 @@ class Save(TrainingTask, frozen=True, kw_only=True):
     tau: TauState
 
 
-class Saved(TrainingResult, frozen=True, kw_only=True):
-    """The state is on disk, or there is an error."""
+class Evaluate(Computation["Evaluated"], frozen=True, kw_only=True):
+    """Evaluate these weights on the test split."""
+
+    weights: np.ndarray
+
+
+class Evaluated(TrainingResult, frozen=True, kw_only=True):
+    """Accuracy and loss on the test split."""
+
+    accuracy: float | None = None
+    test_loss: float | None = None
+    consensus_distance: float | None = None
+    """Only for the peers of a job without a server."""
 
 
 class Forget(TrainingTask, frozen=True, kw_only=True):
     """The job has ended on this node: release its networks and data."""
 
-    job: str
     erase: bool = False
     """Whether to remove its folder too."""

@@ -28,7 +28,7 @@ from drlctl.runtime.training.common.checkpoint import RECORDS_NAME, find_weights
 from drlctl.runtime.training.common.tasks import Save
 from drlctl.runtime.training.federated.sampling import count_drawn
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
-from drlctl.runtime.training.tau.adaptive import combine_estimates
+from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface, combine_estimates
 
 RELEASES_NAME = "releases.json"
 
@@ -67,14 +67,13 @@ class Aggregation:
         Under differential privacy, the release is counted in `folder` before the weights are returned, because a round repeated after a
         crash spends privacy twice. Raises OSError if the count cannot be written; nothing is released then.
         """
-        # Adaptive tau needs an estimate of the shape of the loss, which the clients' own estimates give.
-        surface = combine_estimates(task.estimates, task.gradients) if task.estimates else None
+        surface = _estimate_surface(task.updates)
         privacy = self._job.privacy
         if privacy is None:
             updates, air = self._receive_updates(task)
             weights, self._state = self._aggregator.aggregate(task.weights, updates, self._state, self._num_trained)
             drift = measure_drift(slice_updates(updates, slice(self._num_trained)))
-            return Aggregated(job=task.job, weights=weights, surface=surface, drift=drift, air=air)
+            return Aggregated(weights=weights, surface=surface, drift=drift, air=air)
         num_expected = count_drawn(self._job.sample_fraction, self._job.data.num_clients)  # public: independent of who took part
         mean = compute_private_mean(task.updates, privacy, float(num_expected), self._noise, self._num_trained)
         weights = np.add(task.weights, mean, dtype=np.float32)
@@ -82,7 +81,7 @@ class Aggregation:
             raise InvalidTensor(f"new weights are {defect}")
         self._count_release(task.sampled, folder)
         epsilon = account(privacy, self._releases) if privacy.noise_multiplier else None
-        return Aggregated(job=task.job, weights=weights, surface=surface, epsilon=epsilon)  # drift would reveal more about single updates
+        return Aggregated(weights=weights, surface=surface, epsilon=epsilon)  # drift would reveal more about single updates
 
     def _receive_updates(self, task: Aggregate) -> tuple[Sequence[Update], AirCost | None]:
         """The updates that the aggregator gets, and the radio's cost. With a gradient code, or over the air, it gets only their sum.
@@ -116,3 +115,10 @@ class Aggregation:
                 self._state = decode_state(read_array(find_weights_file(folder), "server").tobytes(), self._state)
         except (OSError, ValueError, msgspec.MsgspecError, MalformedMessage) as exc:
             raise make_resume_error(folder, exc) from exc
+
+
+def _estimate_surface(updates: Sequence[Update]) -> LossSurface | None:
+    """The shape of the loss, for adaptive tau; None if no client has estimated it."""
+    known = [(update.header.num_examples, *update.estimate) for update in updates if update.estimate]
+    estimates = [ClientEstimate(num_examples=count, lipschitz=rho, smoothness=beta) for count, rho, beta, _ in known]
+    return combine_estimates(estimates, [gradient for *_, gradient in known]) if known else None

@@ -9,16 +9,16 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
+from drlctl.runtime.messages import Round
 from drlctl.runtime.training.aggregation.gradient_code import make_encoding
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare
 from drlctl.runtime.training.data.job import load_job_data
-from drlctl.runtime.training.federated.tasks import LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer
 
 
 class RedundantTrainer(ClientTrainer):
-    """With the rule `backup`, trains on the one copy that the task names. With `coded`, trains on all, and returns a weighted sum."""
+    """With the rule `backup`, trains on the one copy that the order names. With `coded`, trains on all, and returns a weighted sum."""
 
     def __init__(self, prepare: Prepare, after_step: AfterStep) -> None:
         super().__init__(prepare, after_step)
@@ -33,16 +33,16 @@ class RedundantTrainer(ClientTrainer):
         self._factors = make_encoding(num_clients, spec.tolerated)[client] * sizes / sizes.sum() if spec.rule == "coded" else None
         """For each part, its factor in the gradient code times its share of the examples; None with the rule `backup`."""
 
-    def _train(self, weights: np.ndarray, task: LocalSteps) -> LocalResult:
+    def _train(self, weights: np.ndarray, order: Round) -> LocalResult:
         if self._factors is None:
-            return self._train_part(task.copy, weights, task)
-        results = [self._train_part(copy, weights, task) for copy in range(len(self._held_parts))]
+            return self._train_part(order.copy, weights, order)
+        results = [self._train_part(copy, weights, order) for copy in range(len(self._held_parts))]
         combined = self._factors[self._held_parts] @ np.stack([result.update for result in results]).astype(np.float64)
         return msgspec.structs.replace(
             results[0], update=combined.astype(np.float32), loss=float(np.mean([result.loss for result in results]))
         )
 
-    def _train_part(self, copy: int, weights: np.ndarray, task: LocalSteps) -> LocalResult:
+    def _train_part(self, copy: int, weights: np.ndarray, order: Round) -> LocalResult:
         trainer = self._trainers[copy]
-        trainer.continue_at(task.num_rounds * task.tau)
-        return trainer.run(weights, task.tau, lambda kind: self._after_step(task.round, kind))
+        trainer.continue_at(order.num_rounds * order.tau)
+        return trainer.run(weights, order.tau, self._after_step)

@@ -8,12 +8,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 import msgspec
-import numpy as np
 
 from drlctl.runtime.training.common.checkpoint import resume_prepared
-from drlctl.runtime.training.common.tasks import Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.common.tasks import Evaluate, Evaluated, Prepare, Prepared, Save
 from drlctl.runtime.training.federated.aggregation import Aggregation
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Evaluate, Evaluated
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Encode, EncodedUpdate
 from drlctl.runtime.training.federated.update_codec import UpdateCodec, derive_codec_seed
 
 if TYPE_CHECKING:
@@ -54,38 +53,31 @@ class ServerTrainer:
         return self._codec.read(task)
 
     def aggregate(self, task: Aggregate) -> Aggregated:
-        """New weights from a round's updates; at an edge, also the encoded update for the node above.
+        """New weights from a round's updates. Raises the errors of `Aggregation.combine`."""
+        return self._aggregation.combine(task, self._folder)
 
-        Raises the errors of `Aggregation.combine` and compressors, and OSError.
-        """
-        done = self._aggregation.combine(task, self._folder)
-        # Only an edge has `upwards`, the header of its own update, and `base`, the weights that the update is relative to.
-        if task.upwards is None or task.base is None or done.weights is None:
-            return done
-        update = np.subtract(done.weights, task.base, dtype=np.float32)
-        written = self._codec.write(update, None, number=task.upwards.round, sent_round=task.sent_round)
+    def encode(self, task: Encode) -> EncodedUpdate:
+        """An edge's update for the node above. Raises the errors of compressors, and OSError."""
+        written = self._codec.write(task.weights - task.start, None, number=task.round, sent_round=task.sent_round)
         if self._folder is not None:
             self._codec.save(self._folder)
-        return msgspec.structs.replace(done, header=task.upwards, parameters=written.parameters, payload=written.payload)
+        return written
 
     def evaluate(self, task: Evaluate) -> Evaluated:
         """Accuracy and loss on the test split."""
         assert self._test_network is not None, "clients evaluate if they have their own data"
         accuracy, loss = self._test_network.evaluate(task.weights)
-        return Evaluated(job=task.job, accuracy=accuracy, test_loss=loss)
+        return Evaluated(accuracy=accuracy, test_loss=loss)
 
-    def save(self, task: Save) -> Saved:
+    def save(self, task: Save) -> None:
         """Save the server's state if the job has a folder. Raises OSError."""
         if self._folder is not None:
             self._aggregation.save(task, self._folder)
-        return Saved(job=task.job)
 
 
 def _take_first_weights(prepare: Prepare, num_parameters: int) -> Prepared:
     """The result of `prepare` before any checkpoint is read. Its `base` has the frozen values, which the clients do not train."""
     if prepare.role != "root":
-        return Prepared(job=prepare.job.name, num_parameters=num_parameters)
+        return Prepared(num_parameters=num_parameters)
     weights, frozen = prepare.read_start_weights()
-    return Prepared(
-        job=prepare.job.name, num_parameters=num_parameters, weights=weights, first_weights=weights, base=frozen if frozen.size else None
-    )
+    return Prepared(num_parameters=num_parameters, weights=weights, first_weights=weights, base=frozen if frozen.size else None)

@@ -9,60 +9,33 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
-from drlctl.runtime.messages import AirCost, Contribution, Outcomes, Scoring, Tally, UpdateHeader
-from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
+from drlctl.runtime.messages import AirCost, Contribution, MaskingCost, Outcomes, Round
+from drlctl.runtime.protocol.events import TrainingResult
 from drlctl.runtime.training.aggregation.update import Update
-from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface
+from drlctl.runtime.training.common.tasks import Computation
+from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.transport.codecs.payload import Payload
 
 
-class LocalSteps(TrainingTask, frozen=True, kw_only=True):
+class LocalSteps(Computation["LocalDone"], frozen=True, kw_only=True):
     """Take `tau` steps from these weights and encode the update."""
 
-    job: str
-    round: int
-    tau: int
+    order: Round
     weights: Payload
     """The weights as one tensor, followed by a second tensor if the frozen base model is sent too."""
-    compare: bool
-    """For adaptive tau: whether the client estimates its loss surface, by comparing its own weights with these."""
     sent_round: int
     """Round of the last update that was sent, -1 for none. Compressor state of later updates is discarded."""
-    sealed: dict[int, bytes] = msgspec.field(default_factory=dict)
-    """In a masked round, the shares that other clients sealed for this one. They are needed to mask the update."""
-    num_rounds: int = 0
-    """Number of global aggregations that led to the weights."""
-    copy: int = 0
-    """In a job with backup copies: 0 is the client's own part of the data, 1 the next one, and so on."""
-    scoring: Scoring = "no"
-    """Whether the client scores the weights on its held-back examples: before its steps (`first`), or in their place (`only`).
-    With "compare", these are the job's initial weights. The client takes no steps, and compares them with those that it scored last."""
 
 
 class LocalDone(TrainingResult, frozen=True, kw_only=True):
     """A client's encoded update."""
 
-    round: int
-    header: UpdateHeader | None = None
-    parameters: bytes = b""
-    """The compressor's header for `payload`, as msgpack."""
+    contribution: Contribution
     payload: Payload = Payload()
-    estimate: tuple[float, float] | None = None
-    """For adaptive tau: the Lipschitz constants of the client's loss and of its gradient."""
     base_digest: str = ""
     """Digest of the frozen base model that the client used, if there is one."""
     compute_s: float = 0.0
     """Duration of the local steps, without compression and disk access."""
-    tally: Tally | None = None
-    """Score of the round's weights on the held-back examples. None if the task did not ask for it or there are no such examples."""
-    outcomes: list[Outcomes] = msgspec.field(default_factory=list)
-    """With the scoring "compare", for each class: how many examples neither, one or both of the initial and final weights get right."""
-
-
-class CancelLocal(TrainingTask, frozen=True, kw_only=True):
-    """Stop the local steps of a round after the current step. Not queued."""
-
-    round: int
 
 
 class StepsTaken(TrainingResult, frozen=True, kw_only=True):
@@ -72,82 +45,54 @@ class StepsTaken(TrainingResult, frozen=True, kw_only=True):
     num_steps: int
 
 
-class Decode(TrainingTask, frozen=True, kw_only=True):
+class Decode(Computation["Decoded"], frozen=True, kw_only=True):
     """Decode a contribution."""
 
     contribution: Contribution
     payload: Payload
 
-    @property
-    def job(self) -> str:
-        """Name of its job."""
-        return self.contribution.job
-
-    @property
-    def client(self) -> str:
-        """Name of the sender."""
-        return self.contribution.header.client
-
-    @property
-    def round(self) -> int:
-        """Number of its round."""
-        return self.contribution.header.round
-
 
 class Decoded(TrainingResult, frozen=True, kw_only=True):
-    """A decoded update, or an error."""
+    """A decoded update."""
 
-    client: str
-    round: int
-    update: Update | None = None
-    estimate: ClientEstimate | None = None
-    gradient: np.ndarray | None = None
+    update: Update
 
 
-class Aggregate(TrainingTask, frozen=True, kw_only=True):
+class Aggregate(Computation["Aggregated"], frozen=True, kw_only=True):
     """Compute new weights from a round's updates."""
 
-    job: str
     weights: np.ndarray
     updates: tuple[Update, ...]
-    estimates: tuple[ClientEstimate, ...] = ()
-    gradients: tuple[np.ndarray, ...] = ()
     sampled: float = 1.0
     """Share of the clients that were sampled, for privacy accounting."""
-    upwards: UpdateHeader | None = None
-    """At an edge aggregator, the header of its own update. The update is the difference from `base`, encoded for the node above."""
-    base: np.ndarray | None = None
-    """The weights from which the edge aggregator's update is counted; not the frozen base model."""
-    sent_round: int = -1
-    """Round of the last update that was sent, -1 for none. Compressor state of later updates is discarded."""
     places: tuple[int, ...] = ()
     """Numbers of the clients that sent the updates, for gradient codes."""
 
 
 class Aggregated(TrainingResult, frozen=True, kw_only=True):
-    """New weights; with `upwards`, also the encoded update."""
+    """New weights, and what their round's record says about the aggregation."""
 
-    weights: np.ndarray | None = None
+    weights: np.ndarray
     surface: LossSurface | None = None
     epsilon: float | None = None
     drift: float | None = None
     air: AirCost | None = None
-    outcomes: np.ndarray | None = None
-    """With secure aggregation: the Outcomes of each class over all clients, int64 [C, 4]. Zeros unless the scoring is "compare"."""
-    header: UpdateHeader | None = None
-    parameters: bytes = b""
-    payload: Payload = Payload()
+    masking: MaskingCost | None = None
+    outcomes: list[Outcomes] = msgspec.field(default_factory=list)
+    """With secure aggregation: the Outcomes of each class over all clients. Zeros unless the scoring is "compare"."""
 
 
-class Evaluate(TrainingTask, frozen=True, kw_only=True):
-    """Evaluate these weights on the test split."""
+class Encode(Computation["EncodedUpdate"], frozen=True, kw_only=True):
+    """At an edge: encode the difference of `weights` from `start` as its own update. `sent_round` is as in LocalSteps."""
 
-    job: str
     weights: np.ndarray
+    start: np.ndarray
+    round: int
+    sent_round: int
 
 
-class Evaluated(TrainingResult, frozen=True, kw_only=True):
-    """Accuracy and loss; None if there is no test split."""
+class EncodedUpdate(TrainingResult, frozen=True, kw_only=True):
+    """An encoded update: the compressor's header as msgpack, and its frames."""
 
-    accuracy: float | None = None
-    test_loss: float | None = None
+    parameters: bytes = b""
+    payload: Payload

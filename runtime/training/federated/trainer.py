@@ -4,7 +4,7 @@ In a round, `local_steps` loads the frozen base model if it was sent, scores the
 `MaskingTrainer` and `RedundantTrainer` override single steps.
 
 The base is the frozen part of a pretrained network. If only the head is trained, the base may compute each example once, as `Features`.
-Two things are called compare. `task.compare` asks for the estimates of adaptive tau. The scoring "compare" ends a job: the client takes
+Two things are called compare. `order.compare` asks for the estimates of adaptive tau. The scoring "compare" ends a job: the client takes
 no steps, and compares the job's first weights with its last ones.
 """
 
@@ -22,15 +22,15 @@ import torch
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_atomically
-from drlctl.runtime.messages import Tally, UpdateHeader
+from drlctl.runtime.messages import Contribution, Round, Scores, Tally, UpdateHeader
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer, make_client_spec
 from drlctl.runtime.training.common.network import compute_logits, count_outcomes, make_job_network, score_logits
 from drlctl.runtime.training.common.tasks import EVALUATION, AfterStep, Prepare, Prepared
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.data.labelled import describe_left_out
-from drlctl.runtime.training.federated.tasks import LocalDone, LocalSteps
-from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec, derive_codec_seed
+from drlctl.runtime.training.federated.tasks import EncodedUpdate, LocalDone, LocalSteps
+from drlctl.runtime.training.federated.update_codec import UpdateCodec, derive_codec_seed
 from drlctl.runtime.training.transfer.features import Features, find_separable_head
 from drlctl.runtime.training.transfer.received import ReceivedBase
 from drlctl.runtime.transport.codecs.payload import unpack
@@ -69,7 +69,6 @@ class ClientTrainer:
         if self._folder is not None:
             self._restore(self._folder)
         self.prepared = Prepared(
-            job=job.name,
             num_parameters=flat.count_elements(network),
             num_examples=self._local.num_examples,
             base_digest=self._base.digest,
@@ -95,18 +94,20 @@ class ClientTrainer:
 
     def local_steps(self, task: LocalSteps) -> LocalDone:
         """Train, encode the update, and save the state. Raises the errors of `LocalTrainer.run` and compressors, and OSError."""
+        order = task.order
         weights, *base = unpack(task.weights).tensors
         self._use_base(base)
-        after_batch = partial(self._after_step, task.round, EVALUATION)
+        after_batch = partial(self._after_step, EVALUATION)
         for features in self._features:
             features.compute(self._base.digest, after_batch)
-        if task.scoring == "compare":
-            return self._report_outcomes(self._compare(weights, task, after_batch), task)
-        tally = self._tally(weights, task, after_batch) if task.scoring != "no" else None
-        if task.scoring == "only":
-            return LocalDone(job=task.job, round=task.round, base_digest=self._base.digest, tally=tally)
+        if order.scoring == "compare":
+            return self._report_outcomes(self._compare(weights, order, after_batch), order)
+        tally = self._tally(weights, order, after_batch) if order.scoring != "no" else None
+        scores = Scores({self._node: tally}) if tally else None
+        if order.scoring == "only":
+            return LocalDone(contribution=Contribution(scores=scores), base_digest=self._base.digest)
         began_s = time.perf_counter()
-        result = self._train(weights, task)
+        result = self._train(weights, order)
         compute_s = time.perf_counter() - began_s
         statistics = result.statistics
         gradient = statistics.global_gradient if statistics is not None else None
@@ -118,29 +119,21 @@ class ClientTrainer:
             write_atomically(self._folder / LOCAL_NAME, self._local.save())
         header = UpdateHeader(
             client=self._node,
-            round=task.round,
+            round=order.round,
             num_examples=result.num_examples,
             num_local_steps=result.num_steps,
             metrics={"loss": result.loss},
         )
-        return LocalDone(
-            job=task.job,
-            round=task.round,
-            header=header,
-            parameters=written.parameters,
-            payload=written.payload,
-            estimate=(statistics.rho, statistics.beta) if statistics is not None else None,
-            base_digest=self._base.digest,
-            compute_s=compute_s,
-            tally=tally,
-        )
+        estimate = (statistics.rho, statistics.beta) if statistics is not None else None
+        contribution = Contribution(header=header, parameters=written.parameters, estimate=estimate, scores=scores)
+        return LocalDone(contribution=contribution, payload=written.payload, base_digest=self._base.digest, compute_s=compute_s)
 
-    def _train(self, weights: np.ndarray, task: LocalSteps) -> LocalResult:
-        num_steps = self._local.count_round_steps(task.tau)
-        return self._local.run(weights, num_steps, lambda kind: self._after_step(task.round, kind), compare=task.compare)
+    def _train(self, weights: np.ndarray, order: Round) -> LocalResult:
+        num_steps = self._local.count_round_steps(order.tau)
+        return self._local.run(weights, num_steps, self._after_step, compare=order.compare)
 
     def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:
-        return self._codec.write(update, gradient, number=task.round, sent_round=task.sent_round)
+        return self._codec.write(update, gradient, number=task.order.round, sent_round=task.sent_round)
 
     def _use_base(self, base: list[np.ndarray]) -> None:
         """Use the base sent with the weights, if there is one. Raises InvalidInput if a required base has not arrived, OSError."""
@@ -151,7 +144,7 @@ class ClientTrainer:
         if self._base.lacks_base:
             raise InvalidInput(f"{self._node} has not received the pretrained network yet; the next round includes it")
 
-    def _tally(self, weights: np.ndarray, task: LocalSteps, after: Callable[[], None]) -> Tally | None:
+    def _tally(self, weights: np.ndarray, order: Round, after: Callable[[], None]) -> Tally | None:
         """Score these weights on the held-back examples. Returns None if there are no such examples or the loss is not finite."""
         count = len(self._held_back.labels)
         if not count:
@@ -160,7 +153,7 @@ class ClientTrainer:
         own = flat.to_vector(self._network) if self._job.tau.rule == "adaptive" else None
         flat.from_vector(self._network, weights)
         logits = compute_logits(self._network, self._held_back, after)
-        self._logits = {task.num_rounds: logits}
+        self._logits = {order.num_rounds: logits}
         accuracy, loss = score_logits(logits, self._held_back.labels)
         if own is not None:
             flat.from_vector(self._network, own)
@@ -168,16 +161,16 @@ class ClientTrainer:
             return Tally(num_right=round(accuracy * count), num_examples=count, loss=loss)
         return None
 
-    def _compare(self, first_weights: np.ndarray, task: LocalSteps, after: Callable[[], None]) -> np.ndarray:
+    def _compare(self, first_weights: np.ndarray, order: Round, after: Callable[[], None]) -> np.ndarray:
         """For each class, count the examples that neither, only the last, only the first, or both weights get right: int64 [C, 4].
 
         Raises InvalidInput if this client has not measured the job's last weights.
         """
-        if task.num_rounds not in self._logits:
+        if order.num_rounds not in self._logits:
             raise InvalidInput("it has not measured the last weights")
         flat.from_vector(self._network, first_weights)
         old = compute_logits(self._network, self._held_back, after)
-        return count_outcomes(old, self._logits[task.num_rounds], self._held_back.labels, self._job.model_facts.new_classes)
+        return count_outcomes(old, self._logits[order.num_rounds], self._held_back.labels, self._job.model_facts.new_classes)
 
-    def _report_outcomes(self, outcomes: np.ndarray, task: LocalSteps) -> LocalDone:
-        return LocalDone(job=task.job, round=task.round, outcomes=outcomes.tolist())
+    def _report_outcomes(self, outcomes: np.ndarray, order: Round) -> LocalDone:
+        return LocalDone(contribution=Contribution(scores=Scores(by_class=outcomes.tolist())))

@@ -5,15 +5,15 @@ A payload has these tensors, in this order: the compressor's frames, the running
 
 from __future__ import annotations
 
+import math
 import zlib
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import DrlctlError, InvalidCheckpoint, InvalidInput
+from drlctl.runtime.errors import InvalidCheckpoint, InvalidInput
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training.aggregation.update import Update, find_defect
@@ -21,22 +21,14 @@ from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.compress import find_compressor
 from drlctl.runtime.training.compress.interface import CompressedUpdate, CompressorState, check_finite, load_state, save_state
-from drlctl.runtime.training.federated.tasks import Decode, Decoded
-from drlctl.runtime.training.tau.adaptive import ClientEstimate
+from drlctl.runtime.training.federated.tasks import Decode, Decoded, EncodedUpdate
 from drlctl.runtime.training.tau.sketch import Sketch
-from drlctl.runtime.transport.codecs.payload import Payload, unpack
+from drlctl.runtime.transport.codecs.payload import unpack
 from drlctl.runtime.transport.codecs.raw import TensorHeader
 
 MEMORY_NAME = "compressor.safetensors"
 MAX_CLIENTS = 1 << 32
 """Seeds of edges start above the seeds of this many clients."""
-
-
-class EncodedUpdate(NamedTuple):
-    """An encoded update: the compressor's header as msgpack, and its frames."""
-
-    parameters: bytes
-    payload: Payload
 
 
 class UpdateCodec:
@@ -79,26 +71,25 @@ class UpdateCodec:
             tensors.append(update[self._num_trained :])
         if gradient is not None:
             tensors.append(self._sketch(gradient))
-        return EncodedUpdate(msgspec.msgpack.encode(compressed.header), pack_weights(tensors))
+        return EncodedUpdate(parameters=msgspec.msgpack.encode(compressed.header), payload=pack_weights(tensors))
 
     def read(self, task: Decode) -> Decoded:
-        """Decode a contribution. The result has an error if it is no update of this job."""
+        """Decode a contribution. Raises a DrlctlError or an error of msgspec if it is no update of this job."""
         contribution = task.contribution
-        header = task.contribution.header
-        about = Decoded(job=task.job, client=task.client, round=task.round)
-        try:
-            if contribution.compressor != self._job.compressor:
-                raise InvalidInput(f"expected an update compressed with {self._job.compressor!r}, got {contribution.compressor!r}")
-            tensors = unpack(task.payload).tensors
-            gradient = tensors.pop() if contribution.estimate is not None and tensors else None
-            statistics = self._take_statistics(tensors)
-            parameters = msgspec.msgpack.decode(contribution.parameters, type=TensorHeader)
-            compressed = CompressedUpdate(header=parameters, frames=tuple(tensor.data.cast("B") for tensor in tensors))
-            delta = self._compressor.decompress(compressed, self._num_trained)
-            delta = np.concatenate([delta, statistics]) if statistics.size else delta
-        except (DrlctlError, msgspec.MsgspecError, ValueError, TypeError) as exc:
-            return msgspec.structs.replace(about, error=str(exc))
-        return msgspec.structs.replace(about, update=Update(header=header, delta=delta), **self._read_estimate(task, gradient))
+        assert contribution.header is not None
+        tensors = unpack(task.payload).tensors
+        estimate = None
+        if contribution.estimate and tensors:
+            gradient = tensors.pop()
+            if find_defect(gradient, self._sketch.size) or not all(0.0 <= value < math.inf for value in contribution.estimate):
+                raise InvalidInput(f"expected a finite estimate of the loss surface and its gradient, got {contribution.estimate}")
+            estimate = *contribution.estimate, gradient
+        statistics = self._take_statistics(tensors)
+        parameters = msgspec.msgpack.decode(contribution.parameters, type=TensorHeader)
+        compressed = CompressedUpdate(header=parameters, frames=tuple(tensor.data.cast("B") for tensor in tensors))
+        delta = self._compressor.decompress(compressed, self._num_trained)
+        delta = np.concatenate([delta, statistics]) if statistics.size else delta
+        return Decoded(update=Update(header=contribution.header, delta=delta, estimate=estimate))
 
     def _take_statistics(self, tensors: list[np.ndarray]) -> np.ndarray:
         """Remove and return the last tensor, if the network has running statistics. Raises InvalidInput if it is invalid."""
@@ -109,14 +100,6 @@ class UpdateCodec:
         if (defect := find_defect(statistics, expected)) is not None:
             raise InvalidInput(f"running statistics are {defect}: expected finite float32 [{expected}], got {statistics.dtype}")
         return statistics
-
-    def _read_estimate(self, task: Decode, gradient: np.ndarray | None) -> dict[str, object]:
-        """The client's estimate, if its gradient sketch is valid."""
-        values = task.contribution.estimate
-        if values is None or gradient is None or gradient.dtype != np.float32 or gradient.shape != (self._sketch.size,):
-            return {}
-        estimate = ClientEstimate(num_examples=task.contribution.header.num_examples, lipschitz=values[0], smoothness=values[1])
-        return {"estimate": estimate, "gradient": gradient}
 
     def save(self, folder: Path) -> None:
         """Save the compressor's state after the last update. Raises OSError."""

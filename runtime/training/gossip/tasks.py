@@ -7,16 +7,14 @@ The consensus distance says how far the peers' models are from their mean.
 
 from __future__ import annotations
 
-import numpy as np
-
-from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
+from drlctl.runtime.protocol.events import TrainingResult
+from drlctl.runtime.training.common.tasks import Computation, Evaluated
 from drlctl.runtime.training.gossip.sum_weight import GossipState
 
 
-class GossipSteps(TrainingTask, frozen=True, kw_only=True):
+class GossipSteps(Computation["GossipDone"], frozen=True, kw_only=True):
     """Average the received messages into the weights, then take `tau` steps."""
 
-    job: str
     round: int
     tau: int
     state: GossipState
@@ -26,23 +24,12 @@ class GossipSteps(TrainingTask, frozen=True, kw_only=True):
 class GossipDone(TrainingResult, frozen=True, kw_only=True):
     """A peer's weights after its steps."""
 
-    round: int
-    weight: float = 0.0
-    vector: np.ndarray | None = None
-    loss: float = 0.0
+    state: GossipState
+    loss: float
     compute_s: float = 0.0
 
 
-class Assess(TrainingTask, frozen=True, kw_only=True):
+class Assess(Computation[Evaluated], frozen=True, kw_only=True):
     """Measure the consensus distance of these peers and evaluate their mean; in a `local` job, evaluate each of them."""
 
-    job: str
     states: tuple[GossipState, ...]
-
-
-class Assessed(TrainingResult, frozen=True, kw_only=True):
-    """The peers' test accuracy, test loss and consensus distance, as measured by an `Assess` task."""
-
-    accuracy: float | None = None
-    test_loss: float | None = None
-    consensus_distance: float | None = None

@@ -16,10 +16,10 @@ from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import keep_trained
 from drlctl.runtime.training.common.local import LocalTrainer, make_client_spec
 from drlctl.runtime.training.common.network import ServerNetwork, make_job_network
-from drlctl.runtime.training.common.tasks import AfterStep, Prepare, Prepared
+from drlctl.runtime.training.common.tasks import AfterStep, Evaluated, Prepare, Prepared, Save
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.gossip.sum_weight import compute_consensus, compute_consensus_distance, receive
-from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
+from drlctl.runtime.training.gossip.tasks import Assess, GossipDone, GossipSteps
 
 
 class PeerTrainer:
@@ -31,7 +31,7 @@ class PeerTrainer:
         self._prepare = prepare
         self._after_step = after_step
         self._local = LocalTrainer(network, load_job_data(job).part(prepare.client), make_client_spec(job, prepare.client))
-        self.prepared = Prepared(job=job.name, num_parameters=flat.count_elements(network), num_examples=self._local.num_examples)
+        self.prepared = Prepared(num_parameters=flat.count_elements(network), num_examples=self._local.num_examples)
 
     def time_step(self) -> float:
         """Duration of a local step, measured without changing the weights."""
@@ -43,11 +43,11 @@ class PeerTrainer:
         Raises the errors of `LocalTrainer.run`, and OSError.
         """
         state = functools.reduce(receive, task.incoming, task.state)
-        result = self._local.run(state.vector, task.tau, lambda kind: self._after_step(task.round, kind))
+        result = self._local.run(state.vector, task.tau, self._after_step)
         vector = np.add(state.vector, result.update, dtype=np.float32)
         if self._prepare.folder is not None and task.round >= self._prepare.job.rounds:
             keep_trained(self._prepare.folder, vector)
-        return GossipDone(job=task.job, round=task.round, weight=state.weight, vector=vector, loss=result.loss)
+        return GossipDone(state=msgspec.structs.replace(state, vector=vector), loss=result.loss)
 
 
 class ObserverTrainer:
@@ -58,9 +58,9 @@ class ObserverTrainer:
         self._is_local = job.architecture == "local"
         self._server = ServerNetwork(prepare)
         weights = flat.to_vector(self._server.network)
-        self.prepared = Prepared(job=job.name, num_parameters=len(weights), weights=weights)
+        self.prepared = Prepared(num_parameters=len(weights), weights=weights)
 
-    def assess(self, task: Assess) -> Assessed:
+    def assess(self, task: Assess) -> Evaluated:
         """Measure the consensus distance of the trained parameters, and the accuracy and loss of the peers' mean weights.
 
         In a `local` job, each peer is evaluated separately, and the results are averaged.
@@ -72,4 +72,7 @@ class ObserverTrainer:
         accuracy, loss = np.mean([self._server.evaluate(vector) for vector in vectors], axis=0).tolist()
         num_trained = flat.count_trainable(self._server.network)
         trained = [msgspec.structs.replace(state, vector=state.vector[:num_trained]) for state in task.states]
-        return Assessed(job=task.job, accuracy=accuracy, test_loss=loss, consensus_distance=compute_consensus_distance(trained))
+        return Evaluated(accuracy=accuracy, test_loss=loss, consensus_distance=compute_consensus_distance(trained))
+
+    def save(self, task: Save) -> None:
+        """Write no checkpoint, because the peers have the job's state. A restarted observer begins the job anew."""

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage
-from drlctl.runtime.messages import MASKED, FitJob, KeyBook, KeyPair, KeyShares, MaskKeys, Revealed, Round, Survivors
+from drlctl.runtime.messages import FitJob, KeyBook, KeyPair, KeyShares, Masking, MaskKeys, Revealed, Survivors
 from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
@@ -68,22 +68,17 @@ class Masker:
         self._weight = 0.0
         self._client: SecureClient | None = None
 
-    def answer(self, message: Round | KeyBook | Survivors) -> MaskKeys | KeyShares | Revealed:
-        """The next message to the server. A `Round` creates new secrets."""
-        job = message.job
-        client = message.client
+    def answer(self, message: Masking | KeyBook | Survivors) -> MaskKeys | KeyShares | Revealed:
+        """The next message to the server. A `Masking` creates new secrets."""
         round_number = message.round
         match message:
-            case Round():
-                return MaskKeys(job=job, client=client, round=round_number, keys=self._begin(message))
+            case Masking():
+                return MaskKeys(keys=self._begin(message))
             case KeyBook():
-                return KeyShares(job=job, client=client, round=round_number, sealed=self._get_client(round_number).share_keys(message.keys))
+                return KeyShares(sealed=self._get_client(round_number).share_keys(message.keys))
             case Survivors():
                 answer = self._get_client(round_number).unmask(message.numbers)
                 return Revealed(
-                    job=job,
-                    client=client,
-                    round=round_number,
                     mask_keys={owner: share.y for owner, share in answer.mask_keys.items()},
                     own_seeds={owner: share.y for owner, share in answer.own_seeds.items()},
                 )
@@ -101,14 +96,11 @@ class Masker:
         masked = self._get_client(round_number).mask(np.concatenate([values, *digits]), sealed)
         return pack_weights([masked.view(np.int32)])
 
-    def _begin(self, message: Round) -> KeyPair:
-        place = message.masking
-        if place is None:
-            raise InvalidInput(f"round {message.round} has no masking settings")
+    def _begin(self, place: Masking) -> KeyPair:
         self._client = SecureClient(
             make_secure_config(place.num_clients, place.threshold, self._num_parameters), place.number, self._entropy
         )
-        self._round = message.round
+        self._round = place.round
         self._weight = place.weight
         return self._client.get_public_keys()
 
@@ -119,20 +111,13 @@ class Masker:
 
 
 def read_masked(task: Decode, num_parameters: int) -> Decoded:
-    """Decode a masked contribution as an update of uint32 [P]. The result has an error if it is invalid."""
-    contribution = task.contribution
-    header = task.contribution.header
-    about = Decoded(job=task.job, client=task.client, round=task.round)
-    try:
-        tensors = unpack(task.payload).tensors
-    except MalformedMessage as exc:
-        return msgspec.structs.replace(about, error=str(exc))
-    if contribution.compressor != MASKED or len(tensors) != 1 or find_defect(tensors[0], num_parameters, np.dtype(np.int32)) is not None:
+    """Decode a masked contribution as an update of uint32 [P]. Raises InvalidTensor and MalformedMessage."""
+    assert task.contribution.header is not None
+    tensors = unpack(task.payload).tensors
+    if len(tensors) != 1 or find_defect(tensors[0], num_parameters, np.dtype(np.int32)) is not None:
         forms = [f"{tensor.dtype}{list(tensor.shape)}" for tensor in tensors]
-        return msgspec.structs.replace(
-            about, error=f"expected one masked int32 [{num_parameters}], got {contribution.compressor!r} {forms}"
-        )
-    return msgspec.structs.replace(about, update=Update(header=header, delta=tensors[0].view(np.uint32)))
+        raise InvalidTensor(f"expected one masked int32 [{num_parameters}], got {forms}")
+    return Decoded(update=Update(header=task.contribution.header, delta=tensors[0].view(np.uint32)))
 
 
 def unmask_mean(task: Unmask, num_parameters: int) -> Update:

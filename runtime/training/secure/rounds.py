@@ -1,97 +1,118 @@
-"""Rounds with secure aggregation: clients exchange keys and shares first, and the server unmasks the closed round's sum.
+"""A federated round with secure aggregation: keys, shares, masked updates, and the unmasking of their sum.
 
-Each client hides its update under random masks, and gives the other clients shares of its secrets. From enough shares, the server can
-remove the masks from the sum, also if some clients drop out. `Rounds` collects the updates, and `MaskExchange` the keys and shares.
+Each client hides its update under random masks, splits their secrets into shares, and seals (encrypts) a share for each other client.
+The survivors are the clients whose updates arrive. When a quorum of them has revealed their shares, the server can unmask the sum.
+A client that misses a step is out of the round, and so is one that restarts during it, because its secrets are lost.
+
+Source: Bonawitz et al., CCS 2017, figure 4.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
+from typing import TypeVar
 
-from drlctl.runtime.messages import MIN_HIDDEN, Declined, Masking, Round
-from drlctl.runtime.protocol.events import Instruction, Received
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import RoundFailed
+from drlctl.runtime.messages import KeyBook, KeyShares, Masking, MaskingCost, MaskKeys, Revealed, Round, Survivors
 from drlctl.runtime.training.aggregation.update import cap_claimed_examples
-from drlctl.runtime.training.federated.rounds import Rounds, RoundsPhase
-from drlctl.runtime.training.secure.exchange import MaskExchange
+from drlctl.runtime.training.common.calls import RETRY_S, Invocation, JobNode, Parcel
+from drlctl.runtime.training.federated.rounds import FederatedRound
+from drlctl.runtime.training.federated.tasks import Aggregated
+from drlctl.runtime.training.secure.tasks import AnswerMasking, Unmask
+
+T = TypeVar("T")
 
 
-class SecureRounds(Rounds):
-    """Rounds with masked updates. `exchange` is the masking protocol of the current round; None if it masks nothing.
+def accept_masking(node: JobNode) -> None:
+    """Let a client answer the steps of the protocol. Only its trainer has the secrets."""
 
-    Every step needs a threshold of clients: more than half of them, and at least MIN_HIDDEN.
-    """
+    async def answer(message: Masking | KeyBook | Survivors, _: Invocation) -> Parcel:
+        return Parcel((await node.compute(AnswerMasking(message=message))).message)
 
-    exchange: MaskExchange | None = None
+    node.handlers |= dict.fromkeys((Masking, KeyBook, Survivors), answer)
 
-    @property
-    def phase(self) -> RoundsPhase:
-        """Phase of the current round. It is also `failed` if the masking protocol failed."""
-        if self.exchange is not None and self.exchange.phase == "lost":
-            return "failed"
-        return super().phase
 
-    @property
-    def failure(self) -> str:
-        """Reason for the failed round."""
-        reason = self.exchange.loss if self.exchange is not None else None
-        if reason is None:
-            return super().failure
-        return f"secure aggregation failed: {reason}"
+class SecureRound(FederatedRound):
+    """The server's side of one round."""
 
-    @property
-    def deadline_at_s(self) -> float:
-        """Deadline of the round or of the current masking step."""
-        return min(super().deadline_at_s, self.exchange.deadline_at_s if self.exchange is not None else math.inf)
-
-    def poll(self, at_s: float) -> list[Instruction]:
-        """Check the deadlines."""
-        out = self.exchange.tick(at_s) if self.exchange is not None else []
-        self._leave_out(at_s)
-        return [*out, *super().poll(at_s)]
-
-    def on_masking(self, event: Received) -> list[Instruction]:
-        """Keys, shares or revealed shares of a client."""
-        if self.exchange is None:
-            return []
-        out = self.exchange.on_message(event)
-        self._leave_out(event.at_s)
-        return out
-
-    def on_declined(self, declined: Declined, at_s: float) -> list[Instruction]:
-        """A client will not send an update or shares."""
-        out = super().on_declined(declined, at_s)
-        is_current = self._open is not None and declined.round == self._open.state.config.round
-        if is_current and self.exchange is not None:
-            return [*out, *self.exchange.give_up_on(declined.client, at_s)]
-        return out
-
-    # ------------------------------------------------------------ differences from other rounds
-
-    def _on_drawn(self, message: Round, drawn: Sequence[str], at_s: float) -> None:
-        """Begin the masking protocol with the clients that were drawn for this round, before they get the weights."""
-        if message.scoring == "only":  # the clients only evaluate the weights, and send no update
-            self.exchange = None
+    async def collect(self) -> None:
+        """Exchange keys and shares, and collect masked updates. A comparison of versions sums masked outcomes in their place."""
+        if self.order.scoring == "only":
+            await super().collect()
             return
-        examples = cap_claimed_examples({name: self._members[name].num_examples for name in drawn}, self._job.max_claim)
-        if message.scoring == "compare":  # the clients send counts of right answers in place of updates, and all count equally
-            examples = dict.fromkeys(drawn, 1)
-        threshold = self._quorum(len(drawn))
-        self.exchange = MaskExchange(
-            self._job, message.round, examples, threshold, self._ports, lambda name: self._members[name].peer, at_s
-        )  # fmt: skip
+        node = self.node
+        orders = await self._exchange_keys()
+        self._exchange_s = node.now_s - self._began_at_s
+        self._up_bytes = node.up_bytes.total()
+        self._down_bytes = node.down_bytes.total()
+        await self._train(orders)
+        if not self.order.trains:
+            self.scores.by_class = []  # only the masked outcomes count
+            self.scores.by_class = (await self.aggregate()).outcomes
 
-    def _masking(self, client: str) -> Masking | None:
-        """The masking settings that the client gets with the round: its number and weight, the number of clients, and the threshold."""
-        if self.exchange is None:
-            return None
-        return self.exchange.place(client)
+    async def _exchange_keys(self) -> dict[str, Round]:
+        """Return the order of each client that has shared its secrets, with the shares that the others have sealed for it."""
+        order = self.order
+        claims = {name: self.node.members[name].joined.num_examples if order.trains else 1 for name in self.drawn}
+        examples = cap_claimed_examples(claims, self.node.job.max_claim)
+        self._factors = {name: count / max(examples.values()) for name, count in examples.items()}
+        self._numbers = numbers = {name: number for number, name in enumerate(self.drawn, start=1)}
+        places = {
+            name: Masking(round=order.round, number=number, num_clients=len(numbers), threshold=self.quorum, weight=self._factors[name])
+            for name, number in numbers.items()
+        }
+        keys = await self._ask(places, MaskKeys, lambda *_: True)
+        self._keys = {numbers[name]: reply.keys for name, reply in keys.items()}
+        books = dict.fromkeys(keys, KeyBook(round=order.round, keys=self._keys))
+        shares = await self._ask(books, KeyShares, lambda name, reply: set(reply.sealed) == set(self._keys) - {numbers[name]})
+        self._sharers = tuple(numbers[name] for name in shares)
+        return {
+            name: replace(order, sealed={numbers[other]: reply.sealed[numbers[name]] for other, reply in shares.items() if other != name})
+            for name in shares
+        }
 
-    def _quorum(self, num_drawn: int) -> int:
-        return max(super()._quorum(num_drawn), num_drawn // 2 + 1, MIN_HIDDEN)
+    async def aggregate(self) -> Aggregated:
+        """Have the survivors reveal their shares, and compute new weights from the unmasked sum. Raises RoundFailed."""
+        node = self.node
+        masked = self._plan_aggregation()
+        survivors = {self._numbers[name] for name in self.updates}
+        dropped = set(self._sharers) - survivors
+        began_at_s = node.now_s
+        updates_bytes = node.up_bytes.total() - self._up_bytes
+        weights_bytes = node.down_bytes.total() - self._down_bytes
+        calls = dict.fromkeys(self.updates, Survivors(round=self.order.round, numbers=tuple(survivors)))
+        revealed = await self._ask(calls, Revealed, lambda _, reply: set(reply.own_seeds) == survivors and set(reply.mask_keys) == dropped)
+        cost = MaskingCost(
+            up_bytes=node.up_bytes.total() - updates_bytes,
+            down_bytes=node.down_bytes.total() - weights_bytes,
+            exchange_s=self._exchange_s,
+            reveal_s=node.now_s - began_at_s,
+        )
+        task = Unmask(
+            masked=masked,
+            threshold=self.quorum,
+            numbers=self._numbers,
+            weights=self._factors,
+            keys=self._keys,
+            sharers=self._sharers,
+            revealed={self._numbers[name]: reply for name, reply in revealed.items()},
+        )
+        return replace(await node.compute(task), masking=cost)
 
-    def _leave_out(self, at_s: float) -> None:
-        """Let the open round stop waiting for the clients that have dropped out of the masking protocol."""
-        if self.exchange is not None and self._open is not None:
-            for name in self.exchange.gone:
-                self._open.state.give_up_on(name, at_s)
+    async def _ask(self, calls: Mapping[str, object], kind: type[T], is_valid: Callable[[str, T], bool]) -> dict[str, T]:
+        """One step of the protocol: the valid replies that come in time. Raises RoundFailed if they are no quorum."""
+        node = self.node
+        replies: dict[str, T] = {}
+
+        async def ask(name: str) -> None:
+            reply, _ = await node.call(name, lambda: Parcel(calls[name]), kind, node.now_s + node.job.step_deadline_s, RETRY_S)
+            if is_valid(name, reply):
+                replies[name] = reply
+
+        errors = {} if kind is Revealed else self.left_out  # a survivor's update counts even if it reveals nothing
+        await node.gather({name: ask(name) for name in calls}, errors, lambda _: kind is Revealed and len(replies) >= self.quorum)
+        if len(replies) < self.quorum:
+            raise RoundFailed(f"secure aggregation failed: expected {kind.__name__} from {self.quorum} clients, got {len(replies)}")
+        return replies

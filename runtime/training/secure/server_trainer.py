@@ -34,4 +34,4 @@ class UnmaskingTrainer(ServerTrainer):
         statistics = PLACES @ digits.reshape(len(PLACES), -1) / UNIT
         update = replace(mean, delta=np.concatenate([trained, statistics], dtype=np.float32))
         counts = np.rint(outcomes * len(task.masked.updates) / UNIT).clip(0).astype(int)
-        return replace(self.aggregate(replace(task.masked, updates=(update,))), outcomes=counts.reshape(-1, 4))
+        return replace(self.aggregate(replace(task.masked, updates=(update,))), outcomes=counts.reshape(-1, 4).tolist())

@@ -7,30 +7,27 @@ A client's thread gets `AnswerMasking`, and the server's gets `Unmask`.
 
 from __future__ import annotations
 
-from drlctl.runtime.messages import KeyBook, KeyPair, KeyShares, MaskKeys, Revealed, Round, Survivors
-from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
-from drlctl.runtime.training.federated.tasks import Aggregate
+from drlctl.runtime.messages import KeyBook, KeyPair, KeyShares, Masking, MaskKeys, Revealed, Survivors
+from drlctl.runtime.protocol.events import TrainingResult
+from drlctl.runtime.training.common.tasks import Computation
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
 
 
-class AnswerMasking(TrainingTask, frozen=True, kw_only=True):
-    """Answer a masking message from the server. A Round creates new keys and discards the secrets of the last one."""
+class AnswerMasking(Computation["MaskingAnswered"], frozen=True, kw_only=True):
+    """Answer a masking message from the server. A Masking creates new keys and discards the secrets of the last round."""
 
-    job: str
-    round: int
-    message: Round | KeyBook | Survivors
+    message: Masking | KeyBook | Survivors
 
 
 class MaskingAnswered(TrainingResult, frozen=True, kw_only=True):
-    """The message to send to the server, or an error."""
+    """The message to send to the server."""
 
-    round: int
-    message: MaskKeys | KeyShares | Revealed | None = None
+    message: MaskKeys | KeyShares | Revealed
 
 
-class Unmask(TrainingTask, frozen=True, kw_only=True):
+class Unmask(Computation[Aggregated], frozen=True, kw_only=True):
     """Unmask the sum of a round's updates, and compute new weights from it. The result is `Aggregated`."""
 
-    job: str
     masked: Aggregate
     threshold: int
     numbers: dict[str, int]

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.runtime.messages import UpdateHeader
+from drlctl.runtime.messages import Contribution, Round, Scores, UpdateHeader
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.tasks import AfterStep, Prepare
-from drlctl.runtime.training.federated.tasks import LocalDone, LocalSteps
+from drlctl.runtime.training.federated.tasks import EncodedUpdate, LocalDone, LocalSteps
 from drlctl.runtime.training.federated.trainer import ClientTrainer
-from drlctl.runtime.training.federated.update_codec import EncodedUpdate
 from drlctl.runtime.training.secure.masker import UNIT, Masker, count_masked
 from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered
 
@@ -32,22 +31,20 @@ class MaskingTrainer(ClientTrainer):
 
     def answer_masking(self, task: AnswerMasking) -> MaskingAnswered:
         """The client's answer to the server's next step of the masking protocol. Raises the errors of `Masker`."""
-        return MaskingAnswered(job=task.job, round=task.round, message=self._masker.answer(task.message))
+        return MaskingAnswered(message=self._masker.answer(task.message))
 
     def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:
         """Mask the update. Zeros fill the place of the outcomes, because all masked vectors have one layout."""
         num_outcomes, num_trained, _ = self._sizes
         values = np.pad(update, (num_outcomes, 0))
-        return EncodedUpdate(b"", self._masker.mask(values, task.round, task.sealed, update.size - num_trained))
+        return EncodedUpdate(payload=self._masker.mask(values, task.order.round, task.order.sealed, update.size - num_trained))
 
-    def _report_outcomes(self, outcomes: np.ndarray, task: LocalSteps) -> LocalDone:
+    def _report_outcomes(self, outcomes: np.ndarray, order: Round) -> LocalDone:
         """Mask the outcomes like an update, because they reveal how many examples of each class this client has."""
         # UNIT scales the counts down into the range that can be masked, and keeps them exact.
         values = np.pad(outcomes.ravel() * UNIT, (0, sum(self._sizes) - outcomes.size))
+        header = UpdateHeader(client=self._node, round=order.round, num_examples=1, metrics={"loss": 0.0})
+        scores = Scores(by_class=[outcomes.sum(axis=0).tolist()])  # the totals over all classes are sent unmasked
         return LocalDone(
-            job=task.job,
-            round=task.round,
-            header=UpdateHeader(client=self._node, round=task.round, num_examples=1, metrics={"loss": 0.0}),
-            payload=self._masker.mask(values, task.round, task.sealed),
-            outcomes=[outcomes.sum(axis=0).tolist()],  # the totals over all classes are sent unmasked
+            contribution=Contribution(header=header, scores=scores), payload=self._masker.mask(values, order.round, order.sealed)
         )

@@ -14,58 +14,32 @@ Such a message is a leg. The client trains the layers before the cut, and the le
 
 from __future__ import annotations
 
-from typing import Literal
+from msgspec.structs import replace
 
-from drlctl.runtime.messages import Leg
-from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
+from drlctl.runtime.messages import Leg, SplitStep
+from drlctl.runtime.protocol.events import TrainingResult
+from drlctl.runtime.training.common.tasks import Computation
 from drlctl.runtime.transport.codecs.payload import Payload
 
-Segment = Leg | Literal["weights", "update"]
-"""Here the kind of a message, not stages of a network. It is a leg, or one end of a client's round at the split server: the whole network's
-`weights` come in, and its `update` goes out."""
 
+class SplitTask(Computation["SplitDone"], frozen=True, kw_only=True):
+    """Process this message of a client's round, and compute the answer."""
 
-class SplitTask(TrainingTask, frozen=True, kw_only=True):
-    """Process this message of a client and compute the answer."""
-
-    job: str
     client: str
-    round: int
-    step: int
-    tau: int
-    segment: Segment
+    message: SplitStep
     payload: Payload
 
 
 class SplitDone(TrainingResult, frozen=True, kw_only=True):
-    """The answer to the message that `client`, `round`, `step` and `segment` identify."""
+    """The answer to a message."""
 
-    client: str
-    round: int
-    step: int
-    segment: Segment
-    answer: Segment | None = None
-    """None after an error."""
-    answer_step: int = 0
-    """The step to which the answer belongs. It is `step` + 1 for the answer to `gradients`."""
-    payload: Payload = Payload()
+    message: SplitStep
+    payload: Payload
     parameters: bytes = b""
     """The compressor's header as msgpack, if the answer is `update`."""
-    loss: float | None = None
-    """Loss of the step, on the side that has the labels."""
     compute_s: float = 0.0
 
 
-def make_answer(task: SplitTask, answer: Segment, payload: Payload, loss: float | None = None) -> SplitDone:
-    """Make the result of a task, with an answer that belongs to the same step."""
-    return SplitDone(
-        job=task.job,
-        client=task.client,
-        round=task.round,
-        step=task.step,
-        segment=task.segment,
-        answer=answer,
-        answer_step=task.step,
-        payload=payload,
-        loss=loss,
-    )
+def make_answer(task: SplitTask, leg: Leg, payload: Payload, loss: float | None = None) -> SplitDone:
+    """Make the result of a task."""
+    return SplitDone(message=replace(task.message, leg=leg, loss=loss), payload=payload)

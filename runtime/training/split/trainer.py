@@ -4,7 +4,7 @@ Every client starts a round with the same weights and its own velocities, on bot
 is SplitFedV1, and step by step equivalent to FedAvg with the same clients and whole networks. A repeated round restarts from the velocities
 and examples of its first attempt, so that no step counts twice.
 
-A task's `segment` is the kind of its input, and not a range of stages. `part` is the weights of the layers before the cut. In a round:
+`part` is the weights of the layers before the cut. In a round:
     server   weights of the whole network -> part
     device   part -> activations                    then, tau times:
     server   activations -> gradients               if the labels stay on the device: by way of logits and logit_gradients
@@ -99,34 +99,32 @@ class SplitDevice:
         self._spec = make_client_spec(job, prepare.client)
         self._front = take_examples(split_model(make_job_network(job), job.cut)[0], job.model_facts)
         self._half = SplitHalf(self._front, self._spec, _locate_half(prepare.folder, prepare.node))
-        self.prepared = Prepared(job=job.name, num_examples=len(self._labels), num_parameters=flat.count_elements(self._front))
+        self.prepared = Prepared(num_examples=len(self._labels), num_parameters=flat.count_elements(self._front))
 
     def answer(self, task: SplitTask) -> SplitDone:
         """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
         tensors = tuple(unpack(task.payload).tensors)
-        match task.segment:
+        match task.message.leg:
             case "part":
-                self._half.begin(task.round, _get_only_tensor(tensors))
-                done = self._advance(task, task.step)
+                self._half.begin(task.message.round, _get_only_tensor(tensors))
+                done = self._advance(task, task.message.step)
             case "logits":
                 loss, gradients = compute_loss_and_gradient(tensors, self._labels[self._pick_batch()])
                 done = make_answer(task, "logit_gradients", pack_weights(gradients), loss)
             case "gradients":
                 self._half.backward(tensors)
-                done = self._advance(task, task.step + 1)
+                done = self._advance(task, task.message.step + 1)
             case _:
-                raise InvalidInput(f"a split client cannot process {task.segment!r}")
-        self._after_step(task.round, f"{task.segment} -> {done.answer}")
+                raise InvalidInput(f"a split client cannot process {task.message.leg!r}")
+        self._after_step(f"{task.message.leg} -> {done.message.leg}")
         return done
 
     def _advance(self, task: SplitTask, step: int) -> SplitDone:
         """Answer with the activations of this step or, after the last step, with the client's part of the weights."""
-        if step == task.tau:
+        if step == task.message.tau:
             self._half.save()
-            done = make_answer(task, "part", pack_weights([flat.to_vector(self._front)]))
-        else:
-            done = make_answer(task, "activations", pack_weights(self._compute_activations()))
-        return msgspec.structs.replace(done, answer_step=step)
+            return make_answer(task, "part", pack_weights([flat.to_vector(self._front)]))
+        return make_answer(task, "activations", pack_weights(self._compute_activations()))
 
     def _pick_batch(self) -> np.ndarray:
         return draw_minibatch(len(self._labels), self._spec.batch_size, self._spec.seed, self._half.num_steps)
@@ -149,14 +147,14 @@ class SplitServer:
         network = make_job_network(prepare.job)
         split_model(network, prepare.job.cut)  # refuse an invalid cut early
         self._codec = UpdateCodec(prepare.job, flat.count_elements(network), flat.count_trainable(network), seed=0)
-        self.prepared = Prepared(job=prepare.job.name, num_parameters=flat.count_elements(network))
+        self.prepared = Prepared(num_parameters=flat.count_elements(network))
 
     def answer(self, task: SplitTask) -> SplitDone:
         """Compute the next message. Raises InvalidTensor if the tensors are not the expected answer to the last one."""
         if task.client not in self._clients:
             self._clients[task.client] = _ServedClient(self._job, _locate_half(self._folder, task.client), self._codec)
         done = self._clients[task.client].answer(task)
-        self._after_step(task.round, f"{task.segment} -> {done.answer}")
+        self._after_step(f"{task.message.leg} -> {done.message.leg}")
         return done
 
 
@@ -173,11 +171,11 @@ class _ServedClient:
 
     def answer(self, task: SplitTask) -> SplitDone:
         tensors = tuple(unpack(task.payload).tensors)
-        match task.segment:
+        match task.message.leg:
             case "weights":
                 self._first_weights = _get_only_tensor(tensors)
                 flat.from_vector(self._network, self._first_weights)
-                self._half.begin(task.round, flat.to_vector(self._back))
+                self._half.begin(task.message.round, flat.to_vector(self._back))
                 return make_answer(task, "part", pack_weights([flat.to_vector(self._front)]))
             case "activations" if self._job.labels_stay:
                 return make_answer(task, "logits", pack_weights(self._half.forward(tensors)))
@@ -190,13 +188,13 @@ class _ServedClient:
             case "part":
                 return self._update(task, _get_only_tensor(tensors))
             case _:
-                raise InvalidInput(f"a split server cannot process {task.segment!r}")
+                raise InvalidInput(f"a split server cannot process {task.message.leg!r}")
 
     def _update(self, task: SplitTask, part: np.ndarray) -> SplitDone:
         """The round's update of the whole network, encoded for a Contribution."""
         flat.from_vector(self._front, part)
         update = flat.to_vector(self._network) - self._first_weights
-        written = self._codec.write(update, None, number=task.round, sent_round=-1)  # split jobs use stateless compressors
+        written = self._codec.write(update, None, number=task.message.round, sent_round=-1)  # split jobs use stateless compressors
         self._half.save()
         return msgspec.structs.replace(make_answer(task, "update", written.payload), parameters=written.parameters)
 

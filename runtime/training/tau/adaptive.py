@@ -41,7 +41,7 @@ class ClientEstimate(msgspec.Struct, frozen=True, kw_only=True):
     """beta_i, the Lipschitz constant of the client's gradient."""
 
 
-class LossSurface(msgspec.Struct, frozen=True, kw_only=True):
+class LossSurface(msgspec.Struct, frozen=True):
     """Estimate of the global loss surface. NaN if a client's loss diverged."""
 
     lipschitz: float

@@ -13,7 +13,7 @@ from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.messages import Tier, UpdateHeader
+from drlctl.runtime.messages import Contribution, Tier, UpdateHeader
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.server import ServerMachine
@@ -33,14 +33,14 @@ from drlctl.runtime.protocol.events import (
     RunBatch,
     Send,
     TrainerDone,
+    TrainingResult,
 )
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.routes import Routing
-from drlctl.runtime.training.common.tasks import Prepare, Prepared
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Evaluate, Evaluated, LocalDone, LocalSteps
-from drlctl.runtime.training.worker import make_failed_result
+from drlctl.runtime.training.common.tasks import Computation, Evaluate, Evaluated, Prepare, Prepared
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, LocalDone, LocalSteps
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.protocol_helpers import CONTROLLER, device_of, make_identity, server_of, tiny_manifest
 
@@ -143,15 +143,17 @@ class Worker:
 
     def _trained(self, task: Instruction, at_s: float) -> Event | None:
         match task:
-            case Prepare(job=job, number=number):
-                result = Prepared(job=job.name, number=number, num_examples=10, num_parameters=100, weights=WEIGHTS, initial_loss=1.0)
-            case LocalSteps(job=name, round=number):
-                header = UpdateHeader(client="device", round=number, num_examples=10, metrics={"loss": 1.0})
-                result = LocalDone(job=name, round=number, header=header, payload=pack([WEIGHTS]), compute_s=0.1)
-            case Aggregate(job=name):
-                result = Aggregated(job=name, weights=WEIGHTS, drift=0.1)
-            case Evaluate(job=name):
-                result = Evaluated(job=name, accuracy=0.5, test_loss=1.0)
+            case Prepare():
+                result = Prepared(num_examples=10, num_parameters=100, weights=WEIGHTS, initial_loss=1.0)
+            case LocalSteps(order=order):
+                header = UpdateHeader(client="device", round=order.round, num_examples=10, metrics={"loss": 1.0})
+                result = LocalDone(contribution=Contribution(header=header), payload=pack([WEIGHTS]), compute_s=0.1)
+            case Aggregate():
+                result = Aggregated(weights=WEIGHTS, drift=0.1)
+            case Evaluate():
+                result = Evaluated(accuracy=0.5, test_loss=1.0)
+            case Computation():
+                result = TrainingResult(error="failed")
             case _:
-                result = make_failed_result(task, "failed")
-        return TrainerDone(result=result, at_s=at_s) if result is not None else None
+                return None
+        return TrainerDone(result=msgspec.structs.replace(result, number=task.number), at_s=at_s)

@@ -10,7 +10,6 @@ from drlctl.runtime.keys.identity import OwnKey, generate_seed, insert_key
 from drlctl.runtime.keys.keyring import Holder, Keyring, Role, make_keys
 from drlctl.runtime.messages import (
     ChunkQuery,
-    Contribution,
     Decided,
     Decision,
     DevicesQuery,
@@ -24,10 +23,10 @@ from drlctl.runtime.messages import (
     OfferQuery,
     Pong,
     Refused,
+    Reply,
     StatusQuery,
     Submit,
     Tier,
-    UpdateHeader,
     Work,
 )
 from drlctl.runtime.protocol.permissions import ALLOWED, Permissions, trusts_edge
@@ -97,10 +96,8 @@ def test_nodes_above_and_controllers_only_answer(keyring: Keyring) -> None:
 
 CLAIMS = (
     Join(job="j", client="device", num_examples=1),
-    Contribution(
-        request_id=1, job="j", header=UpdateHeader(client="device", round=1, num_examples=1), compressor="identity", parameters=b""
-    ),
-    Gossip(request_id=1, job="j", source="device", target="x", weight=1.0),
+    Reply(job="j", client="device", id=(b"", 1)),
+    Gossip(request_id=1, job="j", client="device", target="x", weight=1.0),
 )
 
 

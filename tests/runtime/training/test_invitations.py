@@ -80,7 +80,7 @@ def test_only_a_new_signature_keeps_a_device_in_a_job(tmp_path: Path) -> None:
     assert device.tick(1.5 * ORPHANED_S) == []
     for stale in (invitation(age_s=2 * VALID_S), invitation(EDGE)):
         hand(device, stale, 2 * ORPHANED_S)
-    assert Forget(job=JOB.name) in device.tick(2 * ORPHANED_S + 1)
+    assert Forget() in device.tick(2 * ORPHANED_S + 1)
     assert not device.job
 
 

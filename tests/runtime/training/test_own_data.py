@@ -191,7 +191,7 @@ def test_divided_data_start_from_the_weights_of_the_model(shops: dict[str, Path]
     job, start = build_model_job(replace(JOB, architecture=architecture, data=data, rounds=1, local=LocalSpec(learning_rate=1e-9)))
     with wires(replace(job, seed=5), start=start) as nodes:
         assert nodes.run().phase == "done"
-        role = nodes._nodes["cloud"].part._role
+        role = nodes._nodes["cloud"].part.role
     assert role is not None
     assert role.weights is not None
     assert job.facts is not None

@@ -27,6 +27,6 @@ def test_what_was_prepared_for_a_stopped_start_is_no_answer_to_the_next_one() ->
             assert any(isinstance(item, Forget) for item in stopped)
             assert len(stopped) == 3  # whoever asked for the start is told too
     assert told[0] != told[1]
-    assert part.on_done(Prepared(job=world.job.name, number=told[0], error="no such network"), 0.0) == []
+    assert part.on_done(Prepared(number=told[0], error="no such network"), 0.0) == []
     assert part.job == world.job.name
-    assert part.on_done(Prepared(job=world.job.name, number=told[1], num_examples=3, num_parameters=2), 0.0) != []
+    assert part.on_done(Prepared(number=told[1], num_examples=3, num_parameters=2), 0.0) != []

@@ -10,7 +10,6 @@ import pytest
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training import worker
 from drlctl.runtime.training.access import TrainingAccess
-from drlctl.runtime.training.common.tasks import Prepared
 from tests.runtime.training.facts import make_prepare
 
 
@@ -24,5 +23,4 @@ def test_a_network_that_no_transfer_can_carry_is_refused_at_the_start(role: str,
         trainer.submit(make_prepare(job=FitJob(), role=role, node="n", client=0, slowdown=1.0))
         assert done.wait(60.0)
         (prepared,) = trainer.done
-    assert isinstance(prepared, Prepared)
     assert "expected at most 1000; use a smaller network" in prepared.error

@@ -20,18 +20,19 @@ from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.training.access import make_access
 from drlctl.runtime.training.common.ports import Ports
-from drlctl.runtime.training.common.tasks import Forget, Save
-from drlctl.runtime.training.federated.tasks import CancelLocal, StepsTaken
+from drlctl.runtime.training.common.tasks import CancelTask, Save
+from drlctl.runtime.training.federated.tasks import StepsTaken
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.runtime.training.facts import add_facts, draw_first_weights
+from tests.runtime.training.world import unwrap
 
 SESSION = b"session"
 TIERS = {"cloud": "cloud", "edge": "edge"}
 Fate = Callable[[str, str, Message], int]
-"""How often a message from one node to another arrives."""
+"""How often a message from one node to another arrives. It gets the body of a call or a reply."""
 
 
 def make_job(architecture: str, num_clients: int = 1, **changes: object) -> FitJob:
@@ -85,6 +86,8 @@ class Wires:
         self._nodes: dict[str, _Node] = {}
         self._queue: deque[tuple[str, str, list[bytes]]] = deque()
         self.delivered: list[tuple[str, str, Message]] = []
+        self.tamper: Callable[[str, str, list[bytes]], list[list[bytes]]] = lambda source, target, frames: [frames]
+        """The messages that a link delivers in place of one."""
         self.answers: list[Message] = []
         """To the session."""
         self.weights = np.zeros(0, dtype=np.float32)
@@ -112,13 +115,15 @@ class Wires:
         assert isinstance(report, FitReport)
         return report
 
-    def run(self, until: Callable[[Wires], bool] | None = None, max_steps: int = 5000) -> FitReport:
+    def run(self, until: Callable[[Wires], bool] | None = None, max_steps: int = 100_000) -> FitReport:
         """Deliver messages in order, and advance the clock when there are none, until the job is over."""
         for _ in range(max_steps):
             if until is not None and until(self):
                 return self.report()
             if self._queue:
-                self._deliver(*self._queue.popleft())
+                source, target, sent = self._queue.popleft()
+                for frames in self.tamper(source, target, sent):
+                    self._deliver(source, target, frames)
                 continue
             if (report := self.report()).phase in {"done", "failed"}:
                 return report
@@ -152,6 +157,9 @@ class Wires:
 
     def _deliver(self, source: str, target: str, frames: list[bytes]) -> None:
         message = unseal(frames)[0]
+        if (upstream := self._nodes[source].upstream) and self._nodes[source].above == target:
+            upstream.forget(getattr(message, "request_id", -1))  # as its Ack or a lost connection would
+        message = unwrap(message)
         for _ in range(self.fate(source, target, message)):
             self.delivered.append((source, target, message))
             self._receive(target, b"" if self._nodes[source].above != target else source.encode(), frames)
@@ -184,7 +192,7 @@ class Wires:
             self.weights = task.weights
         node.finished.clear()
         node.worker.submit(task)
-        if isinstance(task, CancelLocal | Forget):
+        if isinstance(task, CancelTask):
             return
         while isinstance(result := self._result(node), StepsTaken):
             self._perform(node, node.part.on_done(result, self.at_s))

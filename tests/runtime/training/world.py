@@ -9,12 +9,15 @@ import heapq
 import itertools
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.messages import (
+    Contribution,
     DataSpec,
     FitJob,
     FitReport,
@@ -23,39 +26,41 @@ from drlctl.runtime.messages import (
     Message,
     ModelFacts,
     NetworkSpec,
+    Reply,
     TauSpec,
     TensorSpec,
-    Tier,
     UpdateHeader,
     Weights,
 )
 from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult, TrainingTask
+from drlctl.runtime.protocol.identity import Identity
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.downstream import Downstream
+from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.training.aggregation.gradient_code import make_encoding
 from drlctl.runtime.training.common.checkpoint import resume_prepared
-from drlctl.runtime.training.common.ports import TRANSFER_BASE, Ports, Sending, WithPayload
-from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared, Save, Saved
+from drlctl.runtime.training.common.ports import Ports
+from drlctl.runtime.training.common.tasks import CancelTask, Evaluate, Evaluated, Prepare, Prepared, Save
 from drlctl.runtime.training.federated.aggregation import Aggregation
 from drlctl.runtime.training.federated.tasks import (
     Aggregate,
     Aggregated,
-    CancelLocal,
     Decode,
     Decoded,
-    Evaluate,
-    Evaluated,
+    Encode,
+    EncodedUpdate,
     LocalDone,
     LocalSteps,
 )
-from drlctl.runtime.training.federated.update_codec import EncodedUpdate, UpdateCodec
+from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.gossip.sum_weight import compute_consensus, compute_consensus_distance, receive
-from drlctl.runtime.training.gossip.tasks import Assess, Assessed, GossipDone, GossipSteps
+from drlctl.runtime.training.gossip.tasks import Assess, GossipDone, GossipSteps
 from drlctl.runtime.training.participant import Participant
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.secure.masker import Masker, read_masked, unmask_mean
 from drlctl.runtime.training.secure.tasks import AnswerMasking, MaskingAnswered, Unmask
 from drlctl.runtime.training.transfer.base_model import hash_vector
-from drlctl.runtime.training.worker import make_failed_result
-from drlctl.runtime.transport.codecs.payload import Payload, unpack
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, unpack
 from drlctl.runtime.transport.frames import count_frame_bytes, seal, to_frames, unseal
 
 LINK_S = 0.01
@@ -97,17 +102,22 @@ def examples(client: int) -> int:
     return 10 * (client + 1)
 
 
+def unwrap(message: Message) -> Any:
+    """The body of a call or a reply, or else the message."""
+    return getattr(message, "body", None) or message
+
+
 class Node(Ports):
     """A participant with a scripted trainer and slow links without losses."""
 
-    tier: Tier = "device"
-
     def __init__(self, world: World, name: str, above: str) -> None:
-        self.world, self.name, self.above = world, name, above
+        connection = Connection(period_s=1.0, timeout_s=1e9)
+        connection.note_message(0.0)
+        super().__init__(Identity(name=name, tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(connection), Downstream(), None)
+        self.world, self.above, self.connection = world, above, connection
         self.part = Participant(self, slowdown=1.0)
-        self.ids = itertools.count(TRANSFER_BASE)
         self.alive = True
-        self.cancelled_round = -1
+        self.cancelled: set[int] = set()
         self.exchange: UpdateCodec | None = None
         self.server: Aggregation | None = None
         self.client = -1
@@ -119,31 +129,10 @@ class Node(Ports):
 
     # ports
 
-    def up(self, message: WithPayload, payload: Payload, at_s: float) -> Sending | None:
-        return self._transfer("up", b"", message, payload) if self._reaches_up() else None
+    def up(self, message: Message, payload: Payload = NO_PAYLOAD, at_s: float = 0.0) -> Send | None:
+        return super().up(message, payload, at_s) if self.above and self.world.nodes[self.above].alive else None
 
-    def up_control(self, message: Message) -> list[Instruction]:
-        return [Send(target="up", message=message)] if self._reaches_up() else []
-
-    def down(self, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
-        return self._transfer("down", peer, message, payload)
-
-    def down_control(self, peer: bytes, message: Message) -> Send:
-        return Send(target="down", peer=peer, message=message)
-
-    def _reaches_up(self) -> bool:
-        return bool(self.above) and self.world.nodes[self.above].alive
-
-    def _transfer(self, target: str, peer: bytes, message: WithPayload, payload: Payload) -> Sending:
-        transfer_id = next(self.ids)
-        numbered = msgspec.structs.replace(message, request_id=transfer_id)
-        send = Send(target=target, peer=peer, message=numbered, payload=payload, request_id=transfer_id)
-        return Sending(send=send, transfer_id=transfer_id, num_bytes=count_frame_bytes(send.frames), sending_s=0.0)
-
-    def unacknowledged_bytes(self, transfer_id: int) -> int:
-        return 0
-
-    def joules(self, compute_s: float, sent_bytes: int, sending_s: float) -> float:
+    def take_joules(self, compute_s: float) -> float:
         return compute_s
 
     # the scripted trainer
@@ -152,7 +141,7 @@ class Node(Ports):
         try:
             return self._compute(task)
         except DrlctlError as exc:
-            return make_failed_result(task, str(exc))
+            return TrainingResult(error=str(exc))
 
     def _update(self, start: np.ndarray, tau: int, part: int) -> np.ndarray:
         """The update of a part of the data; with a gradient code, the client's combination."""
@@ -174,7 +163,7 @@ class Node(Ports):
                     self.masker = Masker(SIZE, np.random.default_rng([task.client + 1, self.world.num_starts]).bytes)
                 self.exchange, self.server = UpdateCodec(given, SIZE, SIZE, task.client + 1), Aggregation(given, SIZE, task.role)
                 num_examples = examples(task.client) if task.client >= 0 else 0
-                prepared = Prepared(job=given.name, number=task.number, num_parameters=SIZE, num_examples=num_examples)
+                prepared = Prepared(number=task.number, num_parameters=SIZE, num_examples=num_examples)
                 prepared = msgspec.structs.replace(prepared, base_digest=self.base_digest)
                 if task.role not in {"root", "observer"}:
                     return prepared
@@ -185,31 +174,31 @@ class Node(Ports):
                     return prepared
                 self.server.restore(self.folder)
                 return resume_prepared(prepared, self.folder)
-            case LocalSteps():
+            case LocalSteps(order=order):
                 assert self.exchange is not None
                 start, *base = unpack(task.weights).tensors
                 self.base_digest = hash_vector(base[0]) if base else self.base_digest
                 if self.world.job.clients_need_base and not self.base_digest:
-                    return LocalDone(job=task.job, round=task.round, error="no base")
-                part = (self.client + task.copy) % self.world.job.data.num_clients
-                update = self._update(start, task.tau, part)
-                self.world.updates.append((task.round, self.name, update))
+                    return TrainingResult(error="no base")
+                part = (self.client + order.copy) % self.world.job.data.num_clients
+                update = self._update(start, order.tau, part)
+                self.world.updates.append((order.round, self.name, update))
                 if self.world.job.secure_aggregation:
-                    written = EncodedUpdate(b"", self.masker.mask(update, task.round, task.sealed))
+                    written = EncodedUpdate(payload=self.masker.mask(update, order.round, order.sealed))
                 else:
-                    written = self.exchange.write(update, None, number=task.round, sent_round=task.sent_round)
+                    written = self.exchange.write(update, None, number=order.round, sent_round=task.sent_round)
                 loss = float(np.square(start - optimum(self.client)).sum() / 2)
                 header = UpdateHeader(
                     client=self.name,
-                    round=task.round,
+                    round=order.round,
                     num_examples=examples(part),
-                    num_local_steps=task.tau,
+                    num_local_steps=order.tau,
                     metrics={"loss": loss},
                 )
+                contribution = Contribution(header=header, parameters=written.parameters)
                 return LocalDone(
-                    job=task.job, round=task.round, header=header, parameters=written.parameters, payload=written.payload,
-                    compute_s=task.tau * STEP_S, base_digest=self.base_digest,
-                )  # fmt: skip
+                    contribution=contribution, payload=written.payload, compute_s=order.tau * STEP_S, base_digest=self.base_digest
+                )
             case Decode():
                 assert self.exchange is not None
                 decoded = read_masked(task, SIZE) if self.world.job.secure_aggregation else self.exchange.read(task)
@@ -222,16 +211,13 @@ class Node(Ports):
                 assert self.exchange is not None
                 combined = self.server.combine(task, self.folder)
                 self.world.trajectory.append((self.name, combined.weights))
-                done = Aggregated(job=task.job, weights=combined.weights, epsilon=combined.epsilon)
-                if task.upwards is None or task.base is None:
-                    return done
-                number, update = task.upwards.round, combined.weights - task.base
-                written = self.exchange.write(update, None, number=number, sent_round=task.sent_round)
-                return msgspec.structs.replace(done, header=task.upwards, parameters=written.parameters, payload=written.payload)
+                return Aggregated(weights=combined.weights, epsilon=combined.epsilon)
+            case Encode():
+                return self.exchange.write(task.weights - task.start, None, number=task.round, sent_round=task.sent_round)
             case Evaluate():
-                return Evaluated(job=task.job, accuracy=0.5, test_loss=self.world.test_loss(task.weights))
+                return Evaluated(accuracy=0.5, test_loss=self.world.test_loss(task.weights))
             case AnswerMasking():
-                return MaskingAnswered(job=task.job, round=task.round, message=self.masker.answer(task.message))
+                return MaskingAnswered(message=self.masker.answer(task.message))
             case GossipSteps():
                 state = task.state
                 for message in task.incoming:
@@ -240,17 +226,15 @@ class Node(Ports):
                 for _ in range(task.tau):
                     weights -= self.world.job.local.learning_rate * (weights - self.world.optimum(self.client))
                 loss = float(np.square(state.vector - optimum(self.client)).sum() / 2)
-                return GossipDone(
-                    job=task.job, round=task.round, weight=state.weight, vector=weights, loss=loss, compute_s=task.tau * STEP_S
-                )
+                return GossipDone(state=replace(state, vector=weights), loss=loss, compute_s=task.tau * STEP_S)
             case Assess():
                 self.world.trajectory.append((self.name, compute_consensus(task.states)))
                 self.world.mass.append(sum(state.weight for state in task.states))
-                return Assessed(job=task.job, accuracy=0.5, consensus_distance=compute_consensus_distance(task.states))
+                return Evaluated(accuracy=0.5, consensus_distance=compute_consensus_distance(task.states))
             case Save():
                 if self.folder is not None and self.server is not None:
                     self.server.save(task, self.folder)
-                return Saved(job=task.job)
+                return TrainingResult()
             case _:
                 return None
 
@@ -293,6 +277,11 @@ class World:
             if self.job.facts is not None and place.role == "root":
                 self.deliver(SESSION.decode(), name, "down", to_frames(Weights(request_id=1, job=self.job.name), [BASE[:SIZE], BASE]))
 
+    def spoil(self, name: str, change: Callable[[Any], Any]) -> None:
+        """Change the bodies of a node's replies."""
+        send = self.nodes[name].up
+        self.nodes[name].up = lambda sent, *rest: send(replace(sent, body=change(sent.body)) if isinstance(sent, Reply) else sent, *rest)
+
     def kill(self, name: str) -> None:
         """End a node's process. Its state is lost."""
         self.nodes[name].alive = False
@@ -323,7 +312,7 @@ class World:
         """The server's report."""
         places = assign_roles(self.job, self.upstreams, dict.fromkeys(self.upstreams, ""))
         root = next(self.nodes[name] for name, place in places.items() if place.role in {"root", "observer"})
-        player = root.part._role
+        player = root.part.role
         assert player is not None
         return player.report(1, 0)
 
@@ -332,7 +321,9 @@ class World:
 
         def arrive() -> None:
             message, payload = unseal([bytes(frame) for frame in frames])
-            if self.lose(source, target, message):
+            if side == "down" and source in self.nodes:
+                self.nodes[source].connection.forget(getattr(message, "request_id", -1))  # as its Ack or a lost connection would
+            if self.lose(source, target, unwrap(message)):
                 return
             if target == SESSION.decode():
                 self.inbox.append((source, message))
@@ -360,24 +351,22 @@ class World:
                     self.deliver(node.name, node.above, "down", instruction.frames)
                 case Send(peer=peer):
                     self.deliver(node.name, peer.decode(), "up", instruction.frames)
-                case CancelLocal(round=number):
-                    node.cancelled_round = number
-                case Forget():
-                    node.cancelled_round = -1
+                case CancelTask(number=number):
+                    node.cancelled.add(number)
                 case _:
                     self._train(node, instruction)  # type: ignore[arg-type]
 
     def _train(self, node: Node, task: TrainingTask) -> None:
-        takes_s = task.tau * STEP_S if isinstance(task, LocalSteps | GossipSteps) else 1e-3
+        takes_s = getattr(task, "order", task).tau * STEP_S if isinstance(task, LocalSteps | GossipSteps) else 1e-3
         takes_s = self.evaluation_s if isinstance(task, Evaluate) else takes_s
 
         def finish() -> None:
-            cancelled = isinstance(task, LocalSteps) and task.round == node.cancelled_round
+            cancelled = task.number in node.cancelled
             if not node.alive or self.nodes[node.name] is not node or cancelled:
                 return
             result = node.compute(task)
             if result is not None:
-                self.perform(node, node.part.on_done(result, self.now_s))
+                self.perform(node, node.part.on_done(replace(result, number=task.number), self.now_s))
 
         self.at(self.now_s + takes_s, finish)
 

@@ -14,6 +14,7 @@ from drlctl.runtime.messages import (
     MAX_FILE_BYTES,
     Ack,
     Breakdown,
+    Call,
     Cancel,
     Chunk,
     ChunkQuery,
@@ -21,7 +22,6 @@ from drlctl.runtime.messages import (
     ControllerReport,
     Decided,
     Decision,
-    Declined,
     DeviceAnswer,
     DeviceCall,
     DeviceReport,
@@ -48,6 +48,7 @@ from drlctl.runtime.messages import (
     LinkView,
     ManifestFound,
     ManifestQuery,
+    Masking,
     MaskKeys,
     Membership,
     MembershipQuery,
@@ -70,14 +71,14 @@ from drlctl.runtime.messages import (
     Refused,
     ReleaseRef,
     ReleaseView,
+    Reply,
     Result,
     ResumeEpisode,
     Revealed,
     Rollout,
     Round,
     RoundRecord,
-    Score,
-    SealedShares,
+    Scores,
     ServerPlace,
     SetTau,
     Span,
@@ -95,7 +96,6 @@ from drlctl.runtime.messages import (
     TrialTurn,
     UpdateHeader,
     Upload,
-    Uploaded,
     Wanted,
     Weights,
     WeightsQuery,
@@ -119,6 +119,17 @@ FLOATS = np.linspace(-1, 1, 6, dtype=np.float32).reshape(2, 3)
 JOB = FitJob(name="j", network=NetworkSpec(factory="m:f", arguments={"width": 3}), tau=TauSpec(rule="adaptive"))
 ROUND = RoundRecord(round=1, tau=5, at_s=1.0, clients=("a",), loss=0.5, compute_s=0.1, transfer_s=0.2, waiting_s=0.3)
 KEYS = KeyPair(seal=bytes(32), mask=bytes(range(32)))
+HEADER = UpdateHeader(client="a", round=2, num_examples=10, metrics={"loss": 0.1})
+
+
+def call(body: object) -> Call:
+    return Call(job="j", client="a", id=(b"1234", 2), within_s=10.0, body=body)
+
+
+def reply(body: object) -> Reply:
+    return Reply(job="j", client="a", id=(b"1234", 2), body=body, dwell_s=0.1)
+
+
 CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Submit(request_id=1, model="m", deadline_s=0.3), [IMAGE]),
     (Submit(request_id=1, model="m", deadline_s=0.3, decision=DECISION, waited_s=0.001), [IMAGE]),
@@ -192,24 +203,14 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (FitStop(request_id=1, job="j"), []),
     (SetTau(job="j", tau=5), []),
     (Join(job="j", client="a", num_examples=10), []),
-    (Round(request_id=1, job="j", client="a", round=2, tau=5, reply_within_s=10.0, num_rounds=1, loss=0.5), [FLOATS]),
-    (
-        Contribution(
-            request_id=1,
-            job="j",
-            header=UpdateHeader(client="a", round=2, num_examples=10, metrics={"loss": 0.1}),
-            compressor="qsgd8",
-            parameters=b"\x92",
-            estimate=(0.1, 0.2),
-        ),
-        [IMAGE, FLOATS],
-    ),
-    (Gossip(request_id=1, job="j", source="a", target="b", weight=0.5), [FLOATS]),
-    (PeerState(request_id=1, job="j", client="a", round=1, weight=0.5, num_examples=3, metrics={"loss": 0.1}), [FLOATS]),
-    (Declined(job="j", client="a", round=2, message="out of memory"), []),
+    (call(Round(round=2, tau=5, num_rounds=1, loss=0.5, sealed={1: b""})), [FLOATS]),
+    (reply(Contribution(header=HEADER, parameters=b"\x92", estimate=(0.1, 0.2))), [IMAGE, FLOATS]),
+    (Gossip(request_id=1, job="j", client="a", target="b", weight=0.5), [FLOATS]),
+    (PeerState(request_id=1, job="j", client="a", weight=0.5, header=HEADER), [FLOATS]),
+    (Reply(job="j", client="a", id=(b"1234", 2), error="out of memory"), []),
     (FitInvite(request_id=1, job="j", terms=b"\x80", key="ab", signature="cd"), []),
     (Enrolment(job="j", client="a", ready=FitReady(request_id=0, num_examples=3, num_parameters=2, classes=b"\xa0")), []),
-    (Score(job="j", client="a", num_rounds=2, tally=Tally(num_right=1, num_examples=4, loss=0.5)), []),
+    (reply(Contribution(scores=Scores({"a": Tally(num_right=1, num_examples=4, loss=0.5)}))), []),
     (WeightsQuery(request_id=1, job="j"), []),
     (Weights(request_id=1, job="j"), [FLOATS, FLOATS]),
     (TensorPart(job="j", transfer=1, number=0, tensors=(TensorSpec(shape=(9,), dtype="float32"),)), [np.arange(4, dtype=np.uint8)]),
@@ -219,16 +220,15 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Offer(request_id=1, name="e", instance="1", models={"m": "v"}, load=Pong(sequence=0, nodes=()), moved_to="tcp://b:1"), []),
     (DevicesQuery(request_id=1), []),
     (DevicesReport(request_id=1, num_devices=1, devices=("a",)), []),
-    (Wanted(job="j", client="a", first=300), []),
-    (Upload(request_id=1, job="j", client="a", first=300, total=500), [IMAGE, np.arange(2)]),
-    (Uploaded(job="j", client="a", joules=0.5), []),
-    (SplitStep(request_id=1, job="j", client="a", round=2, step=3, leg="logit_gradients", tau=5, loss=0.5, dwell_s=0.1), [FLOATS]),
-    (MaskKeys(job="j", client="a", round=2, keys=KEYS), []),
-    (KeyBook(job="j", client="a", round=2, keys={1: KEYS, 3: KEYS}), []),
-    (KeyShares(job="j", client="a", round=2, sealed={3: b"\x01\xff"}), []),
-    (SealedShares(job="j", client="a", round=2, sealed={1: b""}), []),
-    (Survivors(job="j", client="a", round=2, numbers=(1, 3)), []),
-    (Revealed(job="j", client="a", round=2, mask_keys={3: b"\x00"}, own_seeds={1: b"\x07"}), []),
+    (call(Wanted(first=300)), []),
+    (reply(Upload(joules=0.5)), [IMAGE, np.arange(2)]),
+    (reply(SplitStep(round=2, step=3, leg="logit_gradients", tau=5, loss=0.5)), [FLOATS]),
+    (call(Masking(round=2, number=1, num_clients=3, threshold=3, weight=1.0)), []),
+    (reply(MaskKeys(keys=KEYS)), []),
+    (call(KeyBook(round=2, keys={1: KEYS, 3: KEYS})), []),
+    (reply(KeyShares(sealed={3: b"\x01\xff"})), []),
+    (call(Survivors(round=2, numbers=(1, 3))), []),
+    (reply(Revealed(mask_keys={3: b"\x00"}, own_seeds={1: b"\x07"})), []),
 ]
 
 
@@ -351,17 +351,17 @@ NAN, INF = float("nan"), float("inf")
     ("message", "field", "values"),
     [
         (StartEpisode(seed=1, starts_in_s=0.1), "starts_in_s", (NAN, INF, -0.1)),
-        (Round(request_id=1, job="j", client="a", round=1, tau=5, reply_within_s=1.0), "reply_within_s", (NAN, INF, -1.0)),
-        (Round(request_id=1, job="j", client="a", round=1, tau=5, reply_within_s=1.0), "loss", (NAN, INF, -INF)),
-        (Round(request_id=1, job="j", client="a", round=1, tau=5, reply_within_s=1.0), "drift", (NAN, -0.1, 1.1)),
+        (call(Round(round=1, tau=5)), "within_s", (NAN, -1.0)),
+        (call(Round(round=1, tau=5)), "loss", (NAN, INF, -INF)),
+        (call(Round(round=1, tau=5)), "drift", (NAN, -0.1, 1.1)),
         (Join(job="j", client="a", num_examples=1), "client", ("", "a" * 129)),
         (Join(job="j", client="a", num_examples=1), "num_examples", (-1, 1.5)),
         (SetTau(job="j", tau=1), "tau", (0, -1)),
-        (Gossip(request_id=1, job="j", source="a", target="b", weight=0.5), "weight", (NAN, INF, 0.0, -1.0)),
-        (Uploaded(job="j", client="a", joules=0.5), "joules", (NAN, INF, -1.0)),
+        (Gossip(request_id=1, job="j", client="a", target="b", weight=0.5), "weight", (NAN, INF, 0.0, -1.0)),
+        (reply(Upload(joules=0.5)), "joules", (NAN, INF, -1.0)),
         (ChunkQuery(sha256="0" * 64, offset=0), "sha256", ("0" * 63, "0" * 64 + "\n", "A" * 64, "../" + "0" * 61)),
         (ChunkQuery(sha256="0" * 64, offset=0), "offset", (-1, MAX_FILE_BYTES + 1)),
-        (MaskKeys(job="j", client="a", round=1, keys=KEYS), "keys", ({"seal": bytes(31), "mask": bytes(32)},)),
+        (reply(MaskKeys(keys=KEYS)), "keys", ({"seal": bytes(31), "mask": bytes(32)},)),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, msgspec.Struct) else str(value)[:20],
 )
@@ -371,7 +371,7 @@ def test_values_out_of_their_range_are_malformed(message: Message, field: str, v
     assert from_frames([header])[0] == message
     for value in values:
         envelope = msgspec.msgpack.decode(header[len(MAGIC) :])
-        envelope[0][field] = value
+        (envelope[0] if hasattr(message, field) else envelope[0]["body"])[field] = value
         with pytest.raises(MalformedMessage, match=field):
             from_frames([MAGIC + msgspec.msgpack.encode(envelope)])
 

@@ -22,7 +22,7 @@ from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
 from drlctl.experiments.studies.fit.summary import summarise_fit
 from drlctl.operate.releasing import release_trained
 from drlctl.runtime.errors import InvalidRelease
-from drlctl.runtime.messages import Contribution, DataSpec, FitJob, FitReport, LocalSpec, Message, Revealed, Score, TauSpec, VersionOutcomes
+from drlctl.runtime.messages import Contribution, DataSpec, FitJob, FitReport, LocalSpec, Message, Revealed, TauSpec, VersionOutcomes
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
@@ -192,10 +192,10 @@ def test_the_report_says_why_a_client_fails_in_every_round(tmp_path: Path, archi
 
 
 def test_the_report_counts_a_failed_attempt(tmp_path: Path) -> None:
-    job, start = build_model_job(replace(JOB, round_deadline_s=3.0))
+    job, start = build_model_job(replace(JOB, round_deadline_s=1.5))
     arrivals = iter([0, 0, 0])
     with wires(job, lambda _, __, sent: next(arrivals, 1) if isinstance(sent, Contribution) else 1, start, write_parts(tmp_path)) as nodes:
-        assert "1 of 2 rounds went without attempt 1: no quorum by the deadline" in show(nodes.run())
+        assert "1 of 2 rounds went without attempt 1: no quorum" in show(nodes.run())
 
 
 # ---------------------------------------------------------------- secure aggregation
@@ -219,13 +219,13 @@ def test_secure_aggregation_says_what_it_cannot_sum(tmp_path: Path, model: str, 
 @pytest.mark.parametrize("lost", [Contribution, Revealed])
 def test_secure_aggregation_hides_the_classes_of_a_client_even_if_the_comparison_fails(tmp_path: Path, lost: type) -> None:
     job, start = build_model_job(replace(JOB, secure_aggregation=True, round_deadline_s=30.0))
-    num_rows = []
+    num_rows = {}
 
     def fate(source: str, target: str, message: Message) -> int:
-        if isinstance(message, Score) and message.outcomes and target == "edge":
-            num_rows.append(len(message.outcomes))
+        if isinstance(message, Contribution) and message.scores and message.scores.by_class and target == "edge":
+            num_rows[source] = len(message.scores.by_class)
         return int(not (num_rows and source == "device-2" and isinstance(message, lost)))
 
     with wires(job, fate, start, write_parts(tmp_path)) as nodes:
         assert_held_back(judge(nodes.run()), "cannot be compared", tmp_path)
-    assert num_rows == [1, 1, 1]
+    assert list(num_rows.values()) == [1, 1, 1]

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Contribution, DataSpec, FitJob, LocalSpec, NetworkSpec, StragglerSpec, TauSpec, UpdateHeader
+from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, NetworkSpec, Round, StragglerSpec, TauSpec, UpdateHeader
 from drlctl.runtime.models.learn.train import compute_loss
 from drlctl.runtime.training.aggregation.gradient_code import decode, make_encoding
 from drlctl.runtime.training.aggregation.update import Update
@@ -62,16 +62,14 @@ def test_one_step_is_the_gradient_of_the_whole_batch(tolerated: int) -> None:
     assert weights is not None
     sent = []
     for client in range(num_clients):
-        steps = LocalSteps(job=job.name, round=1, tau=1, weights=pack([weights]), compare=False, sent_round=-1)
+        steps = LocalSteps(order=Round(round=1, tau=1), weights=pack([weights]), sent_round=-1)
         done = trainer(job, client).local_steps(steps)
-        assert done.header is not None
-        message = Contribution(request_id=1, job=job.name, header=done.header, compressor=job.compressor, parameters=done.parameters)
-        decoded = server.decode(Decode(contribution=message, payload=done.payload))
+        decoded = server.decode(Decode(contribution=done.contribution, payload=done.payload))
         assert decoded.update is not None
         sent.append(decoded.update)
     expected = weights[: server.num_trained] - rate * whole_gradient(job)
     for places in itertools.combinations(range(num_clients), num_clients - tolerated):
-        task = Aggregate(job=job.name, weights=weights, updates=tuple(sent[place] for place in places), places=places)
+        task = Aggregate(weights=weights, updates=tuple(sent[place] for place in places), places=places)
         found = server.aggregate(task).weights
         assert found is not None
         np.testing.assert_allclose(found[: len(expected)], expected, rtol=0, atol=1e-6)

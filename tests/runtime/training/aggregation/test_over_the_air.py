@@ -59,7 +59,7 @@ def test_the_time_of_a_round_does_not_grow_with_the_clients() -> None:
 def test_the_server_aggregates_only_the_sum() -> None:
     """There is no drift, which would need single updates, and the modelled cost is reported."""
     job = FitJob(data=DataSpec(num_clients=8), air=AirSpec(snr_db=30.0))
-    task = Aggregate(job=job.name, weights=np.zeros(SIZE, np.float32), updates=tuple(make_updates()))
+    task = Aggregate(weights=np.zeros(SIZE, np.float32), updates=tuple(make_updates()))
     combined = Aggregation(job, SIZE).combine(task)
     assert combined.drift is None
     assert combined.air is not None

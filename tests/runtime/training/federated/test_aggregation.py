@@ -25,12 +25,12 @@ JOB = FitJob(privacy=PRIVACY)
 def combine(server: Aggregation, folder: Path | None = None, sampled: float = 1.0) -> Aggregated:
     """Aggregate two zero updates, so that the result is noise."""
     updates = tuple(updates_of(np.zeros((2, SIZE), np.float32)))
-    return server.combine(Aggregate(job="fit", weights=np.zeros(SIZE, np.float32), updates=updates, sampled=sampled), folder)
+    return server.combine(Aggregate(weights=np.zeros(SIZE, np.float32), updates=updates, sampled=sampled), folder)
 
 
 def save(server: Aggregation, folder: Path, weights: np.ndarray) -> None:
     """Save the state after a round."""
-    server.save(Save(job="fit", weights=weights, records=(), attempt=1, tau=TauState(tau=1)), folder)
+    server.save(Save(weights=weights, records=(), attempt=1, tau=TauState(tau=1)), folder)
 
 
 def test_the_noise_is_not_what_the_seed_gives() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from drlctl.runtime.messages import FitJob, Message, Round, RoundRecord, TauSpec
 from drlctl.runtime.protocol.events import TrainingTask
-from drlctl.runtime.training.federated.tasks import Evaluate, Evaluated
+from drlctl.runtime.training.common.tasks import Evaluate, Evaluated
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
 from tests.runtime.training.world import LINK_S, STEP_S, World, flat_world, job, loss_on_test_split
 
@@ -136,7 +136,7 @@ def test_what_cannot_be_evaluated_is_told_without() -> None:
     compute = root.compute
 
     def fail(task: TrainingTask) -> object:
-        return Evaluated(job=task.job, error="out of memory") if isinstance(task, Evaluate) else compute(task)
+        return Evaluated(error="out of memory") if isinstance(task, Evaluate) else compute(task)
 
     root.compute = fail  # type: ignore[method-assign,assignment]
     world.start()

@@ -12,7 +12,7 @@ from drlctl.runtime.training.federated.job_view import TAU_VALID_S, ClientJobVie
 from drlctl.runtime.training.federated.tasks import StepsTaken
 from tests.runtime.training.world import STEP_S, flat_world, job
 
-FIRST = Round(request_id=1, job="j", client="device-0", round=1, tau=4, reply_within_s=5.0, num_rounds=0, loss=2.0)
+FIRST = Round(round=1, tau=4, num_rounds=0, loss=2.0)
 SECOND = msgspec.structs.replace(FIRST, round=2, tau=8, num_rounds=1, loss=1.5, drift=0.3)
 
 
@@ -103,8 +103,9 @@ def test_news_of_steps_reach_the_client() -> None:
     number = 1  # of the first attempt
     world.run(until_s=2.0)
     part = world.nodes["device-0"].part
-    part.on_done(StepsTaken(job="j", round=number, num_steps=17), 2.0)
-    part.on_done(StepsTaken(job="another", round=number, num_steps=30), 2.0)
+    (task,) = part._node.results
+    part.on_done(StepsTaken(number=task, round=number, num_steps=17), 2.0)
+    part.on_done(StepsTaken(number=task + 1, round=number, num_steps=30), 2.0)
     view = part.view(2.0)
     assert view is not None
     assert view.num_steps == 17

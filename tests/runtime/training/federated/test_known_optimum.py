@@ -14,7 +14,6 @@ import pytest
 from drlctl.runtime.messages import UpdateHeader
 from drlctl.runtime.training.aggregation import AGGREGATORS, find_aggregator
 from drlctl.runtime.training.aggregation.update import Update, Vector
-from drlctl.runtime.training.federated.round_state import RoundConfig, RoundState
 from drlctl.runtime.training.federated.sampling import sample_uniformly
 from drlctl.runtime.training.tau.adaptive import LossSurface, combine_estimates
 from drlctl.runtime.training.tau.control import AdaptiveTau, RoundReport
@@ -37,16 +36,12 @@ def local_steps(name: str, start: Vector, num_steps: int, round_: int, mu: float
 
 
 def train(aggregator_name: str, num_rounds: int, answer: Callable[[str, Vector, int], Update], num_sampled: int = 10) -> Vector:
-    """Rounds of sampling, accepting and aggregating updates, from zero."""
+    """Rounds of sampling and aggregating updates, from zero."""
     aggregator, rng = find_aggregator(aggregator_name), np.random.default_rng(0)
     weights, state = np.zeros(2, np.float32), aggregator.start(2)
     for number in range(num_rounds):
         clients = sample_uniformly(CLIENTS, num_sampled, rng)
-        current = RoundState(RoundConfig(round=number, clients=clients, num_parameters=2, quorum=5, deadline_at_s=1.0))
-        for name in clients:
-            current.offer(answer(name, weights, number), 0.0)
-        current.poll(1.0)
-        weights, state = aggregator.aggregate(weights, current.take(), state)
+        weights, state = aggregator.aggregate(weights, [answer(name, weights, number) for name in clients], state)
     return weights
 
 
@@ -71,14 +66,6 @@ def test_two_attackers_of_ten_ruin_the_mean_and_no_robust_rule(name: str) -> Non
     robust = AGGREGATORS[name].robust
     error = float(np.abs(train(name, 30 if robust else 10, answer) - OPTIMUM).max())
     assert error < 1.2 if robust else error > 1e6
-
-
-def test_a_round_without_its_stragglers_still_counts() -> None:
-    """Clients that answer another round are refused. The others reach their own optimum."""
-    late = {"i", "j"}
-    weights = train("fedavg", 40, lambda client, start, number: local_steps(client, start, 5, number + (client in late)))
-    rest = [name for name in CLIENTS if name not in late]
-    np.testing.assert_allclose(weights, np.average([CENTRES[n] for n in rest], axis=0, weights=[COUNTS[n] for n in rest]), atol=1e-4)
 
 
 def test_the_proximal_term_holds_clients_back_and_keeps_the_optimum() -> None:

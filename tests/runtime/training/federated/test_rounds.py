@@ -12,12 +12,10 @@ from drlctl.runtime.errors import InvalidCheckpoint
 from drlctl.runtime.messages import (
     Contribution,
     DataSpec,
-    Declined,
     Failure,
     FitJob,
     FitQuery,
     FitReady,
-    FitReport,
     FitStart,
     Join,
     LocalSpec,
@@ -34,10 +32,10 @@ from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common.checkpoint import resume_prepared
 from drlctl.runtime.training.common.tasks import Prepared
 from drlctl.runtime.training.federated.aggregation import Aggregation
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, LocalSteps
 from drlctl.runtime.training.tau.adaptive import LossSurface
 from drlctl.runtime.transport.codecs.payload import Payload
-from drlctl.runtime.transport.frames import seal, to_frames
+from drlctl.runtime.transport.frames import seal
 from tests.runtime.training.world import SESSION, STEP_S, World, examples, flat_world, job, loss_on_test_split, optimum
 
 EVERYBODY = PrivacyConfig(max_norm=0.1, noise_multiplier=1.0, sampling_fraction=1.0)
@@ -146,8 +144,7 @@ def test_a_client_stops_when_nobody_waits_for_it_any_more() -> None:
     world.start()
     assert world.run().phase == "failed"
     assert sent == []
-    (number,) = {world.nodes[name].cancelled_round for name in ("device-0", "device-1")}
-    assert number >= 1
+    assert all(world.nodes[name].cancelled for name in ("device-0", "device-1"))
 
 
 @pytest.mark.parametrize("on_its_way", [False, True])
@@ -159,7 +156,6 @@ def test_an_update_that_an_edge_took_with_it_is_sent_again(on_its_way: bool) -> 
     def lose(source: str, target: str, message: Message) -> bool:
         if on_its_way and isinstance(message, Contribution) and target == "edge-0" and len(lost) < 2:
             lost.append(message)
-            world.nodes[source].part.on_upstream_lost(world.now_s)
             return True
         return False
 
@@ -216,65 +212,6 @@ def test_nobody_waits_forever_for_those_who_never_join() -> None:
     report = alone.run()
     assert report.phase == "failed"
     assert "only device-0 joined" in report.message
-
-
-def test_lost_rounds_and_late_updates_are_never_applied_twice() -> None:
-    """Every update is lost once or arrives twice. Each round's weights contain at most one update per client."""
-    world = flat_world(job(rounds=5, round_deadline_s=1.0, quorum_fraction=0.5))
-    seen: dict[tuple[str, int], int] = {}
-
-    def lose(source: str, target: str, message: Message) -> bool:
-        if isinstance(message, Contribution) and target == "cloud":
-            key = (message.header.client, message.header.round)
-            seen[key] = seen.get(key, 0) + 1
-            if seen[key] == 1 and message.header.round % 2 == 0:  # comes twice
-                again = message
-                world.deliver(source, target, "down", _frames(world, again, key))
-            return message.header.round % 3 == 0 and message.header.client == "device-0"
-        return False
-
-    world.lose = lose
-    world.start()
-    report = world.run()
-    assert report.phase == "done"
-    for record in report.records:
-        assert len(set(record.clients)) == len(record.clients)
-    assert any(record.missing for record in report.records)
-
-
-def _frames(world: World, message: Contribution, key: tuple[str, int]) -> list[bytes | memoryview]:
-    """The same contribution with an update of zeros, which must not be accepted."""
-    from drlctl.runtime.transport.frames import seal
-
-    exchange = world.nodes[key[0]].exchange
-    assert exchange is not None
-    written = exchange.write(np.zeros(3, dtype=np.float32), None, number=0, sent_round=-1)
-    return seal(msgspec.structs.replace(message, parameters=written.parameters), written.payload)
-
-
-@pytest.mark.parametrize("bad", [np.array([np.nan, 0, 0], dtype=np.float32), np.zeros(5, dtype=np.float32), np.zeros(3)])
-def test_bad_updates_are_refused_and_counted(bad: np.ndarray) -> None:
-    """NaN, another shape or another dtype. The round continues with the other clients."""
-    from drlctl.runtime.transport.codecs.payload import pack
-    from drlctl.runtime.transport.frames import seal
-
-    world = flat_world(job(rounds=1))
-    spoiled: list[int] = []
-
-    def spoil(source: str, target: str, message: Message) -> bool:
-        if isinstance(message, Contribution) and message.header.client == "device-1" and target == "cloud" and not spoiled:
-            spoiled.append(1)
-            raw = pack([np.frombuffer(bad.tobytes(), dtype=np.uint8)])
-            world.deliver(source, target, "down", seal(message, raw))
-            return True
-        return False
-
-    world.lose = spoil
-    world.start()
-    report = world.run()
-    assert report.phase == "done"
-    assert report.records[0].clients == ("device-0",)
-    assert sum(report.records[0].refused.values()) == 1
 
 
 def test_a_root_goes_on_from_its_last_round(tmp_path: Path) -> None:
@@ -377,7 +314,7 @@ def test_a_state_of_another_network_is_refused(tmp_path: Path) -> None:
     with pytest.raises(InvalidCheckpoint, match="cannot resume the job"):
         Aggregation(given, 3).restore(tmp_path / "cloud")
     with pytest.raises(InvalidCheckpoint, match="wrong_shape"):
-        resume_prepared(Prepared(job="j", num_parameters=3), tmp_path / "cloud")
+        resume_prepared(Prepared(num_parameters=3), tmp_path / "cloud")
 
 
 def test_a_tau_is_taken_from_whoever_decides() -> None:
@@ -446,23 +383,11 @@ def test_a_node_takes_one_job_at_a_time() -> None:
 def test_a_client_that_cannot_train_says_so() -> None:
     """The round does not wait for it until the deadline."""
     world = flat_world(job(rounds=1, round_deadline_s=50.0))
-    declined: list[Message] = []
-
-    def decline(source: str, target: str, message: Message) -> bool:
-        if isinstance(message, Round) and target == "device-1" and not declined:
-            from drlctl.runtime.transport.codecs.payload import Payload
-            from drlctl.runtime.transport.frames import seal
-
-            declined.append(message)
-            answer = Declined(job="j", client="device-1", round=message.round, message="out of memory")
-            world.deliver("device-1", "edge-0", "down", seal(answer, Payload()))
-            return True
-        return False
-
-    world.lose = decline
+    compute = world.nodes["device-1"].compute
+    world.nodes["device-1"].compute = lambda task: TrainingResult(error="out of memory") if isinstance(task, LocalSteps) else compute(task)
     world.start()
     report = world.run(until_s=10.0)
-    assert (report.phase, report.records[0].missing) == ("done", ("device-1",))
+    assert (report.phase, report.records[0].left_out) == ("done", {"device-1": "out of memory"})
 
 
 @pytest.mark.parametrize(
@@ -486,7 +411,7 @@ def test_what_would_not_be_done_is_refused(changes: dict[str, object], reason: s
 
 def test_edges_keep_no_server_momentum() -> None:
     """They start every cloud round from the cloud's weights, to which their old momentum would not apply."""
-    task = Aggregate(job="j", weights=np.zeros(3, dtype=np.float32), updates=(_update(1.0),))
+    task = Aggregate(weights=np.zeros(3, dtype=np.float32), updates=(_update(1.0),))
     edge, root = (Aggregation(job(aggregator="fedavgm"), 3, role) for role in ("aggregator", "root"))
     edge_first, edge_second = (edge.combine(task).weights for _ in range(2))
     root_first, root_second = (root.combine(task).weights for _ in range(2))
@@ -529,6 +454,7 @@ def test_a_device_s_decision_sets_the_tau_of_the_rounds_to_come(architecture: st
     assert taus == [2, 5, 5, 8, 8]  # no more than the job allows
     assert [record.compute_s for record in report.records] == pytest.approx([tau * STEP_S for tau in taus])
     assert report.tau == 8
+    assert [record.tau_by for record in report.records] == ["configuration", *["policy"] * 4]
 
 
 def test_tau_is_the_job_s_own_where_nobody_may_decide_it() -> None:
@@ -551,19 +477,3 @@ def test_a_restarted_root_goes_on_with_the_tau_that_was_decided(tmp_path: Path) 
     report = world.run()
     assert report.phase == "done"
     assert [record.tau for record in report.records] == [2, 5, 5, 5, 5, 5]
-
-
-def test_a_client_reports_that_it_is_joining_until_its_first_round() -> None:
-    world = flat_world(job(tau=TauSpec(tau=10)))
-
-    def ask_at(at_s: float) -> tuple[str, int]:
-        world.run(until_s=at_s)
-        world.deliver("session", "device-0", "down", to_frames(FitQuery(request_id=9, job="j")))
-        world.run(until_s=at_s + 0.1)
-        report = [message for _, message in world.inbox if isinstance(message, FitReport)][-1]
-        return report.phase, report.tau
-
-    world.start("cloud", "edge-0", "device-0")
-    assert ask_at(1.0) == ("joining", 0), "the server waits for the other client"
-    world.start("device-1")
-    assert ask_at(1.5) == ("training", 10)

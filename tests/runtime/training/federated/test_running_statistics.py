@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.errors import InvalidCheckpoint, InvalidTensor
+from drlctl.runtime.errors import InvalidCheckpoint, InvalidInput, InvalidTensor
 from drlctl.runtime.messages import Contribution, DataSpec, FitJob, LocalSpec, PrivacyConfig, UpdateHeader
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.training.aggregation import find_aggregator
@@ -90,7 +90,7 @@ def sent(sender: UpdateCodec, update: np.ndarray, number: int, compressor: str) 
     """An encoded update."""
     written = sender.write(update, None, number=number, sent_round=number - 1)
     header = UpdateHeader(client="a", round=number, num_examples=1)
-    return Contribution(request_id=1, job="fit", header=header, compressor=compressor, parameters=written.parameters), written.payload
+    return Contribution(header=header, parameters=written.parameters), written.payload
 
 
 def read(receiver: UpdateCodec, contribution: Contribution, payload: Payload) -> Decoded:
@@ -119,7 +119,8 @@ def test_statistics_that_are_none_are_refused() -> None:
     frame = unpack(payload).tensors[0]
     bad = [np.ones(2, np.float32), np.ones(3, np.int32), np.float32([1, 2, np.nan]), np.float32([1, 2, np.inf])]
     for tensors in ([], [frame], *([frame, each] for each in bad)):
-        assert "running statistics are" in read(receiver, contribution, pack(tensors)).error
+        with pytest.raises(InvalidInput, match="running statistics are"):
+            read(receiver, contribution, pack(tensors))
     with pytest.raises(InvalidTensor, match="infinities or NaN"):
         sent(sender, np.append(np.zeros(SIZE - 1, np.float32), np.float32(np.nan)), 2, "identity")
 
@@ -148,7 +149,7 @@ def test_statistics_have_no_part_in_drift() -> None:
     """Clients have equal gradients and different means."""
     updates = with_statistics(np.ones((2, TRAINED)), np.array([[9, 9, 9], [-9, -9, -9]]))
     server = Aggregation(FitJob(), SIZE, num_trained=TRAINED)
-    combined = server.combine(Aggregate(job="fit", weights=np.zeros(SIZE, np.float32), updates=updates))
+    combined = server.combine(Aggregate(weights=np.zeros(SIZE, np.float32), updates=updates))
     assert combined.drift == pytest.approx(0.0, abs=1e-9)
     np.testing.assert_array_equal(combined.weights, [1.0] * TRAINED + [0.0] * 3)
 
@@ -162,7 +163,7 @@ def test_statistics_have_no_part_in_the_consensus_distance() -> None:
     other = start.copy()
     other[flat.count_trainable(make_job_network(job)) :] += 1.0
     states = tuple(GossipState(weight=0.5, vector=vector) for vector in (start, other))
-    assert observer.assess(Assess(job="j", states=states)).consensus_distance == 0.0
+    assert observer.assess(Assess(states=states)).consensus_distance == 0.0
 
 
 def test_privacy_clips_statistics_on_their_own() -> None:
@@ -170,6 +171,6 @@ def test_privacy_clips_statistics_on_their_own() -> None:
     job = FitJob(privacy=PrivacyConfig(max_norm=1.0, noise_multiplier=0.0, sampling_fraction=1.0), data=DataSpec(num_clients=1))
     server = Aggregation(job, SIZE, num_trained=TRAINED)
     updates = with_statistics(np.ones((1, TRAINED)), np.array([[1e6, 0, 0]]))
-    private = server.combine(Aggregate(job="fit", weights=np.zeros(SIZE, np.float32), updates=updates)).weights
+    private = server.combine(Aggregate(weights=np.zeros(SIZE, np.float32), updates=updates)).weights
     assert np.linalg.norm(private) == pytest.approx(1.0, rel=1e-6)
     np.testing.assert_allclose(private[:TRAINED], np.sqrt(0.5 / TRAINED), rtol=1e-6)

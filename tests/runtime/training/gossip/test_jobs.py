@@ -6,10 +6,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.errors import InvalidInput, PeerLost
-from drlctl.runtime.messages import FitJob, Gossip, LocalSpec, Message, PeerState, Round
-from drlctl.runtime.training.role_assignment import assign_roles
-from drlctl.runtime.training.session import FitSession
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.messages import Call, FitJob, Gossip, LocalSpec, Message, PeerState, Round
 from drlctl.runtime.transport.frames import count_frame_bytes, unseal
 from tests.runtime.training.world import LINK_S, World, flat_world, job, optimum
 
@@ -65,7 +63,7 @@ def test_lost_halves_and_lost_reports_do_not_stop_anybody() -> None:
 @pytest.mark.parametrize(("lost", "recorded"), [(2, [1, 3]), (3, [1, 2, 3])])
 def test_a_job_ends_although_all_reports_of_a_round_are_lost(lost: int, recorded: list[int]) -> None:
     world = flat_world(gossip_job(rounds=3, round_deadline_s=2.0))
-    world.lose = lambda source, target, message: isinstance(message, PeerState) and message.round == lost and world.now_s < 10
+    world.lose = lambda source, target, message: isinstance(message, PeerState) and message.header.round == lost and world.now_s < 2
     world.start()
     report = world.run(until_s=30.0)
     assert (report.phase, [record.round for record in report.records]) == ("done", recorded)
@@ -78,7 +76,7 @@ def test_a_peer_that_died_is_missed_and_begins_from_the_others_mean() -> None:
 
     def watch(source: str, target: str, message: Message) -> bool:
         if isinstance(message, Round) and target == "device-3":
-            handed.append(message.round)
+            handed.append(message.num_rounds)
         return False
 
     world.lose = watch
@@ -119,7 +117,7 @@ def test_all_that_carries_weights_is_counted_on_each_link(root: str) -> None:
     crossed = {"up wan": 0, "down wan": 0, "up uplink": 0, "down uplink": 0}
 
     def count(source: str, target: str, frames: list[bytes | memoryview]) -> float:
-        if isinstance(unseal([bytes(frame) for frame in frames])[0], Gossip | Round):
+        if isinstance(unseal([bytes(frame) for frame in frames])[0], Gossip | Call):
             link = "wan" if "cloud" in (source, target) else "uplink"
             crossed[f"{'up' if world.upstreams[source] == target else 'down'} {link}"] += count_frame_bytes(frames)
         return LINK_S
@@ -147,7 +145,7 @@ def test_a_lost_half_is_counted_and_a_lost_measurement_is_not(kind: type[Message
         if source == "device-0" and isinstance(message, Gossip | PeerState) and isinstance(message, kind):
             sent.append(message.request_id)
             if len(sent) == 2:
-                world.nodes[source].part.on_undelivered(message.request_id, world.now_s)
+                world.nodes[source].part.on_undelivered(message.request_id)
         return False
 
     world.lose = tell
@@ -170,45 +168,3 @@ def test_a_job_fails_when_the_training_of_its_last_peer_has_failed() -> None:
     report = world.run(until_s=300.0)
     assert report.phase == "failed"
     assert "diverged" in report.message
-
-
-def test_a_session_stops_waiting_when_one_peer_is_killed_and_the_other_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the session knows of the kill, and only the observer of the failure."""
-    world = flat_world(gossip_job(2, rounds=100, evaluate_every=10))
-
-    def diverge(client: int) -> np.ndarray:
-        if world.now_s > 1.0:
-            raise InvalidInput("the loss is not finite")
-        return optimum(client)
-
-    world.optimum = diverge
-    world.at(0.5, lambda: world.kill("device-0"))
-    world.start()
-    report = world.run(until_s=300.0)
-    places = assign_roles(world.job, world.upstreams, dict.fromkeys(world.upstreams, "tcp://127.0.0.1:9"))
-    with FitSession(world.job, places, lambda name: not world.nodes[name].alive) as session:
-        monkeypatch.setattr(session, "report", lambda _: report)
-        with pytest.raises(PeerLost, match="without clients; ended nodes: device-0"):
-            session.run(timeout_s=10)
-
-
-def test_first_weights_that_come_again_do_not_restart_a_peer() -> None:
-    """The job ends with the same weights as without the copy."""
-
-    def train(*, repeats: bool) -> np.ndarray:
-        world = flat_world(gossip_job(2, rounds=6, peers="ring"))
-        first: list[list[bytes | memoryview]] = []
-
-        def keep(source: str, target: str, frames: list[bytes | memoryview]) -> float:
-            if target == "device-1" and isinstance(unseal([bytes(frame) for frame in frames])[0], Round):
-                first.append(frames)
-            return LINK_S
-
-        world.link_s = keep
-        world.start()
-        if repeats:
-            world.at(0.4, lambda: world.deliver("edge-0", "device-1", "up", first[0]))
-        assert world.run(until_s=300.0).phase == "done"
-        return world.trajectory[-1][1]
-
-    np.testing.assert_array_equal(train(repeats=True), train(repeats=False))

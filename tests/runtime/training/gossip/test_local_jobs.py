@@ -47,7 +47,7 @@ def test_a_client_that_comes_back_alone_begins_anew() -> None:
 
     def watch(source: str, target: str, message: Message) -> bool:
         if isinstance(message, Round) and target == "device-1":
-            handed.append(message.round)
+            handed.append(message.num_rounds)
         return False
 
     world.lose = watch

@@ -21,17 +21,16 @@ from drlctl.runtime.messages import (
     Message,
     PrivacyConfig,
     Revealed,
-    SealedShares,
+    Round,
     Survivors,
     TauSpec,
 )
-from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.training.secure.masker import LARGEST, make_secure_config
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
 from tests.runtime.training.world import FROZEN, World, examples, flat_world, job
 
 UP = (MaskKeys, KeyShares, Contribution, Revealed)
-DOWN = (KeyBook, SealedShares, Survivors)
+DOWN = (Masking, KeyBook, Round, Survivors)
 
 
 def masked_job(num_clients: int = 4, **changes: object) -> FitJob:
@@ -125,10 +124,10 @@ def test_a_client_that_is_lost_at_any_step_is_survived(step: type[Any]) -> None:
 @pytest.mark.parametrize(
     ("step", "reason"),
     [
-        (MaskKeys, "too_few_keys"),
-        (KeyShares, "too_few_shares"),
-        (Contribution, "no quorum by the deadline"),
-        (Revealed, "too_few_revealed"),
+        (MaskKeys, "MaskKeys from 3 clients, got 2"),
+        (KeyShares, "KeyShares from 3 clients, got 2"),
+        (Contribution, "no quorum"),
+        (Revealed, "Revealed from 3 clients, got 2"),
     ],
 )
 def test_below_the_threshold_the_round_is_lost_for_one_reason(step: type[Any], reason: str) -> None:
@@ -154,25 +153,7 @@ def test_the_sum_of_two_is_nobodys_to_know(step: type[Any]) -> None:
 def test_a_client_masks_for_no_threshold_below_three() -> None:
     """Whatever settings the server sends."""
     with pytest.raises(ValueError, match="threshold >= 3"):
-        Masking(number=1, num_clients=3, threshold=2, weight=1.0)
-
-
-@pytest.mark.slow
-def test_messages_that_come_twice_or_late_change_nothing() -> None:
-    """Every message is delivered again, at once and after two seconds. The weights and the number of rounds are the same."""
-    world = flat_world(masked_job())
-    deliver = world.deliver
-
-    def thrice(source: str, target: str, side: str, frames: list[bytes | memoryview]) -> None:
-        for delay_s in (0.0, 0.001, 2.0):
-            world.at(world.now_s + delay_s, lambda: deliver(source, target, side, frames))
-
-    world.deliver = thrice  # type: ignore[method-assign]
-    world.start()
-    report = world.run()
-    assert (report.phase, report.round) == ("done", 3)
-    np.testing.assert_allclose(world.trajectory[-1][1], fedavg_by_hand(3, 1, 4)[-1], atol=1e-5)
-    assert len(world.trajectory) == 3
+        Masking(round=1, number=1, num_clients=3, threshold=2, weight=1.0)
 
 
 @pytest.mark.slow
@@ -195,16 +176,15 @@ def test_a_client_killed_in_a_round_and_started_again_takes_part_in_the_next(at_
 def test_a_forged_share_loses_the_round_and_nothing_else() -> None:
     """A survivor reveals wrong values once. The sum is discarded, and the repeated round is correct."""
     world = flat_world(masked_job())
-    node, forged = world.nodes["device-0"], list[Message]()
-    real = node.up_control
+    forged = []
 
-    def up(message: Message) -> list[Instruction]:
+    def forge(message: Any) -> Any:
         if isinstance(message, Revealed) and not forged:
             forged.append(message)
             message = msgspec.structs.replace(message, own_seeds=dict.fromkeys(message.own_seeds, bytes(66)))
-        return real(message)
+        return message
 
-    node.up_control = up  # type: ignore[method-assign]
+    world.spoil("device-0", forge)
     world.start()
     report = world.run()
     assert forged

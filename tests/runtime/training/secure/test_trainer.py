@@ -8,9 +8,8 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.messages import (
-    MASKED,
     Contribution,
     DataSpec,
     FitJob,
@@ -52,26 +51,20 @@ def trainer(job: FitJob, name: str, client: int) -> Trainer:
     return made
 
 
-def contribution(header: UpdateHeader, compressor: str = MASKED) -> Contribution:
+def contribution(header: UpdateHeader) -> Contribution:
     """A client's contribution."""
-    return Contribution(request_id=1, job="fit", header=header, compressor=compressor, parameters=b"")
+    return Contribution(header=header, parameters=b"")
 
 
 def place(number: int) -> Masking:
     """Masking settings of one of four clients. The second has half the weight."""
-    return Masking(number=number, num_clients=4, threshold=3, weight=0.5 if number == 2 else 1.0)
+    return Masking(round=1, number=number, num_clients=4, threshold=3, weight=0.5 if number == 2 else 1.0)
 
 
-def begin(number: int, client: int) -> Round:
-    """Begin masked round `number` for one of the four clients."""
-    return Round(request_id=1, job="fit", client=NAMES[client - 1], round=number, tau=1, reply_within_s=1.0, masking=place(client))
-
-
-def answer(client: MaskingTrainer, message: Round | KeyBook | Survivors, kind: type[Answer]) -> Answer:
+def answer(client: MaskingTrainer, message: Masking | KeyBook | Survivors, kind: type[Answer]) -> Answer:
     """The client's next message."""
-    made = client.answer_masking(AnswerMasking(job="fit", round=message.round, message=message)).message
+    made = client.answer_masking(AnswerMasking(message=message)).message
     assert isinstance(made, kind)
-    assert (made.job, made.client, made.round) == (message.job, message.client, message.round)
     return made
 
 
@@ -79,29 +72,19 @@ def masked_round(job: FitJob, root: UnmaskingTrainer, clients: dict[int, Masking
     """The server's new weights. One client drops out after sharing its keys."""
     weights = root.prepared.weights
     assert weights is not None
-    keys = {number: answer(client, begin(1, number), MaskKeys).keys for number, client in clients.items()}
-    sealed = {
-        number: answer(client, KeyBook(job="fit", client=NAMES[number - 1], round=1, keys=keys), KeyShares).sealed
-        for number, client in clients.items()
-    }
+    keys = {number: answer(client, place(number), MaskKeys).keys for number, client in clients.items()}
+    sealed = {number: answer(client, KeyBook(round=1, keys=keys), KeyShares).sealed for number, client in clients.items()}
     updates = []
     survivors = tuple(number for number in clients if number != dropped)
     for number in survivors:
         boxes = {sender: box[number] for sender, box in sealed.items() if sender != number}
-        done = clients[number].local_steps(
-            LocalSteps(job="fit", round=1, tau=2, weights=pack([weights]), compare=False, sent_round=-1, sealed=boxes)
-        )
-        assert done.header is not None
-        read = root.decode(Decode(contribution=contribution(done.header), payload=done.payload))
+        done = clients[number].local_steps(LocalSteps(order=Round(round=1, tau=2, sealed=boxes), weights=pack([weights]), sent_round=-1))
+        read = root.decode(Decode(contribution=done.contribution, payload=done.payload))
         assert read.update is not None
         updates.append(read.update)
-    revealed = {
-        number: answer(clients[number], Survivors(job="fit", client=NAMES[number - 1], round=1, numbers=survivors), Revealed)
-        for number in survivors
-    }
+    revealed = {number: answer(clients[number], Survivors(round=1, numbers=survivors), Revealed) for number in survivors}
     unmask = Unmask(
-        job="fit",
-        masked=Aggregate(job="fit", weights=weights, updates=tuple(updates)),
+        masked=Aggregate(weights=weights, updates=tuple(updates)),
         threshold=3,
         numbers={name: number for number, name in enumerate(NAMES, 1)},
         weights={name: place(number).weight for number, name in enumerate(NAMES, 1)},
@@ -132,9 +115,7 @@ def test_the_unmasked_mean_is_the_plain_one(job: FitJob, far: float) -> None:
     plain = msgspec.structs.replace(job, secure_aggregation=False)
     deltas = []
     for index, name in enumerate(NAMES[:3]):
-        done = trainer(plain, name, index).local_steps(
-            LocalSteps(job="fit", round=1, tau=2, weights=pack([start]), compare=False, sent_round=-1)
-        )
+        done = trainer(plain, name, index).local_steps(LocalSteps(order=Round(round=1, tau=2), weights=pack([start]), sent_round=-1))
         trained, *statistics = unpack(done.payload).tensors
         deltas.append(np.concatenate([trained.view(np.float32), *statistics]))
     np.testing.assert_allclose(got - start, (deltas[0] + 0.5 * deltas[1] + deltas[2]) / 2.5, rtol=1e-5, atol=1e-6)
@@ -146,25 +127,18 @@ def test_secrets_are_of_one_round() -> None:
     """Sharing, masking and revealing for another round are refused."""
     masker = Masker(4, np.random.default_rng(0).bytes)
     with pytest.raises(InvalidInput, match="no secrets of round 1"):
-        masker.answer(KeyBook(job="j", client="a", round=1, keys={}))
-    masker.answer(begin(2, 1))
+        masker.answer(KeyBook(round=1, keys={}))
+    masker.answer(msgspec.structs.replace(place(1), round=2))
     with pytest.raises(InvalidInput, match="no secrets of round 1"):
         masker.mask(np.zeros(4, np.float32), 1, {})
 
 
-@pytest.mark.parametrize(
-    ("payload", "compressor"),
-    [
-        (pack([np.zeros(4, np.float32)]), MASKED),
-        (pack([np.zeros(3, np.int32)]), MASKED),
-        (pack([np.zeros(4, np.int32)] * 2), MASKED),
-        (pack([np.zeros(4, np.int32)]), "identity"),
-    ],
-)
-def test_what_is_no_masked_update_is_refused(payload: Payload, compressor: str) -> None:
+@pytest.mark.parametrize("payload", [pack([np.zeros(4, np.float32)]), pack([np.zeros(3, np.int32)]), pack([np.zeros(4, np.int32)] * 2)])
+def test_what_is_no_masked_update_is_refused(payload: Payload) -> None:
     """Another dtype or length, two tensors, or a plain update."""
     header = UpdateHeader(client="a", round=1, num_examples=1)
-    assert "expected one masked int32 [4]" in read_masked(Decode(contribution=contribution(header, compressor), payload=payload), 4).error
+    with pytest.raises(InvalidTensor, match="expected one masked int32"):
+        read_masked(Decode(contribution=contribution(header), payload=payload), 4)
     whole = read_masked(Decode(contribution=contribution(header), payload=pack([np.full(4, -1, np.int32)])), 4)
     assert isinstance(whole.update, Update)
     np.testing.assert_array_equal(whole.update.delta, np.full(4, 2**32 - 1, np.uint32))

@@ -1,0 +1,258 @@
+"""The loop of every training job, on its server: rounds, retries, aggregation frequency (tau), evaluation, records and checkpoints.
+
+An architecture subclasses `JobLoop` and implements `run_round`. Start reading at `_train`.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import msgspec
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.runtime.errors import RoundFailed
+from drlctl.runtime.messages import FitPhase, FitReport, Round, RoundRecord
+from drlctl.runtime.training.common.calls import MAX_REASON_CHARS, JobNode
+from drlctl.runtime.training.common.coroutines import wait_until
+from drlctl.runtime.training.common.tasks import Evaluate, Save
+from drlctl.runtime.training.tau.adaptive import LossSurface
+from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, TauController, make_round_report
+from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
+
+UNSAVED_ROUNDS = 2
+"""Rounds that a crash can lose: one being evaluated and the current one. Each may have had as many attempts as the job allows."""
+GATHER_S = 10.0
+"""Time after which a job on the clients' own data begins with only a quorum. Clients load their data before the server starts."""
+REASONS_BYTES = 4000
+"""Room in a message for the reasons why clients or attempts were left out."""
+REPORT_BYTES = MAX_HEADER_BYTES - 1024
+"""Limit on the records in a report, which is a header without tensors. The session requests the rest after the last record it received."""
+
+RoundResult = tuple[np.ndarray, RoundRecord]
+"""The new weights float32 [P], and the record of their round."""
+
+
+class JobLoop(ABC):
+    """The server of one job. It continues from the checkpoint in `node.prepared`, if there is one."""
+
+    joining = "joined"
+    """What clients must have done before the first round, for the error message."""
+
+    def __init__(self, node: JobNode) -> None:
+        job = node.job
+        prepared = node.prepared
+        assert prepared.weights is not None, "the server needs initial weights"
+        self.node = node
+        self.job = job
+        self.weights = prepared.weights
+        self.records = list(prepared.records)
+        self.num_rounds = len(self.records)
+        """Rounds with new weights. The last one has no record while `is_evaluating`."""
+        self.is_evaluating = False
+        self.waits_for_evaluation = job.target_accuracy is not None or job.tau.rule == "decided"
+        """Whether the next round depends on the evaluation. Otherwise clients train meanwhile."""
+        self.initial_loss = prepared.initial_loss
+        self.quorum = math.ceil(job.quorum_fraction * len(node.clients))
+        self.join_by_s = node.now_s + job.join_deadline_s
+        self.phase: FitPhase = "joining"
+        self.message = ""
+        """The last error."""
+        self.decided_tau = self.records[-1].tau if self.records and self.records[-1].tau_by == "policy" else 0
+        """The tau that a policy has asked for last; 0 if none has."""
+        self._rule: TauController = FixedTau(tau=job.tau.tau)
+        self._tau = self._rule.start()
+        if job.tau.rule == "adaptive":
+            self._rule = AdaptiveTau(
+                learning_rate=job.local.learning_rate, budget=job.tau.budget_s, phi=job.tau.phi, max_tau=job.tau.max_tau
+            )
+            self._tau = prepared.tau or self._rule.start()
+        self._began_at_s = node.now_s - (self.records[-1].at_s if self.records else 0.0)
+        unsaved = UNSAVED_ROUNDS * job.max_failed_rounds if self.records else 0
+        self._attempt = max(prepared.attempt + unsaved, int(node.now_s))  # above those of an earlier start, with or without a checkpoint
+
+    async def run(self) -> None:
+        """Run the job until it is done or has failed."""
+        try:
+            if not self._is_over:
+                await self.wait_for_clients()
+                self.phase = "training"
+                await self._train()
+            self.phase = "done"
+        except RoundFailed as exc:
+            self.phase = "failed"
+            self.message = str(exc)
+
+    async def _train(self) -> None:
+        while not self._is_over:
+            weights, record = await self._retry_round()
+            self.num_rounds = record.round
+            surface = LossSurface(*record.surface) if record.surface else None
+            costs = make_round_report(record.tau, record.compute_s, record.transfer_s + record.waiting_s, surface)
+            self._tau = self._rule.next(self._tau, costs)
+            if self._tau.discard:
+                record.left_out["its result"] = "adaptive tau discards weights that have diverged"
+                record = replace(record, surface=None)
+            else:
+                self.weights = weights
+            saving = self._evaluate_and_save(record)
+            self.node.spawn(saving)
+            if self.waits_for_evaluation:
+                await wait_until(lambda: not self.is_evaluating)
+        await wait_until(lambda: saving not in self.node.waiting)
+
+    async def _retry_round(self) -> RoundResult:
+        failures: dict[str, str] = {}
+        while True:
+            tau_by = "adaptive" if self.job.tau.rule == "adaptive" else "configuration"
+            if self.decided_tau and self.job.tau.rule == "decided":
+                tau_by = "policy"
+                self._tau = replace(self._tau, tau=min(self.decided_tau, self.job.tau.max_tau))
+            try:
+                weights, record = await self.run_round(self.make_order())
+            except RoundFailed as exc:
+                failures[f"attempt {len(failures) + 1}"] = str(exc)
+                if len(failures) == self.job.max_failed_rounds:
+                    raise RoundFailed(f"{len(failures)} rounds failed in a row, the last one: {exc}") from exc
+                self.message = f"round {self.num_rounds + 1} failed and is repeated: {exc}"
+            else:
+                self.message = ""
+                return weights, replace(record, tau_by=tau_by, left_out=shorten_reasons(failures | record.left_out))
+
+    async def _evaluate_and_save(self, record: RoundRecord) -> None:
+        """Complete and publish a round's record, and write the checkpoint. The job continues if either fails."""
+        attempt = self._attempt
+        if self._is_over or record.round % self.job.evaluate_every == 0 or self.job.target_accuracy is not None:
+            self.is_evaluating = True
+            try:
+                record = await self.evaluate(record)
+            except RoundFailed as exc:
+                self.message = f"round {record.round} was not evaluated: {exc}"
+            self.is_evaluating = False
+        self.records.append(record)
+        try:
+            await self.node.compute(Save(weights=self.weights, records=tuple(self.records), attempt=attempt, tau=self._tau))
+        except RoundFailed as exc:
+            self.message = f"not saved: {exc}"
+
+    # ------------------------------------------------------------ what architectures define
+
+    @abstractmethod
+    async def run_round(self, order: Round) -> RoundResult:
+        """Train for one round from `weights`. Raise RoundFailed to have it repeated.
+
+        Wait until `is_evaluating` is false before changing the trainer's state, which belongs to the last round's checkpoint until then.
+        """
+
+    async def evaluate(self, record: RoundRecord) -> RoundRecord:
+        """Add the accuracy and loss of `weights` to their record."""
+        done = await self.node.compute(Evaluate(weights=self.weights))
+        return replace(record, accuracy=done.accuracy, test_loss=done.test_loss)
+
+    @property
+    def joined(self) -> tuple[str, ...]:
+        """The clients that can take part in a round."""
+        return tuple(name for name in self.node.clients if name in self.node.members)
+
+    async def wait_for_clients(self) -> None:
+        """Wait for all clients, or for a quorum at the deadline. Raises RoundFailed without one."""
+        node = self.node
+        gathered_at_s = node.now_s + GATHER_S if self.job.data.is_own else math.inf
+
+        def is_complete() -> bool:
+            return len(self.joined) >= (self.quorum if node.now_s >= gathered_at_s else len(node.clients))
+
+        while node.now_s < self.join_by_s and not is_complete():
+            await wait_until(is_complete, self.join_by_s)
+        if len(self.joined) < max(1, self.quorum):
+            raise RoundFailed(f"only {', '.join(self.joined) or 'no client'} {self.joining} in time; expected at least {self.quorum}")
+
+    # ------------------------------------------------------------ what architectures use
+
+    def is_last(self, accuracy: float | None = None) -> bool:
+        """Whether the job ends with the present weights, if they have this accuracy."""
+        target = self.job.target_accuracy
+        is_reached = target is not None and accuracy is not None and accuracy >= target
+        return is_reached or self._tau.finished or self.num_rounds >= self.job.rounds
+
+    @property
+    def _is_over(self) -> bool:
+        return self.is_last(self.records[-1].accuracy if self.records else None)
+
+    def make_order(self, **fields: Any) -> Round:
+        """The clients' instructions for the next attempt at a round."""
+        self._attempt += 1
+        losses = (*(record.test_loss for record in reversed(self.records)), self.initial_loss)
+        return Round(
+            round=self._attempt,
+            tau=self._tau.tau,
+            compare=self.job.tau.rule == "adaptive",
+            num_rounds=self.num_rounds,
+            loss=next((loss for loss in losses if loss is not None and math.isfinite(loss)), None),
+            drift=self.records[-1].drift if self.records else None,
+            **fields,
+        )
+
+    def make_record(self, clients: Collection[str], drawn: Sequence[str], metrics: Mapping[str, float], **fields: Any) -> RoundRecord:
+        """The record of the round that ends now, with the node's counters, which it resets.
+
+        `metrics` has the bytes on the uplinks only if they differ from those that this node has counted.
+        """
+        node = self.node
+        measured = defaultdict(float, metrics)
+        up_bytes = node.up_bytes.total()
+        down_bytes = node.down_bytes.total()
+        by_wan = self.job.root == "cloud"
+        record = RoundRecord(
+            round=self.num_rounds + 1,
+            tau=self._tau.tau,
+            at_s=node.now_s - self._began_at_s,
+            clients=tuple(clients),
+            missing=tuple(name for name in drawn if name not in clients),
+            loss=measured["loss"],
+            compute_s=measured["compute_s"],
+            transfer_s=measured["transfer_s"],
+            waiting_s=max(0.0, measured["lasted_s"] - measured["compute_s"] - measured["transfer_s"]),
+            up_bytes=(round(metrics.get("uplink_up_bytes", up_bytes)), up_bytes if by_wan else 0),
+            down_bytes=(round(metrics.get("uplink_down_bytes", down_bytes)), down_bytes if by_wan else 0),
+            device_joules=measured["joules"],
+            raw_bytes=round(measured["raw_bytes"]),
+            serving_s=measured["serving_s"] or None,
+            refused=dict(+node.refused),
+        )
+        node.reset_counters()
+        return replace(record, **fields)
+
+    def report(self, request_id: int, since_round: int) -> FitReport:
+        """The job's progress, with as many records after `since_round` as fit into a message, but at least one.
+
+        One record always fits, because jobs with too many names are refused (runtime/training/role_assignment.py).
+        """
+        bare = FitReport(
+            request_id=request_id,
+            job=self.job.name,
+            phase=self.phase,
+            round=self.records[-1].round if self.records else 0,
+            tau=self._tau.tau,
+            joined=self.joined,
+            message=self.message[:MAX_REASON_CHARS],
+            initial_loss=self.initial_loss,
+        )
+        num_bytes = len(msgspec.msgpack.encode(bare))
+        records: list[RoundRecord] = []
+        for record in self.records:
+            if record.round > since_round:
+                num_bytes += len(msgspec.msgpack.encode(record))
+                if records and num_bytes > REPORT_BYTES:
+                    break
+                records.append(record)
+        return replace(bare, records=tuple(records))
+
+
+def shorten_reasons(reasons: Mapping[str, str]) -> dict[str, str]:
+    """Give each reason an equal share of REASONS_BYTES. A character that is cut in two is dropped."""
+    return {name: reason.encode()[: REASONS_BYTES // len(reasons)].decode(errors="ignore") for name, reason in reasons.items()}
