@@ -6,10 +6,11 @@ A name in a message gets here only if the node's operator allowed it (runtime/tr
 
 from __future__ import annotations
 
+import hashlib
 import importlib
 import importlib.util
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -58,3 +59,24 @@ def import_from_here(*, last: bool = False) -> None:
     here = str(Path.cwd())
     if here not in sys.path:
         sys.path.insert(len(sys.path) if last else 0, here)
+
+
+def identify_code(target: str) -> str:
+    """The name by which a release or a job refers to a heuristic, `module:Class`, `FILE.py:Class` or `AGENT.zip`.
+
+    A file is identified by its name and content, whatever its folder.  Raises InvalidInput if it cannot be read.
+    """
+    path = target.rpartition(":")[0] or target
+    if not path.endswith((".zip", ".py")):
+        return target
+    try:
+        digest = hashlib.sha256(Path(path).read_bytes()).hexdigest()
+    except OSError as exc:
+        raise InvalidInput(f"cannot read the policy or strategy {path}: {exc.strerror}") from exc
+    return f"{Path(target).name}@{digest[:12]}"
+
+
+def find_allowed_code(identity: str, allowed: Iterable[str]) -> str | None:
+    """The entry of `allowed` with this result of `identify_code`, if there is one.  Raises InvalidInput for a missing file."""
+    name = identity.rpartition("@")[0] or identity
+    return next((target for target in allowed if Path(target).name == name and identify_code(target) == identity), None)

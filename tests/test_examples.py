@@ -125,6 +125,16 @@ def test_federated(tmp_path: Path) -> None:
     assert "2 rounds in" in printed
 
 
+@pytest.mark.live
+def test_own_strategy(tmp_path: Path) -> None:
+    """The file has only classes, which `drlctl fit` runs."""
+    assert not run_example("own_strategy")
+    strategy = f"{ROOT}/examples/own_strategy.py:Cyclic"
+    options = ("--clients", "1", "--rounds", "2", "--strategy", strategy, "--name", "own")
+    subprocess.run([sys.executable, "-m", "drlctl", "fit", "calm", *options], cwd=tmp_path, timeout=TIMEOUT_S, check=True)
+    assert "own_strategy.py:Cyclic@" in (tmp_path / "runs/own/summary.json").read_text()
+
+
 def test_notebook(tmp_path: Path) -> None:
     """Its cells run, one after the other."""
     cells = json.loads((ROOT / "examples" / "exploring.ipynb").read_text(encoding="utf-8"))["cells"]

@@ -83,6 +83,9 @@ def command(
     architecture: Annotated[
         str, typer.Option(help="federated, hierarchical, centralised, gossip, split or local [default: the scenario's].")
     ] = "",
+    strategy: Annotated[
+        str, typer.Option(help="FILE.py:Class or module:Class that runs each federated round. Repeat it with --resume [default: none].")
+    ] = "",
     rounds: RoundsOption = None,
     epochs: Annotated[
         int | None, typer.Option(min=1, help="Passes over a client's data per round, in place of --tau [default: with --model, 1].")
@@ -117,6 +120,7 @@ def command(
     --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
     from drlctl.experiments.output.terminal import print_grid
+    from drlctl.runtime.factory import identify_code
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import has_members
     from drlctl.site.releases import read_site_key
@@ -137,10 +141,12 @@ def command(
         *make_model_settings(model=model, head=head, classes=names, epochs=epochs, freeze=freeze, learning_rate=learning_rate),
         *(settings or ()),
     ]
+    strategies = (strategy,) if strategy else ()
+    options += [f"fit.aggregator={identify_code(target)}" for target in strategies]
     on_clients: OnClients = (lambda _: None) if as_json else partial(print_grid, wide=wide)
     start: Callable[..., FitRun]
     if resume is not None:
-        start = partial(fitting.resume, resume, on_clients=on_clients)
+        start = partial(fitting.resume, resume, on_clients=on_clients, strategies=strategies)
     elif is_on_site:
         site = machines.locate_site(site)
         chosen = load_site_job(site, options, data)
@@ -153,7 +159,7 @@ def command(
         chosen = load_job_scenario(scenario or "calm", options)
         if release and not chosen.fit.model:
             raise typer.BadParameter("it needs --model", param_hint="--release")
-        start = partial(fitting.fit, chosen, (chosen.fit,), root=out, run_name=name)
+        start = partial(fitting.fit, chosen, (chosen.fit,), strategies=strategies, root=out, run_name=name)
     trained = run_and_show(start, wide=wide, as_json=as_json, build=build)
     if release:
         if trained is None:

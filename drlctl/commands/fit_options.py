@@ -195,7 +195,7 @@ def refuse_between(given: Collection[str]) -> None:
         refuse_beside(
             "--resume",
             "the run's folder has the settings of its jobs",
-            _spell_options(set(given) - {"resume", "wide", "as_json", *AFTER_THE_JOB}),
+            _spell_options(set(given) - {"resume", "strategy", "wide", "as_json", *AFTER_THE_JOB}),
         )
     if "trial" in given and "release" not in given:
         raise typer.BadParameter("it has an effect only with --release; leave it out", param_hint="--trial/--no-trial")

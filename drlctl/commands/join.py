@@ -74,8 +74,8 @@ def command(
         list[str] | None,
         typer.Option(
             "--allow-policy",
-            help="Device only: a module:Class, FILE.py:Class or AGENT.zip on this machine that releases may name as a policy. Its code"
-            " then runs here. May be repeated; '' allows none [default: none].",
+            help="A module:Class, FILE.py:Class or AGENT.zip on this machine that releases may name as a device's policy, or training"
+            " jobs as a server's strategy. Its code then runs here. May be repeated; '' allows none [default: none].",
         ),
     ] = None,
     train_on: TrainOnOption = None,

@@ -98,6 +98,7 @@ class Daemon:
     def __init__(self, site: Path) -> None:
         """Raises InvalidConfig, InvalidBundle, InvalidProfile or InvalidRelease before anything is bound."""
         members = read_members(site)
+        self._site = site
         self._listen = members.listen
         self._keys = site / "keys"
         self._pages = PagesConfig(address=members.http, keys=self._keys, hosts=members.public_hosts)
@@ -131,7 +132,7 @@ class Daemon:
             stack.callback(self._releases.close)
             stack.callback(self._files.close)
             stack.callback(self._recorder.close)
-            page = make_page_routes(self._supervisor, self.ready)
+            page = make_page_routes(self._supervisor, self.ready, self._site)
             context = stack.enter_context(Context(str(self._keys)))
             router = stack.enter_context(
                 contextlib.closing(context.open_router(self._listen, max_unread=MAX_UNREAD, stranger_bytes=STRANGER_BYTES))

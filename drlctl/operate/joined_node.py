@@ -67,6 +67,7 @@ def make_node_config(folder: Path, machine: Machine, description: str = "") -> N
     if not is_device and not parse_port(listen):
         raise InvalidConfig(f"other machines must find this server again, so --listen needs a fixed port; got {listen}")
     data = options.data or {}
+    allowed_code = options.allowed_policies or ()
     config = NodeConfig(
         name=membership.name,
         tier=membership.tier,
@@ -78,9 +79,10 @@ def make_node_config(folder: Path, machine: Machine, description: str = "") -> N
         backend=replace(options.backend or BackendConfig(), quarantine_dir=str(folder)),
         controller=machine.controller,
         store_dir=str(folder / "files"),
-        allowed_policies=options.allowed_policies or (),
+        allowed_policies=allowed_code if is_device else (),
         training=TrainingAccess(
             networks=options.networks or (),
+            strategies=() if is_device else allowed_code,
             data=data,
             own_data=tuple(name for name, path in data.items() if name != path),  # `drlctl up` names an experiment's data by their path
             state_dir=str(folder / "jobs"),

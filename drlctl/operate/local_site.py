@@ -23,9 +23,10 @@ from drlctl.envs.scenario import Scenario
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.operate.services import make_controller_unit, make_node_unit, start_unit
-from drlctl.policy.choosers import allow_policy, name_chooser
+from drlctl.policy.choosers import allow_policy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.config import list_named_files
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.config import NodeConfig, make_node_configs
@@ -77,7 +78,7 @@ def launch_site(
         prepare_site(folder, f"tcp://127.0.0.1:{find_free_port()}", f"127.0.0.1:{find_free_port()}")
         with edit_members(folder) as members:
             members.has_open_pages = True
-        choosers = dict.fromkeys(scenario.models, name_chooser(chooser))
+        choosers = dict.fromkeys(scenario.models, identify_code(chooser))
         publish(folder, ensure_models(scenario.models), policies, description=scenario, choosers=choosers, tell=note)
         nodes.processes["controller"] = start_unit(make_controller_unit(folder), logs or folder)
 

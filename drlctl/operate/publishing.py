@@ -24,12 +24,13 @@ from msgspec.structs import asdict, replace
 from drlctl.agents.heuristics.tuned import TUNED_NAMES
 from drlctl.agents.own_policies import find_factory, find_rule
 from drlctl.envs.scenario import Scenario
-from drlctl.policy.choosers import Chooser, name_chooser
+from drlctl.policy.choosers import Chooser
 from drlctl.policy.generalist import follow_description, follow_prices, make_general_policy, measure_reference
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, describe_unknown_name
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.topology import Topology
 from drlctl.site.description import (
     apply_settings,
@@ -119,7 +120,7 @@ def assign_chooser(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[
     """
     if not target:
         return {}
-    chooser = name_chooser(target)
+    chooser = identify_code(target)
     if chooser == "generalist":
         chooser = ""
     elif chooser == target and ":" not in target and target not in TUNED_NAMES:

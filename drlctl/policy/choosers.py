@@ -6,7 +6,7 @@ A chooser is one of three things.  Its `target` is the text that names it on the
     a class     the user's Python code: `module:Class` or `FILE.py:Class`
     an agent    the user's saved Stable-Baselines3 agent: `AGENT.zip`
 
-A release, which brings a policy to the devices, only names a chooser (`name_chooser`).  The device compares that name with those of the
+A release, which brings a policy to the devices, only names a chooser (`identify_code`).  The device compares that name with those of the
 classes and agents that its operator has allowed (`find_allowed`), and runs its own copy.  So nothing that arrives is imported or unpickled.
 
 device_policy.py runs a rule as a `Chooser` in the node's process.  It runs a class or an agent as a `ChooserProcess`, whose child process
@@ -18,7 +18,6 @@ A chooser gets two cost models, which are tables of each decision's times, bytes
 
 from __future__ import annotations
 
-import hashlib
 import os
 import subprocess
 import sys
@@ -35,12 +34,13 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.own_policies import AGENT_SUFFIX, CheckedPolicy, find_factory, find_rule
+from drlctl.agents.own_policies import CheckedPolicy, find_factory, find_rule
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds
 from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.errors import InvalidDecision, InvalidInput, NotAllowed
+from drlctl.runtime.factory import find_allowed_code, identify_code
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome, Tier
 
 PATIENCE_S = 120.0
@@ -51,41 +51,17 @@ MAX_OUTCOMES = 1000
 """Most outcomes that wait for a chooser that is busy."""
 
 
-def _find_file(target: str) -> str:
-    """The path in `AGENT.zip` or `FILE.py:Class`; empty for any other name."""
-    path = target.rpartition(":")[0] or target
-    if path.endswith((AGENT_SUFFIX, ".py")):
-        return path
-    return ""
-
-
-def name_chooser(target: str) -> str:
-    """The name by which a release calls a rule, `module:Class`, `FILE.py:Class` or `AGENT.zip`.
-
-    A file is identified by its name and content, whatever its folder.  Raises InvalidInput if it cannot be read.
-    """
-    if not (path := _find_file(target)):
-        return target
-    try:
-        digest = hashlib.sha256(Path(path).read_bytes()).hexdigest()
-    except OSError as exc:
-        raise InvalidInput(f"cannot read the policy {path}: {exc.strerror}") from exc
-    return f"{Path(target).name}@{digest[:12]}"
-
-
 def allow_policy(target: str) -> str:
     """The entry of `allowed_policies` for a class or an agent, with an absolute path.  Raises InvalidInput for a missing file."""
-    if name_chooser(target) == target:
+    if identify_code(target) == target:
         return target
     return str(Path(target).absolute())
 
 
 def find_allowed(chooser: str, allowed: Sequence[str]) -> str:
     """The entry of `allowed` that a release calls `chooser`.  Raises NotAllowed if there is none, and InvalidInput for a missing file."""
-    name = chooser.rpartition("@")[0] or chooser
-    for target in allowed:
-        if Path(target).name == name and name_chooser(target) == chooser:
-            return target
+    if target := find_allowed_code(chooser, allowed):
+        return target
     raise NotAllowed(
         f"{REFUSAL} {chooser} is not allowed here, or its file differs: copy it to the device, and run `drlctl join --allow-policy`"
     )

@@ -26,10 +26,10 @@ from drlctl.envs.pairing import Pair
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import BackgroundConfig, draw_requests
 from drlctl.experiments.running.rollout import EvaluatedPolicy, PlayedEpisode
-from drlctl.policy.choosers import name_chooser
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_sample, save_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError, InvalidInput, SystemFailure
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import Decision, DeviceAnswer, DeviceCall, StatusQuery, StatusReport
 from drlctl.runtime.transport.session import Session, make_session_ids
 from drlctl.runtime.transport.sockets import Context
@@ -144,7 +144,7 @@ class SiteDevice:
         elif isinstance(policy, QueuePrice):  # None stands for the queue price, with the factors of `catalogue`
             order = replace(order, policy=None, catalogue=policy.cost_model)
         else:
-            order = replace(order, policy=name_chooser(policy.name))
+            order = replace(order, policy=identify_code(policy.name))
         self.load(seed)
         played: PlayedEpisode | None = self._call(order, PlayedEpisode | None)
         if played is None:

@@ -37,10 +37,11 @@ from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import DrawnRequests
 from drlctl.experiments.running.rollout import PlayedEpisode, run_episode
-from drlctl.policy.choosers import PATIENCE_S, ChooserProcess, name_chooser
+from drlctl.policy.choosers import PATIENCE_S, ChooserProcess
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidDecision, MalformedMessage, SystemFailure
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import Decision, DeviceCall, Observation, Outcome, StatusQuery, StatusReport
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.session import Session
@@ -132,7 +133,7 @@ class EpisodePlayer:
 
     def __init__(self, address: str, allowed_policies: Sequence[str], check_wanted: Callable[[int], None]) -> None:
         self._address = address
-        self._allowed = {name_chooser(target): target for target in allowed_policies}
+        self._allowed = {identify_code(target): target for target in allowed_policies}
         self._check_wanted = check_wanted
         self._received = bytearray()
         self._system: LiveSystem | None = None

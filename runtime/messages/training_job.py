@@ -20,6 +20,8 @@ def check_combination(job: FitJob) -> None:
     """Raise ValueError for settings that contradict each other."""
     if job.root == "edge" and job.architecture in {"hierarchical", "split"}:
         raise ValueError(f"{job.architecture!r} needs edges between the clients and the server: set root to 'cloud'")
+    if job.has_strategy and (job.architecture != "federated" or job.stragglers or job.tau.rule == "adaptive"):
+        raise ValueError("a custom strategy runs the rounds itself: use the `federated` architecture, without stragglers and adaptive tau")
     _check_model(job)
     if job.data.is_own:
         _check_own_data(job)
@@ -269,7 +271,7 @@ class FitJob(Config, kw_only=True):
     local: LocalSpec = LocalSpec()
     """Training steps of a client."""
     aggregator: str = "fedavg"
-    """Rule by which the server combines updates."""
+    """Rule by which the server combines updates. `drlctl fit --strategy` puts the name of a custom strategy here."""
     compressor: str = "identity"
     """Compression of the updates that clients send."""
     tau: TauSpec = TauSpec()
@@ -322,6 +324,11 @@ class FitJob(Config, kw_only=True):
         if self.edge_rounds > 1 and self.architecture != "hierarchical":
             raise ValueError(f"edge_rounds > 1 belong to the hierarchical architecture, not to {self.architecture!r}")
         check_combination(self)
+
+    @property
+    def has_strategy(self) -> bool:
+        """Whether `aggregator` names a user's class."""
+        return ":" in self.aggregator
 
     @property
     def clients_need_base(self) -> bool:

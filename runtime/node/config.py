@@ -76,7 +76,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if (self.other_edges or self.finds_edges) and self.tier != "device":
             raise InvalidConfig(f"only a device has several nodes above; this node is the {self.tier}")
         if self.allowed_policies and self.tier != "device":
-            raise InvalidConfig(f"only a device decides, and takes --allow-policy; this node is the {self.tier}")
+            raise InvalidConfig(f"only a device decides, and has allowed_policies; this node is the {self.tier}")
         if self.upstream and self.tier == "cloud":
             raise InvalidConfig(f"a cloud node has no node above it, got upstream {self.upstream!r}")
 

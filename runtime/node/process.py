@@ -550,7 +550,7 @@ def run_node(
     """Run one node until it is stopped. Returns the exit code of the process. The arguments are those of NodeLoop and its `run`."""
     require_posix()
     FORK_SERVER.start()
-    if config.training.networks:
+    if config.training.networks or config.training.strategies:
         import_from_here(last=True)
     with NodeLoop(config, fallback, health, on_outcome, policies, configurator) as node, stop_on_signals(node.stop):
         ready = {

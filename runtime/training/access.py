@@ -18,6 +18,7 @@ import msgspec
 
 from drlctl.runtime.config import FilePath, NameOrPath, list_named_files
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
+from drlctl.runtime.factory import find_allowed_code
 from drlctl.runtime.files import resolve_below
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, Role
 from drlctl.runtime.models.networks import NETWORKS
@@ -34,6 +35,8 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     networks: tuple[str, ...] = ()
     """Full names `package.module:factory`, or `timm` or `transformers` for their networks. Jobs choose the arguments, so list no factory
     that opens files named in its arguments."""
+    strategies: tuple[str, ...] = ()
+    """The custom strategies, `module:Class` or `FILE.py:Class`, that this node may run as a job's server."""
     data: dict[str, NameOrPath] = {}
     """Name -> path of a data set.
 
@@ -58,6 +61,8 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         Raises NotAllowed for the first name that the operator has not allowed, and for a job that would copy private examples.
         `is_private`: treat them as private even without `private`.
         """
+        if job.has_strategy and role == "root":
+            job = msgspec.structs.replace(job, aggregator=self._resolve_strategy(job.aggregator))
         if job.data.is_own:
             return self._resolve_own(job, role)
         if (self.private or is_private) and job.architecture == "centralised":
@@ -83,6 +88,14 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         path = self.data[job.data.source]
         source = AllowedDataset(path) if path.startswith(DATASET) else path
         return msgspec.structs.replace(saved, data=msgspec.structs.replace(job.data, source=source))
+
+    def _resolve_strategy(self, name: str) -> str:
+        if (target := find_allowed_code(name, self.strategies)) is None:
+            raise NotAllowed(
+                f"the strategy {name} is not allowed here, or its file differs: name it with `drlctl fit --strategy`; on a site, also copy"
+                " it to this machine, and run `drlctl join --allow-policy` there"
+            )
+        return target
 
     def _check_network(self, spec: NetworkSpec) -> None:
         name = LIBRARIES.get(spec.factory, spec.factory)

@@ -10,6 +10,7 @@ from drlctl.runtime.training.common.relay import start_relay
 from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.federated.edge_aggregator import run_edge
 from drlctl.runtime.training.federated.server import FederatedServer
+from drlctl.runtime.training.federated.strategy import StrategyServer
 from drlctl.runtime.training.gossip.observer import GossipObserver
 from drlctl.runtime.training.gossip.peer import GossipPeer
 from drlctl.runtime.training.secure.rounds import SecureRound, accept_masking
@@ -50,4 +51,6 @@ def _make_server(node: JobNode) -> JobLoop:
         return CentralServer(node)
     if node.job.secure_aggregation:
         return FederatedServer(node, SecureRound)
+    if node.job.has_strategy:
+        return StrategyServer(node)
     return FederatedServer(node)

@@ -35,6 +35,7 @@ from drlctl.runtime.training.federated.tasks import (
     Decode,
     Encode,
     LocalSteps,
+    RunStrategy,
     StepsTaken,
 )
 from drlctl.runtime.training.gossip.tasks import Assess, GossipSteps
@@ -58,6 +59,7 @@ METHODS: dict[type[TrainingTask], str] = {
     Decode: "decode",
     Aggregate: "aggregate",
     Encode: "encode",
+    RunStrategy: "run_strategy",
     Evaluate: "evaluate",
     Save: "save",
     GossipSteps: "gossip_steps",

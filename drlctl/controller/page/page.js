@@ -168,37 +168,41 @@ function roundedUp(value) {
   return power * [1, 2, 3, 4, 6, 8, 10, 20].find((factor) => factor * power >= value);
 }
 
+function timeAxis({ points, at_s, step_s, span_s }) {
+  const span = Math.min(span_s, 60 * Math.ceil((at_s - (points[0]?.at_s ?? at_s - 1)) / 60));
+  return { points, place: (point) => point.at_s + step_s / 2, step: step_s, span, end: at_s, labels: [`${span / 60} min ago`, "now"] };
+}
+
+const figure = (id, value, text) => fill(`#${id} .figure`, `${value || "–"} `, small(text || "no request"));
+
 // `lines`: functions from a point to its value. The axis reaches at least to `least`.
-function chart(id, lines, format, least) {
-  const { points, at_s, step_s, span_s } = snapshot;
+function chart(id, lines, format, least, { points, place, step, span, end, labels } = timeAxis(snapshot)) {
   const { width, height } = find(`#${id} svg`).getBoundingClientRect();
-  const spanS = Math.min(span_s, 60 * Math.ceil((at_s - (points[0]?.at_s ?? at_s - 1)) / 60));
   const top = roundedUp(Math.max(least, ...lines.flatMap((line) => points.map(line))));
   const left = 12 + 7 * Math.max(format(top).length, format(top / 2).length);
   if (width <= left) return;
-  const x = (atS) => width - ((at_s - atS) / spanS) * (width - left);
+  const x = (at) => width - ((end - at) / span) * (width - left);
   const y = (value) => height - 18 - (value / top) * (height - 26);
   const path = (line) => points.map((point, index) => {
     if (line(point) === null) return "";
     const before = points[index - 1];
-    const isJoined = before && line(before) !== null && point.at_s - before.at_s <= 3 * step_s;
-    return `${isJoined ? "L" : "M"}${x(point.at_s + step_s / 2)} ${y(line(point))}h0`;
+    const isJoined = before && line(before) !== null && place(point) - place(before) <= 3 * step;
+    return `${isJoined ? "L" : "M"}${x(place(point))} ${y(line(point))}h0`;
   }).join("");
   fill(`#${id} svg`,
     points.filter((point) => point.is_drifting).map((point) =>
-      svg("rect", { x: x(point.at_s), y: y(top), width: x(step_s) - x(0) + 0.5, height: y(0) - y(top) })),
+      svg("rect", { x: x(point.at_s), y: y(top), width: x(step) - x(0) + 0.5, height: y(0) - y(top) })),
     [0, top / 2, top].flatMap((value) => [
       svg("line", { x1: left, x2: width, y1: y(value), y2: y(value) }),
       svg("text", { x: left - 6, y: y(value) + 4, "text-anchor": "end" }, format(value)),
     ]),
-    svg("text", { x: left, y: height - 3 }, `${spanS / 60} min ago`),
-    svg("text", { x: width, y: height - 3, "text-anchor": "end" }, "now"),
+    svg("text", { x: left, y: height - 3 }, labels[0]),
+    svg("text", { x: width, y: height - 3, "text-anchor": "end" }, labels[1]),
     lines.map((line) => svg("path", { d: path(line) })));
 }
 
 function drawCharts({ points, recent, recent_s, step_s }) {
   const missed = (point) => point.num_missed / point.num_requests;
-  const figure = (id, value, text) => fill(`#${id} .figure`, `${value || "–"} `, small(text || "no request"));
   figure("rate", short((recent?.num_requests ?? 0) / recent_s), "per second");
   figure("latency", recent?.p50_s && time(recent.p50_s), recent?.p50_s ? `median; p95 ${time(recent.p95_s)}` : "no answer");
   figure("misses", recent && percent(missed(recent)), recent && `${recent.num_missed} of ${recent.num_requests}`);
@@ -218,6 +222,28 @@ function drawCharts({ points, recent, recent_s, step_s }) {
   find("#wrong").hidden = !points.some((point) => point.num_labelled);
   figure("wrong", hasLabels && percent(wrong(recent)), hasLabels ? `${recent.num_wrong} of ${recent.num_labelled} answers with a label` : "no label");
   chart("wrong", [(point) => shares.get(point)], percent, 0.1);
+}
+
+function drawTraining({ training }) {
+  const last = training?.rounds.at(-1);
+  find("#training").hidden = !last;
+  if (!last) return;
+  const { job, rounds } = training;
+  const latest = (name) => rounds.findLast((each) => each[name] !== null)?.[name] ?? null;
+  const size = (bytes) => (bytes >= 1e6 ? `${short(bytes / 1e6)} MB` : `${short(bytes / 1e3)} kB`);
+  const chooser = { policy: "policy", adaptive: "adaptive rule", configuration: "configuration" }[last.tau_by] ?? "job";
+  fill("#job", `${job.model}, rounds 1 to ${last.round} of at most ${job.rounds}`);
+  figure("loss", latest("test_loss")?.toFixed(3), `test; training ${price(last.loss)} (pale)`);
+  figure("accuracy", latest("accuracy") !== null && percent(latest("accuracy")), "on held-back data");
+  figure("tau", `${last.tau} steps`, `set by the ${chooser}`);
+  figure("traffic", size(last.up_bytes[0]), `sent; received ${size(last.down_bytes[0])} (pale)`);
+  figure("serving", last.serving_s && time(last.serving_s), last.serving_s && "p95 on the slowest device");
+  const axis = { points: rounds, place: ({ round }) => round, step: 1, span: last.round - 1 || 1, end: last.round, labels: ["round 1", last.round] };
+  chart("loss", [(each) => each.test_loss, (each) => each.loss], short, 0.02, axis);
+  chart("accuracy", [(each) => each.accuracy], percent, 1, axis);
+  chart("tau", [(each) => each.tau], short, 2, axis);
+  chart("traffic", [(each) => each.up_bytes[0], (each) => each.down_bytes[0]], size, 2000, axis);
+  chart("serving", [(each) => each.serving_s], time, 0.002, axis);
 }
 
 // ---------------------------------------------------------------- lists
@@ -319,7 +345,7 @@ function draw() {
   fill("#subject", Object.entries(snapshot.policies).map(([model, policy]) => `Model ${model}, policy ${policy}`).join(" · "));
   const trained = Object.entries(snapshot.trained_for).filter(([, parts]) => parts.length);
   fill("#trained", trained.map(([model, parts]) => `The policy of ${model} was trained for ${parts.join(" · ")}.`).join(" "));
-  for (const drawPart of [drawState, drawRoutes, drawTopology, drawCharts, drawDecisions, drawRelease, drawEvents]) drawPart(snapshot);
+  for (const drawPart of [drawState, drawRoutes, drawTopology, drawCharts, drawTraining, drawDecisions, drawRelease, drawEvents]) drawPart(snapshot);
   // The list stands still while somebody chooses from it.
   const isPointedAt = matchMedia("(hover: hover)").matches && find("#requests button:hover");
   if (!isPointedAt && !find("#requests :focus-visible")) drawRequests();
@@ -336,4 +362,4 @@ stream.onmessage = ({ data }) => {
 };
 find("#device").onchange = () => drawTopology(snapshot);
 find("#filter").onchange = () => snapshot && drawRequests();
-addEventListener("resize", () => snapshot && drawCharts(snapshot));
+addEventListener("resize", () => snapshot && [drawCharts, drawTraining].forEach((drawPart) => drawPart(snapshot)));

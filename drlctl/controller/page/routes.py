@@ -11,12 +11,14 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
 from functools import lru_cache
+from pathlib import Path
 from urllib.parse import parse_qsl
 
 import msgspec
 
 from drlctl.controller.page.explanation import explain
 from drlctl.controller.page.snapshot import take_snapshot
+from drlctl.controller.page.training import read_latest_job
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_file_route, read_packaged
@@ -24,12 +26,13 @@ from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_file_route,
 PERIOD_S = 1.0
 
 
-def make_page_routes(supervisor: Supervisor, is_ready: Callable[[], bool]) -> Routes:
+def make_page_routes(supervisor: Supervisor, is_ready: Callable[[], bool], site: Path) -> Routes:
     """The routes.  Streams end when the daemon is no longer ready, and browsers then connect again."""
 
     @lru_cache(maxsize=1)
     def encode_event(_period: float) -> bytes:  # all viewers share it
-        return b"retry: 1000\ndata: " + msgspec.json.encode(take_snapshot(supervisor)) + b"\n\n"
+        snapshot = msgspec.structs.replace(take_snapshot(supervisor), training=read_latest_job(site))
+        return b"retry: 1000\ndata: " + msgspec.json.encode(snapshot) + b"\n\n"
 
     async def stream_events() -> AsyncGenerator[bytes]:
         while is_ready():

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from drlctl.controller.history import SPAN_S, STEP_S, Event, Point, Request, compute_point
+from drlctl.controller.page.training import JobCurves
 from drlctl.controller.roster import ReportingDevice
 from drlctl.controller.summary import map_routes
 from drlctl.controller.supervisor import Supervisor
@@ -91,6 +92,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     latest: list[RequestRow]
     missed: list[RequestRow]
     events: list[Event]
+    training: JobCurves | None = None
     step_s: float = STEP_S
     span_s: float = SPAN_S
 

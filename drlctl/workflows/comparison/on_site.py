@@ -29,8 +29,8 @@ from drlctl.experiments.studies.policies.comparison import Matchup, compare, sum
 from drlctl.experiments.studies.policies.conclusions import ENOUGH_SEEDS
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, select_heuristics
-from drlctl.policy.choosers import name_chooser
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.progress import Progress, scale_progress
@@ -103,7 +103,7 @@ def _find_chooser(chooser: str, names: Sequence[str]) -> str:
     name = chooser.rpartition("@")[0] or chooser
     is_here = name == chooser or Path(name.partition(":")[0]).is_file()
     for target in [*names, name] if is_here else names:
-        if name_chooser(target) == chooser:
+        if identify_code(target) == chooser:
             return target
     raise InvalidInput(f"the site runs {chooser}, and the simulator needs that same file; give it as --policy FOLDER/{name}")
 

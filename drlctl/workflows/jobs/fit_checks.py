@@ -27,7 +27,8 @@ def resolve_job(job: FitJob) -> tuple[FitJob, tuple[np.ndarray, ...]]:
     An invalid job fails at once, not half a minute later on the nodes.  Raises like `build_model_job`; MissingExtra; InvalidConfig
     for an unknown aggregator or compressor, a cut that the network lacks, and a job that is too large for a message.
     """
-    find_aggregator(job.aggregator)
+    if not job.has_strategy:
+        find_aggregator(job.aggregator)
     find_compressor(job.compressor, job.rounds)
     require("train")
     import_for_good("torch")

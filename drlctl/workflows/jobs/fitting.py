@@ -45,9 +45,11 @@ def fit(
     run_name: str | None,
     progress: Progress,
     on_unfinished: OnUnfinished = lambda _: None,
+    strategies: tuple[str, ...] = (),
 ) -> FitRun:
     """Start nodes with the scenario's links and tiers and a device per client, and run jobs on them one after another.
 
+    `strategies`: the custom ones that the user has named. A scenario or a run's folder cannot allow code.
     Raises InvalidConfig for jobs with different data, what `resolve_job` raises, SystemFailure if a node does not start or
     ends early, RoundFailed if the only job fails.
     """
@@ -61,7 +63,7 @@ def fit(
     check_data(first)
     jobs = [first, *jobs[1:]]
     folder = create_run(root, scenario, seeds=[jobs[0].seed], name=run_name)
-    return _run_jobs(scenario, jobs, folder, progress, on_unfinished)
+    return _run_jobs(scenario, jobs, folder, progress, on_unfinished, strategies)
 
 
 def fit_on_machines(
@@ -82,7 +84,9 @@ def fit_on_machines(
     return _run_on_machines(job, start, folder, progress, on_clients, on_unfinished)
 
 
-def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clients: OnClients = lambda _: None) -> FitRun:
+def resume(
+    path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clients: OnClients = lambda _: None, strategies: tuple[str, ...] = ()
+) -> FitRun:
     """Continue an interrupted run, from the last saved round of its current job.
 
     For a finished run it returns the results and starts no node.  Raises InvalidInput for a folder that is no run of `fit`.
@@ -98,7 +102,7 @@ def resume(path: Path, progress: Progress, on_unfinished: OnUnfinished, on_clien
     if jobs[0].data.is_own:
         return _run_on_machines(jobs[0], start, folder, progress, on_clients, on_unfinished)
     check_data(jobs[0])
-    return _run_jobs(scenario, jobs, folder, progress, on_unfinished)
+    return _run_jobs(scenario, jobs, folder, progress, on_unfinished, strategies)
 
 
 def explain_resuming(run: FitRun) -> str:
@@ -167,9 +171,11 @@ def _run_jobs(
     folder: RunFolder,
     progress: Progress,
     on_unfinished: OnUnfinished,
+    strategies: tuple[str, ...],
 ) -> FitRun:
     kept = [_assign_folder(folder, job) for job in jobs]
     access = make_access(kept[:1], folder.nodes.resolve())  # the others have its data, and its model or one of the zoo
+    access = msgspec.structs.replace(access, strategies=strategies)
     num_devices = jobs[0].data.num_clients
     with lock_run(folder):
         write_json(folder.path / JOBS_NAME, kept)

@@ -1,4 +1,4 @@
-"""Figures of training jobs: rounds that do not wait for the slowest client, and over-the-air aggregation."""
+"""Figures of training jobs: training curves, rounds that do not wait for the slowest client, and over-the-air aggregation."""
 
 from __future__ import annotations
 
@@ -13,9 +13,44 @@ from drlctl.runtime.messages import AirSpec, RoundRecord
 from drlctl.runtime.training.aggregation.over_the_air import compute_upload_cost, fade
 
 LINES = ((INK, "-"), (SOFT, ":"), (OTHER_POLICIES[1], "-."), (OTHER_POLICIES[2], "--"), (INK, ":"))
+TAU_CHOOSERS = {"configuration": "the configuration", "adaptive": "the adaptive rule", "policy": "the policy", "": "the job"}
+Curves = dict[str, Sequence[float | None]]
+"""Label -> a value for each round."""
 CLIENTS = (2, 4, 8, 16, 32, 64)
 NUM_DRAWS = 200
 """Fading channels over which the modelled duration of ordinary uploads is averaged."""
+
+
+def draw_curves(job: FitSummary, records: Sequence[RoundRecord]) -> Figure:
+    """Loss, accuracy, aggregation frequency, traffic and serving latency over the rounds of one job."""
+    frequency: Curves = {
+        f"set by {chooser}": [record.tau if record.tau_by == by else None for record in records] for by, chooser in TAU_CHOOSERS.items()
+    }
+    unit = "local steps"
+    if "epoch" in job.tau:
+        unit = "epochs"
+        frequency = {"set by the configuration": [int(job.tau.split()[0])] * len(records)}
+    panels: dict[str, Curves] = {
+        "loss": {"training": [record.loss for record in records], "test": [record.test_loss for record in records]},
+        "accuracy, %": {"test": [record.accuracy and 100 * record.accuracy for record in records]},
+        f"aggregation frequency, {unit} per round": frequency,
+        "traffic of all devices, kB per round": {
+            "sent": [record.up_bytes[0] / 1e3 for record in records],
+            "received": [record.down_bytes[0] / 1e3 for record in records],
+        },
+    }
+    if any(record.serving_s for record in records):
+        panels["serving latency, ms"] = {"p95 on the slowest device": [record.serving_s and 1e3 * record.serving_s for record in records]}
+    figure = Figure(figsize=(COLUMN_INCHES, 1.2 * len(panels)))
+    for axes, (title, curves) in zip(figure.subplots(len(panels), sharex=True), panels.items(), strict=True):
+        for (label, values), (colour, dash) in zip(curves.items(), LINES, strict=False):
+            if shown := [(record.round, value) for record, value in zip(records, values, strict=True) if value is not None]:
+                axes.plot(*zip(*shown, strict=True), color=colour, linestyle=dash, linewidth=1.2, marker=".", markersize=3, label=label)
+                axes.legend()
+        axes.set(title=title, ylim=(0, 1.1 * axes.get_ylim()[1]))
+    axes.set(xlabel="round")
+    axes.locator_params(axis="x", integer=True, min_n_ticks=1)
+    return figure
 
 
 def draw_accuracy_over_time(jobs: Mapping[str, Sequence[RoundRecord]]) -> Figure:

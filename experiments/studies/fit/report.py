@@ -1,9 +1,10 @@
-"""The report of training jobs: a row for each, and figures of the techniques that were run beside FedAvg."""
+"""The report of training jobs: a row and curves for each, and figures of the techniques that were run beside FedAvg."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
+from urllib.parse import quote
 
 from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.experiments.studies.fit.comparison import VersionComparison
@@ -59,6 +60,7 @@ def make_fit_report(run: FitRun, rounds: Mapping[str, Sequence[RoundRecord]]) ->
         [
             Section("", [Text(run.emulated, "soft"), *_make_plots(run.jobs, rounds)]),
             Section("Jobs", [make_fit_grid(run.jobs), Sheet("jobs", run.jobs), Text(describe_missing_jobs(run), "list")]),
+            Section("", [_plot_curves(job, rounds[job.name]) for job in run.jobs if job.name in rounds]),
             *(Section("Accuracy on held-back data", [make_comparison_grid(one.comparison)]) for one in compared if one.comparison.changes),
             *([Section("New version", [Text((run.version.describe(), *run.version.notes))])] if run.version is not None else []),
             Section("Columns", [Facts((*LEGEND, AIR_LEGEND) if any(job.air is not None for job in run.jobs) else LEGEND)]),
@@ -103,6 +105,16 @@ def _format_label(job: FitSummary) -> str:
     if job.secure_aggregation and "secure" not in job.name:
         return f"{job.name} (secure)"
     return job.name
+
+
+def _plot_curves(job: FitSummary, records: Sequence[RoundRecord]) -> Plot:
+    def draw() -> Figure:
+        from drlctl.experiments.studies.fit.figures import draw_curves
+
+        return draw_curves(job, records)
+
+    caption = "Serving latency is shown if the devices served requests during the job."
+    return Plot(name=f"rounds-{quote(job.name, safe='')}", title=f"Training curves: {job.name}", caption=caption, draw=draw)
 
 
 def _make_plots(jobs: Sequence[FitSummary], rounds: Mapping[str, Sequence[RoundRecord]]) -> list[Plot]:

@@ -29,7 +29,7 @@ def stack(updates: Sequence[Update]) -> np.ndarray:
         if defect is not None:
             raise InvalidTensor(
                 f"update of {update.header.client!r} is {defect}: got {update.delta.dtype} {update.delta.shape}, "
-                f"expected finite float32 ({num_parameters},); pass updates through a RoundState, which refuses such ones"
+                f"expected finite float32 ({num_parameters},); check updates with find_defect first"
             )
     return np.stack([update.delta for update in updates]).astype(np.float64)
 

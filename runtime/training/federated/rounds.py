@@ -174,20 +174,8 @@ class FederatedRound:
             for name, update in sorted(self.updates.items())
         )
 
-    def require_quorum(self) -> None:
-        """Raise RoundFailed with the clients' reasons, if there are too few updates."""
-        if len(self.updates) < self.quorum:
-            raise RoundFailed(
-                "; ".join(
-                    [
-                        f"no quorum: {len(self.updates)} of the {self.quorum} necessary updates came in time",
-                        *map(": ".join, self.left_out.items()),
-                    ]
-                )
-            )
-
     def _plan_aggregation(self) -> Aggregate:
-        self.require_quorum()
+        require_quorum(len(self.updates), self.quorum, self.left_out)
         places = tuple(map(self.node.clients.index, sorted(self.updates)))
         return Aggregate(weights=self._weights, updates=self.weigh_updates(), sampled=self._sampled, places=places)
 
@@ -198,3 +186,11 @@ class FederatedRound:
         for name in ("compute_s", "transfer_s"):
             metrics[name] = slowest.header.metrics.get(name, 0.0)
         return metrics | {"lasted_s": self._ended_at_s - self._began_at_s}
+
+
+def require_quorum(num_updates: int, quorum: int, left_out: Mapping[str, str]) -> None:
+    """Raise RoundFailed with the clients' reasons, if there are too few updates."""
+    if num_updates < quorum:
+        raise RoundFailed(
+            "; ".join([f"no quorum: expected {quorum} updates in time, got {num_updates}", *map(": ".join, left_out.items())])
+        )

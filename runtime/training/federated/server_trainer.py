@@ -5,14 +5,19 @@ If the clients have their own data, it only averages vectors. It then needs neit
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from typing import TYPE_CHECKING
 
 import msgspec
+import numpy as np
 
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.factory import import_factory
+from drlctl.runtime.training.aggregation.update import find_defect
 from drlctl.runtime.training.common.checkpoint import resume_prepared
 from drlctl.runtime.training.common.tasks import Evaluate, Evaluated, Prepare, Prepared, Save
 from drlctl.runtime.training.federated.aggregation import Aggregation
-from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Encode, EncodedUpdate
+from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode, Decoded, Encode, EncodedUpdate, RunStrategy, StrategyStep
 from drlctl.runtime.training.federated.update_codec import UpdateCodec, derive_codec_seed
 
 if TYPE_CHECKING:
@@ -73,6 +78,35 @@ class ServerTrainer:
         """Save the server's state if the job has a folder. Raises OSError."""
         if self._folder is not None:
             self._aggregation.save(task, self._folder)
+
+
+class StrategyTrainer(ServerTrainer):
+    """The server's trainer with a custom strategy (strategy.py). `TrainingAccess.resolve` has put the operator's copy into the job."""
+
+    def __init__(self, prepare: Prepare) -> None:
+        super().__init__(msgspec.structs.replace(prepare, job=msgspec.structs.replace(prepare.job, aggregator="fedavg")))
+        self._strategy = import_factory(prepare.job.aggregator)()
+
+    def run_strategy(self, task: RunStrategy) -> StrategyStep:
+        """Run the strategy to its next step. Raises whatever it raises, and InvalidInput for an invalid step."""
+        if task.start:
+            weights, self._drawn = task.start
+            self._round = self._strategy.run_round(weights.copy(), list(self._drawn))
+            if not isinstance(self._round, Generator):
+                raise InvalidInput("a strategy's run_round must be a generator: get the updates with `updates = yield weights, clients`")
+        try:
+            weights, clients = self._round.send(task.updates)
+        except StopIteration as end:
+            return StrategyStep(weights=self._check_weights(end.value))
+        if not set() < set(clients) <= set(self._drawn):
+            raise InvalidInput(f"a strategy must yield a list with some of the clients {', '.join(self._drawn)}, got {clients!r}")
+        return StrategyStep(weights=self._check_weights(weights), clients=tuple(map(str, clients)))
+
+    def _check_weights(self, given: object) -> np.ndarray:
+        weights = np.array(given, np.float32)
+        if defect := find_defect(weights, self.prepared.num_parameters):
+            raise InvalidInput(f"the strategy's weights are {defect}: expected {self.prepared.num_parameters} finite values")
+        return weights
 
 
 def _take_first_weights(prepare: Prepare, num_parameters: int) -> Prepared:

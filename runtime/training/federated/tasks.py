@@ -6,6 +6,8 @@ Clients get `LocalSteps`. A node that aggregates gets `Decode` for each contribu
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 import numpy as np
 
@@ -96,3 +98,17 @@ class EncodedUpdate(TrainingResult, frozen=True, kw_only=True):
 
     parameters: bytes = b""
     payload: Payload
+
+
+class RunStrategy(Computation["StrategyStep"], frozen=True, kw_only=True):
+    """Begin a round of a custom strategy with the weights and clients in `start`, or resume it with `updates`."""
+
+    start: tuple[np.ndarray, Sequence[str]] | None = None
+    updates: tuple[Update, ...] | None = None
+
+
+class StrategyStep(TrainingResult, frozen=True, kw_only=True):
+    """The weights from which these clients train next; without clients, the result of the round."""
+
+    weights: np.ndarray
+    clients: tuple[str, ...] = ()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,6 +20,8 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.monitoring.node_metrics import NodeHealth
+from drlctl.runtime.messages import FitJob, RoundRecord
+from drlctl.workflows.jobs.site_job import SiteJob
 from tests.drlctl.processes import page
 from tests.drlctl.world import device_of, released, rule_bundle, supervised
 
@@ -69,14 +72,14 @@ def test_the_choice_of_a_rule_is_explained_without_preferences_of_a_network() ->
 
 
 @pytest.mark.slow
-def test_every_address_of_the_page_needs_the_token() -> None:
-    routes = make_page_routes(supervised()[0], lambda: False)
+def test_every_address_of_the_page_needs_the_token(tmp_path: Path) -> None:
+    routes = make_page_routes(supervised()[0], lambda: False, tmp_path)
     with contextlib.closing(HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=routes)) as http:
         assert {page(http.address + path)[0] for path in routes} == {401}
 
 
 @pytest.mark.long
-def test_the_page_in_a_browser(browser: Any) -> None:
+def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
     (supervisor, world), is_ready, errors, fetched = supervised(), [True], [], []
     world.name = HOSTILE_NAME
 
@@ -85,7 +88,7 @@ def test_the_page_in_a_browser(browser: Any) -> None:
         supervisor.devices[Sender(b"first").device_id].heard_at_s = 1e12  # the world's time is virtual, and the device must not seem silent
 
     with contextlib.closing(
-        HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=make_page_routes(supervisor, lambda: is_ready[0]))
+        HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=make_page_routes(supervisor, lambda: is_ready[0], tmp_path))
     ) as http:
         tab = browser.new_page()
         tab.on("pageerror", lambda error: errors.append(error))
@@ -110,6 +113,11 @@ def test_the_page_in_a_browser(browser: Any) -> None:
         for correct in (True, True, True, False):
             supervisor.history.add(HOSTILE_NAME, replace(supervisor.history.requests.list_entries()[-1].ended, correct=correct), 1.0)
         tab.wait_for_selector("#wrong .figure:has-text('1 of 4')")
+        assert tab.is_hidden("#training")
+        record = RoundRecord(round=1, tau=7, tau_by="policy", at_s=1.0, clients=(), loss=1.0, compute_s=1.0, transfer_s=0.0, waiting_s=0.0)
+        SiteJob(job=FitJob(model="net"), initial_loss=2.0, rounds=(record, replace(record, round=2))).save(tmp_path)
+        tab.wait_for_selector("#tau .figure:has-text('7 steps set by the policy')")
+        tab.wait_for_selector("#loss path[d*='L']", state="attached")
         for width in (1280, 390):
             tab.set_viewport_size({"width": width, "height": 800})
             assert tab.evaluate("document.documentElement.scrollWidth") <= width

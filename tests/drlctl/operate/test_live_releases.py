@@ -24,7 +24,6 @@ from drlctl.operate import site_move
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.operate.releasing import RolloutEnd, find_rollout_end
-from drlctl.policy.choosers import name_chooser
 from drlctl.policy.device_policy import PolicyLoader
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest
@@ -32,6 +31,7 @@ from drlctl.runtime.artifacts.release import Release, ReleasedMove
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease, PeerLost
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DevicesQuery, DevicesReport, ReleaseRef, RolloutView
 from drlctl.runtime.models.added.spec import add_spec
@@ -339,7 +339,7 @@ def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path
 def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Path, digits_model: Path) -> None:
     (site.parent / "own.py").write_text("from drlctl.agents.heuristics import HEURISTICS\nmake = HEURISTICS['edge-only']")
     own = f"{site.parent}/own.py:make"
-    choosers = {"net": "device-only", "digits-cnn": name_chooser(own)}
+    choosers = {"net": "device-only", "digits-cnn": identify_code(own)}
     publish(site, [digits_model], choosers=choosers, settings=["topology.decision_budget_s=10", NO_PICTURE_CODECS])
     with (
         daemon(site) as controller,

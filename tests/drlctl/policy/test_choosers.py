@@ -18,11 +18,12 @@ from drlctl.agents.own_policies import import_policies
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.scenario import load_scenario
 from drlctl.policy import choosers
-from drlctl.policy.choosers import allow_policy, name_chooser
+from drlctl.policy.choosers import allow_policy
 from drlctl.policy.device_policy import MAX_FAILED, NUM_RECENT, PolicyLoader, RunningPolicy
 from drlctl.policy.generalist import make_general_policy
 from drlctl.policy.model_policy import open_policy, pack_policy
 from drlctl.runtime.errors import InvalidInput, NotAllowed
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
@@ -100,7 +101,7 @@ def test_a_rule_follows_the_speeds(name: str) -> None:
 
 
 def test_nothing_runs_that_the_operator_has_not_allowed(target: str, tmp_path: Path) -> None:
-    released = name_chooser(target)
+    released = identify_code(target)
     for chooser in (target, "own.py:Own", "os:abort", f"{tmp_path}/agent.zip", released.replace(":Own", ":Other"), released[:-1] + "x"):
         with pytest.raises(NotAllowed, match="--allow-policy"):
             load(chooser, target)
@@ -118,7 +119,7 @@ def test_a_class_that_does_not_start_is_refused() -> None:
 @pytest.mark.slow
 def test_a_class_gets_outcomes_and_speeds_keeps_its_state_and_names_route_and_tau(target: str) -> None:
     others = psutil.Process().children()
-    policy = load(name_chooser(target), target)
+    policy = load(identify_code(target), target)
     report_speeds(policy, edge=2.0)
     first = policy.decide(replace(SEEN, request_id=5)).decision
     assert (first.cuts, first.tau, first.route) == ((1, 2), 7, "[] 0.062")
@@ -133,7 +134,7 @@ def test_a_class_gets_outcomes_and_speeds_keeps_its_state_and_names_route_and_ta
 
 @pytest.mark.slow
 def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    policy = load(name_chooser(target), target)
+    policy = load(identify_code(target), target)
 
     def ask(request_id: int) -> str:
         return policy.decide(replace(SEEN, request_id=request_id)).reason

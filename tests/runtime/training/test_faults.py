@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import (
     Call,
     DataSpec,
@@ -25,13 +26,14 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.transport.codecs.payload import unpack
 from drlctl.runtime.transport.frames import to_frames, unseal
-from tests.runtime.training.wires import Wires, make_job, wires
+from tests.runtime.training.wires import CYCLIC, Wires, make_job, wires
 
 JOBS: dict[str, dict[str, Any]] = {
     "federated": {"architecture": "federated"},
     "secure": {"architecture": "federated", "secure_aggregation": True, "step_deadline_s": 100.0},
     "backup": {"architecture": "federated", "stragglers": StragglerSpec(rule="backup")},
     "coded": {"architecture": "federated", "stragglers": StragglerSpec(rule="coded")},
+    "custom": {"architecture": "federated", "aggregator": identify_code(CYCLIC)},
     "hierarchical": {"architecture": "hierarchical", "edge_rounds": 2},
     "split": {"architecture": "split", "step_deadline_s": 2.0, "step_retries": 20},
     "centralised": {"architecture": "centralised"},
@@ -80,11 +82,10 @@ def run_to_first_call(nodes: Wires) -> None:
 
 def test_lost_and_repeated_messages_change_nothing(kind: str) -> None:
     rng = random.Random(0)
-    with wires(small_job(kind, round_deadline_s=1e4, join_deadline_s=1e4)) as nodes:
+    with wires(small_job(kind, round_deadline_s=2000.0, join_deadline_s=2000.0)) as nodes:
         run_to_first_call(nodes)
-        nodes.fate = lambda *_: rng.choice((0, 1, 1, 2, 2))
+        nodes.fate = lambda source, *_: 0 if source == VICTIM and nodes.at_s < 1 else rng.choice((0, 1, 1, 2))
         assert_undisturbed(kind, nodes)
-        assert nodes.at_s > 2, "some call was sent again"
 
 
 def test_late_copies_of_all_earlier_messages_change_nothing(kind: str) -> None:

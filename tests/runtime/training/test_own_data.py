@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
+from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import AirSpec, DataSpec, FitJob, LocalSpec, Message, PrivacyConfig, Round, StragglerSpec, TauSpec, TensorPart
 from drlctl.runtime.models.added.hub_architectures import transformers
 from drlctl.runtime.models.added.spec import add_spec
@@ -30,7 +31,7 @@ from drlctl.runtime.training.common.tasks import Hardware, Prepare
 from drlctl.runtime.training.model import build_model_job, save_result
 from drlctl.runtime.training.trainers import choose_hardware
 from tests.runtime.training.shops import COLOURS, FACTORY, MEAN, STD, Shades, in_sequence, paint_shops, plain_answers, plain_examples
-from tests.runtime.training.wires import wires
+from tests.runtime.training.wires import FEDNOVA, wires
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("own data")]
 
@@ -69,6 +70,7 @@ def shops(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path]]
         {"head_only": True, "secure_aggregation": True, "target_accuracy": 1.1},
         {"compressor": "qsgd8", "aggregator": "median"},
         {"privacy": PrivacyConfig(max_norm=10.0, noise_multiplier=1e-4, sampling_fraction=1.0)},
+        {"aggregator": identify_code(FEDNOVA)},
         {"air": AirSpec()},
         {"stragglers": StragglerSpec(rule="leave_out")},
         {"tau": TauSpec(rule="adaptive", tau=1), "local": LocalSpec(learning_rate=0.3)},

@@ -30,6 +30,7 @@ from tests.runtime.training.facts import add_facts, draw_first_weights
 from tests.runtime.training.world import unwrap
 
 SESSION = b"session"
+STRATEGIES = FEDNOVA, CYCLIC = tuple(f"{Path(__file__).parents[3]}/examples/own_strategy.py:{name}" for name in ("FedNova", "Cyclic"))
 TIERS = {"cloud": "cloud", "edge": "edge"}
 Fate = Callable[[str, str, Message], int]
 """How often a message from one node to another arrives. It gets the body of a call or a reply."""
@@ -79,7 +80,7 @@ class Wires:
         self.job, self.fate, self.at_s = job, fate, 0.0
         self._start, self._own = start or draw_first_weights(job), own or {}
         state = Path(job.folder)
-        self._access = make_access([job], state.parent)
+        self._access = msgspec.structs.replace(make_access([job], state.parent), strategies=STRATEGIES)
         sent = msgspec.structs.replace(job, folder=state.name)
         devices = [f"device-{index}" for index in range(job.data.num_clients)]
         upstreams = {"cloud": "", "edge": "cloud"} | dict.fromkeys(devices, "edge")
@@ -102,6 +103,9 @@ class Wires:
         """Kill a node and start it again without its state. Messages from and to it are lost."""
         self._nodes[name].worker.close()
         self._queue = deque(entry for entry in self._queue if name not in entry[:2])
+        for node in self._nodes.values():
+            if node.above == name:
+                node.upstream.forget_transfers()
         self._boot(self._nodes[name])
 
     def hand(self, name: str, peer: bytes, message: Message) -> None:

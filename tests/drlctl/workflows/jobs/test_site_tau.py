@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from drlctl import Client
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.commands.fit_options import as_settings, load_site_job
+from drlctl.controller.page.training import read_latest_job
 from drlctl.envs.job_config import TAUS, JobConfig
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import read_fit_run
@@ -130,6 +131,8 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     first, *_, final = read_rounds("third")
     assert first.tau == 7
     assert final.tau in learned.taus
+    assert (first.tau_by, final.tau_by) == ("configuration", "policy")
+    assert any(point.serving_s for point in read_latest_job(site).rounds)
 
 
 @pytest.mark.parametrize(

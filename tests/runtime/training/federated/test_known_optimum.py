@@ -13,7 +13,7 @@ import pytest
 
 from drlctl.runtime.messages import UpdateHeader
 from drlctl.runtime.training.aggregation import AGGREGATORS, find_aggregator
-from drlctl.runtime.training.aggregation.update import Update, Vector
+from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 from drlctl.runtime.training.federated.sampling import sample_uniformly
 from drlctl.runtime.training.tau.adaptive import LossSurface, combine_estimates
 from drlctl.runtime.training.tau.control import AdaptiveTau, RoundReport
@@ -41,7 +41,8 @@ def train(aggregator_name: str, num_rounds: int, answer: Callable[[str, Vector, 
     weights, state = np.zeros(2, np.float32), aggregator.start(2)
     for number in range(num_rounds):
         clients = sample_uniformly(CLIENTS, num_sampled, rng)
-        weights, state = aggregator.aggregate(weights, [answer(name, weights, number) for name in clients], state)
+        updates = [answer(name, weights, number) for name in clients]
+        weights, state = aggregator.aggregate(weights, [update for update in updates if not find_defect(update.delta, 2)], state)
     return weights
 
 

@@ -1,0 +1,79 @@
+"""Custom strategies: their results, their mistakes, and the operator's consent."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from drlctl.operate.joined_node import make_node_config
+from drlctl.runtime.errors import NotAllowed
+from drlctl.runtime.factory import identify_code
+from drlctl.runtime.messages import DataSpec, FitJob
+from drlctl.runtime.training.access import make_access
+from drlctl.runtime.training.common.local import LocalTrainer, make_client_spec
+from drlctl.runtime.training.common.network import make_job_network
+from drlctl.runtime.training.data.job import load_job_data
+from drlctl.site.machine import NodeOptions
+from tests.runtime.training.facts import draw_first_weights
+from tests.runtime.training.wires import CYCLIC, FEDNOVA, make_job, wires
+from tests.security.test_members import make_machine
+
+pytestmark = pytest.mark.slow
+
+
+def train(job: FitJob) -> np.ndarray:
+    with wires(job) as nodes:
+        assert nodes.run().phase == "done"
+    return nodes.weights
+
+
+def test_fednova_with_equal_steps_is_fedavg() -> None:
+    job = make_job("federated", 2)
+    np.testing.assert_allclose(train(replace(job, aggregator=identify_code(FEDNOVA))), train(job), atol=1e-5)
+
+
+def test_in_a_cycle_each_client_continues_from_the_one_before() -> None:
+    job = make_job("federated", 2, rounds=1, aggregator=identify_code(CYCLIC))
+    weights, _ = draw_first_weights(job)
+    for client in range(2):
+        trainer = LocalTrainer(make_job_network(job), load_job_data(job).part(client), make_client_spec(job, client))
+        weights = weights + trainer.run(weights, job.tau.tau).update
+    np.testing.assert_allclose(train(job), weights, atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("body", "reason"),
+    [
+        ("return weights", "must be a generator"),
+        ("yield weights, ['nobody']", "some of the clients device-0"),
+        ("yield weights, []", "some of the clients device-0"),
+        ("yield weights, clients", "wrong_shape"),
+        ("yield weights * float('nan'), clients", "not_finite"),
+        ("yield 1 / 0", "ZeroDivisionError"),
+    ],
+)
+def test_a_mistake_fails_the_job_with_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, reason: str) -> None:
+    (tmp_path / "mine.py").write_text(f"class Mine:\n    def run_round(self, weights, clients):\n        {body}\n")
+    target = f"{tmp_path}/mine.py:Mine"
+    monkeypatch.setattr("tests.runtime.training.wires.STRATEGIES", (target,))
+    with wires(make_job("federated", aggregator=identify_code(target))) as nodes:
+        report = nodes.run()
+    assert report.phase == "failed"
+    assert reason in report.message
+
+
+@pytest.mark.parametrize("data", [DataSpec(), DataSpec(source="stock", partition="own")])
+def test_a_server_runs_only_the_file_that_its_operator_has_allowed(tmp_path: Path, data: DataSpec) -> None:
+    options = NodeOptions(allowed_policies=(CYCLIC,))
+    edge, device = (make_node_config(tmp_path, replace(make_machine(tier), options=options)).training for tier in ("edge", "device"))
+    job = FitJob(data=data, aggregator=identify_code(CYCLIC))
+    assert edge.resolve(job, "root").aggregator == CYCLIC
+    for name in (identify_code(FEDNOVA), CYCLIC, "own_strategy.py:Cyclic@000000000000", "os:abort"):
+        with pytest.raises(NotAllowed, match="--allow-policy"):
+            edge.resolve(replace(job, aggregator=name), "root")
+    for access in (device, make_access([job])):
+        with pytest.raises(NotAllowed, match="--allow-policy"):
+            access.resolve(job, "root")
