@@ -32,6 +32,8 @@ FIRST_HEARTBEAT_S = 0.2
 """Interval before the first call of a job on the clients' own data, whose server starts after its clients."""
 RETRY_S = 2.0
 """Minimum time before a call is sent again, because it may still be in transit."""
+MAX_RETRY_S = 60.0
+"""Limit of the backoff. Source: RFC 6298, section 2.5."""
 ABSENT_S = 20.0
 """A client that has been silent for this long counts as absent."""
 MAX_REASON_CHARS = 500
@@ -168,7 +170,7 @@ class JobNode(Coroutines):
                 body, payload = compose()
                 call = Call(job=self.job.name, client=name, id=call_id, within_s=until_s - sent_at_s, body=body)
                 self.down_bytes[name] += self.ports.down(member.peer, call, payload)
-                timer.wait_s = retry_s or timer.wait_s
+                timer.wait_s = retry_s or min(timer.wait_s, MAX_RETRY_S)
                 await wait_until(lambda: member.reply or member.idle_at_s >= timer.due_at_s, until_s)
                 if member.idle_at_s >= timer.due_at_s:
                     timer.send_again(self.now_s)

@@ -114,5 +114,5 @@ def test_masked_rounds_of_two_are_not_unmasked(cluster: RunningNodes) -> None:
         session.start()
         wait_until(lambda: session.report().phase != "joining", "the first round")
         cluster.processes["device-2"].signal(signal.SIGKILL)
-        with pytest.raises(RoundFailed, match="secure aggregation failed: too_few_keys"):
+        with pytest.raises(RoundFailed, match="secure aggregation failed: expected MaskKeys"):
             session.run(on_record, timeout_s=120.0)
