@@ -130,7 +130,7 @@ def test_own_strategy(tmp_path: Path) -> None:
     """The file has only classes, which `drlctl fit` runs."""
     assert not run_example("own_strategy")
     strategy = f"{ROOT}/examples/own_strategy.py:Cyclic"
-    options = ("--clients", "1", "--rounds", "2", "--strategy", strategy, "--name", "own")
+    options = ("--clients", "1", "--rounds", "2", "--tau", "1", "--strategy", strategy, "--name", "own")
     subprocess.run([sys.executable, "-m", "drlctl", "fit", "calm", *options], cwd=tmp_path, timeout=TIMEOUT_S, check=True)
     assert "own_strategy.py:Cyclic@" in (tmp_path / "runs/own/summary.json").read_text()
 
