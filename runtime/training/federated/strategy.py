@@ -11,6 +11,7 @@ from statistics import fmean
 from drlctl.runtime.messages import Round
 from drlctl.runtime.training.aggregation.update import chain_metrics
 from drlctl.runtime.training.common.calls import JobNode
+from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.loop import RoundResult
 from drlctl.runtime.training.federated.rounds import FederatedRound, require_quorum
 from drlctl.runtime.training.federated.scores import pool_tallies
@@ -31,8 +32,10 @@ class StrategyServer(FederatedServer):
             _, self.initial_loss = pool_tallies((await self.score("only", self.weights)).tallies.values())
         self.node.reset_counters()
         attempts: list[FederatedRound] = []
-        step = await self.node.compute(RunStrategy(start=(self.weights, self.cohort.sample(order))))
+        sampled = self.cohort.sample(order)
+        step = await self.node.compute(RunStrategy(start=(self.weights, sampled)))
         while step.clients:
+            await self._wait_for_clients(self.cohort.count_quorum(len(sampled)))
             attempt = FederatedRound(self.cohort, self.make_order(), step.weights, self.job.round_deadline_s, step.clients)
             attempt.quorum = 0  # so it waits for no absent client
             attempts.append(attempt)
@@ -45,3 +48,8 @@ class StrategyServer(FederatedServer):
         metrics = chain_metrics([attempt.measure() for attempt in attempts if attempt.updates])
         metrics["loss"] = fmean(update.header.metrics["loss"] for attempt in attempts for update in attempt.updates.values())
         return step.weights, self.make_record(clients, asked, metrics, left_out=left_out)
+
+    async def _wait_for_clients(self, quorum: int) -> None:
+        """Wait for at most a round's deadline until `quorum` clients are present, so that a short outage does not fail every step."""
+        node = self.node
+        await wait_until(lambda: sum(map(node.is_present, node.clients)) >= quorum, node.now_s + self.job.round_deadline_s)

@@ -50,11 +50,15 @@ class GossipObserver(JobLoop):
             await wait_until(lambda: self._reports or not self.joined, node.now_s + self.job.round_deadline_s)
             if not self._reports and not any(node.is_present(name) and node.members[name].joined.is_busy for name in self.joined):
                 raise RoundFailed("; ".join(["every peer is silent or has diverged", *map(": ".join, self._failed.items())]))
-        number = min(self._reports)
-        until_s, reports = self._reports[number]
-        await wait_until(lambda: {*reports, *self._failed}.issuperset(node.clients), until_s)
+        number = 0
+        while number != min(self._reports):
+            number = min(self._reports)
+            await self._wait_for_reports(number)
+        _, reports = self._reports[number]
         self.num_rounds = number
         self._reports = {later: each for later, each in self._reports.items() if later > number}
+        if last := self._reports.get(self.job.rounds):  # one peer's claim to have finished must not end the others' training
+            self._reports[self.job.rounds] = node.now_s + self.job.round_deadline_s, last[1]
         names = sorted(reports)
         headers, self._states = zip(*(reports[name] for name in names), strict=True)
         node.refused["dropped"] = round(sum(header.metrics.get("dropped", 0.0) for header in headers))
@@ -68,6 +72,11 @@ class GossipObserver(JobLoop):
         """Evaluate the mean of the round's reports; in a `local` job, each of them."""
         done = await self.node.compute(Assess(states=self._states))
         return replace(record, accuracy=done.accuracy, test_loss=done.test_loss, consensus_distance=done.consensus_distance)
+
+    async def _wait_for_reports(self, number: int) -> None:
+        """Wait until all peers have reported a round, its deadline has passed, or an earlier round is reported."""
+        until_s, reports = self._reports[number]
+        await wait_until(lambda: min(self._reports) < number or {*reports, *self._failed}.issuperset(self.node.clients), until_s)
 
     async def _run_peer(self, name: str) -> None:
         """Let a peer train to the end. One that fails starts again after a round's deadline."""
