@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Call, FitJob, Gossip, LocalSpec, Message, PeerState, Round
-from drlctl.runtime.transport.frames import count_frame_bytes, unseal
+from drlctl.runtime.transport.frames import count_frame_bytes, seal, unseal
 from tests.runtime.training.world import LINK_S, World, flat_world, job, optimum
 
 
@@ -168,3 +170,18 @@ def test_a_job_fails_when_the_training_of_its_last_peer_has_failed() -> None:
     report = world.run(until_s=300.0)
     assert report.phase == "failed"
     assert "diverged" in report.message
+
+
+def test_a_peer_that_claims_to_have_finished_does_not_end_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = flat_world(gossip_job(rounds=100))
+    deliver = world.deliver
+
+    def forge(source: str, target: str, side: Any, frames: Any) -> None:
+        message, payload = unseal([bytes(frame) for frame in frames])
+        if source == "device-0" and isinstance(message, PeerState):
+            frames = seal(msgspec.structs.replace(message, header=msgspec.structs.replace(message.header, round=100)), payload)
+        deliver(source, target, side, frames)
+
+    monkeypatch.setattr(world, "deliver", forge)
+    world.start()
+    assert [record.round for record in world.run(until_s=300.0).records] == list(range(1, 101))
