@@ -17,10 +17,9 @@ from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.catalogue import hash_decisions
-from drlctl.envs.cost.model import CostModel, remove_tuning
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import (
     CANDIDATE_FIELDS,
-    PRIOR_INDEX,
     STATE_FIELDS,
     get_schema,
     list_state_fields,
@@ -44,9 +43,9 @@ def build_generalist(catalogue: CostModel, provenance: Provenance) -> Bundle:
 
 
 def make_generalist(catalogue: CostModel) -> BundlePolicy:
-    """The generalist as a policy for this catalogue, without the factors that were tuned for a scenario."""
+    """The generalist as a policy for this catalogue."""
     provenance = Provenance(scenario="", seed=0, timesteps=0, profile_digest="", created_at="")
-    return BundlePolicy(build_generalist(remove_tuning(catalogue), provenance), "generalist")
+    return BundlePolicy(build_generalist(catalogue, provenance), "generalist")
 
 
 def load_generalist_network(cost_model: CostModel) -> Weights:
@@ -55,9 +54,7 @@ def load_generalist_network(cost_model: CostModel) -> Weights:
     # A scenario can add state features after the usual ones, as a training job does.
     arrays["state_weight"] = _widen(arrays["state_weight"], len(list_state_fields(cost_model)))
     hidden_size, candidate_size = arrays["candidate_weight"].shape
-    shape = NetworkShape(
-        state_size=arrays["state_weight"].shape[1], candidate_size=candidate_size, hidden_size=hidden_size, prior_index=PRIOR_INDEX
-    )
+    shape = NetworkShape(state_size=arrays["state_weight"].shape[1], candidate_size=candidate_size, hidden_size=hidden_size)
     return Weights(shape, arrays)
 
 

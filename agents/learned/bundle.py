@@ -4,9 +4,6 @@ A bundle is data, and loading it runs no code.  The manifest contains the networ
 (the catalogue), digests, and the policy's provenance.  `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and
 finiteness of the tensors, and raises InvalidBundle if any is wrong.
 
-A network only corrects a rule: its score of a candidate is its output minus the weight `kappa` times the root of the prior cost, which
-is the candidate's queue price above the best one's.  So with output weights of 0, a bundle decides as the queue price.
-
 `save_bundle` is `pack_bundle`, which computes digests and files, and then a write.  `load_bundle` is `read_bundle` and then `open_bundle`,
 which verifies files in memory.  `BundlePolicy` (policy.py) decides with a loaded bundle.
 """
@@ -14,8 +11,6 @@ which verifies files in memory.  `BundlePolicy` (policy.py) decides with a loade
 from __future__ import annotations
 
 import hashlib
-import logging
-import re
 import stat
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -30,10 +25,10 @@ from safetensors.numpy import save as pack_tensors
 from drlctl.agents.learned.hardware import Hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork
 from drlctl.envs.cost.catalogue import hash_decisions
-from drlctl.envs.cost.model import CostModel, remove_tuning
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, get_schema, list_state_fields
-from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, get_schema, list_state_fields
+from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -43,18 +38,13 @@ from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, 
 
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
-BUNDLE_SCHEMA = 3
+BUNDLE_SCHEMA = 4
 VARIED = ", varied"
 """Suffix of the names of scores that were measured on episodes with varied links and loads."""
 TAU_PREFIX = "tau_"
-_OUTPUT = "output_weight"
 MAX_MANIFEST_BYTES = 4 << 20
 MAX_WEIGHTS_BYTES = 32 << 20
 """Weights of this size and the manifest fit into one message together."""
-OLDER_FEATURES = re.compile(r"[1-4](\+loading)?(\+job)?|[0-9a-f]{16}")
-"""The names of earlier versions of the features."""
-
-log = logging.getLogger(__name__)
 
 
 class Provenance(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,16 +103,6 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
     """Tensors by their names in `NetworkShape.list_tensor_shapes`; those of the tau network are prefixed with TAU_PREFIX."""
     files: BundleFiles | None = None
     """The files as they were read or written; None if the bundle was neither read nor written."""
-
-    @property
-    def is_rule(self) -> bool:
-        """Whether the networks correct nothing, so that the bundle decides as the queue price of its cost model."""
-        return not any(array.any() for name, array in self.arrays.items() if name.endswith(_OUTPUT))
-
-    def as_rule(self) -> Bundle:
-        """The bundle without the corrections that its networks have learned."""
-        arrays = {name: np.zeros_like(array) if name.endswith(_OUTPUT) else array for name, array in self.arrays.items()}
-        return Bundle(manifest=self.manifest, arrays=arrays)
 
     def replace_cost_model(self, cost_model: CostModel) -> Bundle:
         """The same networks with a cost model of the same decisions, such as one with other speeds.  The result has no files."""
@@ -281,24 +261,6 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
             f"{manifest.weights_sha256[:12]}; copy the bundle again"
         )
     arrays = _decode_weights(files.weights, _list_tensor_shapes(manifest), path)
-    if manifest.feature_schema != get_schema(manifest.cost_model):
-        log.warning("%s was trained on older features, so it decides as the queue price; train it again, or use the generalist", path)
-        return _reduce_to_rule(manifest, files)
-    return Bundle(manifest=manifest, arrays=arrays, files=files)
-
-
-def _reduce_to_rule(manifest: BundleManifest, files: BundleFiles) -> Bundle:
-    """A bundle of older features without its corrections and its tuned factors, so that an upgraded site goes on serving."""
-    size = len(list_state_fields(manifest.cost_model))
-    manifest = replace(
-        manifest,
-        cost_model=remove_tuning(manifest.cost_model),
-        network=replace(manifest.network, state_size=size, candidate_size=len(CANDIDATE_FIELDS), prior_index=PRIOR_INDEX),
-        tau_network=manifest.tau_network and replace(manifest.tau_network, state_size=size),
-        feature_schema=get_schema(manifest.cost_model),
-    )
-    # All weights are 0, and kappa is 1.  So the scores follow the prior cost alone.
-    arrays = {name: np.full(shape, name.endswith("kappa"), np.float32) for name, shape in _list_tensor_shapes(manifest).items()}
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 
 
@@ -342,8 +304,7 @@ def _decode_manifest(data: bytes, path: Path) -> tuple[BundleManifest, dict[str,
 
 def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Path) -> None:
     where = path / MANIFEST_NAME
-    # `load_s` and `relieves_overload` occur only in older bundles.  They and the provenance are no sign of a newer drlctl.
-    if unknown := find_unknown_fields(manifest, written, skipped={"provenance", "load_s", "relieves_overload"}):
+    if unknown := find_unknown_fields(manifest, written, skipped={"provenance"}):
         raise InvalidBundle(describe_newer_file(where, f"it has the field {unknown[0]}"))
     digest = _hash_manifest(replace(manifest, digest=""), written)
     if digest != manifest.digest:
@@ -351,22 +312,16 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
             f"{where} was changed after it was written: its digest is {digest[:12]}, expected {manifest.digest[:12]}; copy the bundle again"
         )
     schema = get_schema(manifest.cost_model)
-    if (number := _parse_number(manifest.feature_schema)) > _parse_number(schema):
-        raise InvalidBundle(describe_newer_file(where, f"features {number} against {_parse_number(schema)}"))
     num_state = len(list_state_fields(manifest.cost_model))
     num_candidate = len(CANDIDATE_FIELDS)
-    if OLDER_FEATURES.fullmatch(manifest.feature_schema):
-        # Their sizes are no longer known, so any pass.  `open_bundle` then drops the weights.
-        num_state = manifest.network.state_size
-        num_candidate = manifest.network.candidate_size
-    elif manifest.feature_schema != schema:
-        raise InvalidBundle(f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema}; train the bundle again")
+    if manifest.feature_schema != schema:
+        raise InvalidBundle(f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema}; train it with this drlctl")
     job = manifest.cost_model.job
-    if _get_sizes(manifest.network) != (num_state, num_candidate, PRIOR_INDEX):
+    if _get_sizes(manifest.network) != (num_state, num_candidate):
         raise InvalidBundle(
             f"{where}: the network's sizes {_get_sizes(manifest.network)} do not match its features; train the bundle again"
         )
-    expected = (num_state, len(TAU_FIELDS), TAU_PRIOR_INDEX) if job is not None else None
+    expected = (num_state, len(TAU_FIELDS)) if job is not None else None
     if _get_sizes(manifest.tau_network) != expected:
         raise InvalidBundle(
             f"{where}: the tau network's sizes are {_get_sizes(manifest.tau_network)}, its features need {expected}; train the bundle again"
@@ -377,18 +332,10 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
         )
 
 
-def _parse_number(features: str) -> int:
-    """The number in front of a name like `1+job`; 0 for none."""
-    number = features.partition("+")[0]
-    if number.isdecimal() and len(number) < 6:  # a longer one is a digest (OLDER_FEATURES) that happens to have only digits
-        return int(number)
-    return 0
-
-
-def _get_sizes(network: NetworkShape | None) -> tuple[int, int, int] | None:
+def _get_sizes(network: NetworkShape | None) -> tuple[int, int] | None:
     if network is None:
         return None
-    return (network.state_size, network.candidate_size, network.prior_index)
+    return (network.state_size, network.candidate_size)
 
 
 def _list_tensor_shapes(manifest: BundleManifest) -> dict[str, tuple[int, ...]]:
@@ -413,9 +360,6 @@ def _decode_weights(data: bytes, expected: dict[str, tuple[int, ...]], path: Pat
             raise InvalidBundle(f"{where}: {name} is {tensor.dtype}{list(tensor.shape)}, expected float32{list(shape)}")
         if not np.isfinite(tensor).all():
             raise InvalidBundle(f"{where}: {name} contains infinities or NaN")
-    for name in ("kappa", f"{TAU_PREFIX}kappa"):
-        if name in tensors and not float(tensors[name]) > 0:
-            raise InvalidBundle(f"{where}: {name} must be > 0, got {float(tensors[name])}")
     return tensors
 
 

@@ -1,12 +1,12 @@
 """The candidate scorer's forward pass in numpy, so that inference does not need torch.
 
-    hidden_1[k] = act(state @ state_weight.T + state_bias + root(candidates[k]) @ candidate_weight.T)
+    hidden_1[k] = act(state @ state_weight.T + state_bias + asinh(ZOOM * candidates[k]) @ candidate_weight.T)
     hidden_2[k] = act(hidden_1[k] @ hidden_weight.T + hidden_bias)
-    logit[k]    = hidden_2[k] @ output_weight - kappa * root(prior_cost[k])      masked: MASKED_LOGIT
+    prices[k]   = exp(hidden_2[k] @ output_weight.T + output_bias)
+    logit[k]    = -prices[k] @ candidates[k]                                    masked: MASKED_LOGIT
 
-A decision's `prior_cost` is its queue price above the best one's, and `kappa` is its learned weight.  With an `output_weight` of 0, the
-scorer therefore ranks the candidates as the queue price does.
-`root` is the square root with the argument's sign.  It enlarges the small differences between good candidates, and shrinks large ones.
+So the network puts a price on each feature of a candidate.  Unlike a single output, this sum still tells candidates apart whose times
+are a thousandth of those in training.  asinh is a logarithm that also takes 0 and negative numbers.
 The first layer's product with the state is computed once for all K candidates.  `agents/training/scoring.py` is the same function in torch.
 """
 
@@ -24,6 +24,9 @@ Float32 = NDArray[np.float32]
 
 MASKED_LOGIT = -1e9
 """Logit of candidates that are not allowed.  It is finite, so that softmax and entropy stay defined."""
+ZOOM = 20.0
+MAX_LOG_PRICE = 15.0
+"""With it, every allowed candidate scores above MASKED_LOGIT."""
 
 Activation = Literal["tanh", "relu"]
 
@@ -35,8 +38,6 @@ class NetworkShape(msgspec.Struct, frozen=True, kw_only=True):
     candidate_size: int
     hidden_size: int
     activation: Activation = "relu"
-    prior_index: int
-    """Column of the candidates' features with the prior cost: an estimate of the cost, minus that of the cheapest allowed candidate."""
 
     def list_tensor_shapes(self) -> dict[str, tuple[int, ...]]:
         """Shapes of the scorer's float32 tensors, sorted by name."""
@@ -45,8 +46,8 @@ class NetworkShape(msgspec.Struct, frozen=True, kw_only=True):
             "candidate_weight": (hidden, self.candidate_size),
             "hidden_bias": (hidden,),
             "hidden_weight": (hidden, hidden),
-            "kappa": (),
-            "output_weight": (hidden,),
+            "output_bias": (self.candidate_size,),
+            "output_weight": (self.candidate_size, hidden),
             "state_bias": (hidden,),
             "state_weight": (hidden, self.state_size),
         }
@@ -60,6 +61,13 @@ class Weights(NamedTuple):
     """At least the tensors of `shape.list_tensor_shapes()`."""
 
 
+def price_first_feature(shape: NetworkShape) -> Weights:
+    """Weights that prefer the candidate whose first feature is least: the cheapest decision, or the tau of the first round."""
+    arrays = {name: np.zeros(size, np.float32) for name, size in shape.list_tensor_shapes().items()}
+    arrays["output_bias"][1:] = -2 * MAX_LOG_PRICE
+    return Weights(shape, arrays)
+
+
 class ScoringNetwork:
     """Scores candidates."""
 
@@ -71,8 +79,8 @@ class ScoringNetwork:
         self._candidate_weight = np.ascontiguousarray(arrays["candidate_weight"].T)
         self._hidden_weight = np.ascontiguousarray(arrays["hidden_weight"].T)
         self._hidden_bias = arrays["hidden_bias"].copy()
-        self._output_weight = arrays["output_weight"].copy()
-        self._kappa = np.float32(float(arrays["kappa"]))
+        self._output_weight = np.ascontiguousarray(arrays["output_weight"].T)
+        self._output_bias = arrays["output_bias"].copy()
         self._activate: Callable[..., Float32] = np.tanh
         if shape.activation == "relu":  # the maximum of two arrays is faster than that with a number
             self._activate = partial(np.maximum, np.zeros(shape.hidden_size, np.float32))
@@ -84,12 +92,12 @@ class ScoringNetwork:
         """
         allowed = mask.nonzero()
         features = candidates[allowed]
-        roots = np.copysign(np.sqrt(np.abs(features)), features, out=features)
-        first = roots.dot(self._candidate_weight)
+        first = np.arcsinh(ZOOM * features).dot(self._candidate_weight)
         first += (state.dot(self._state_weight) + self._state_bias)[allowed[:-1]]  # the state of each allowed candidate
         second = self._activate(first, out=first).dot(self._hidden_weight)
         second += self._hidden_bias
+        log_prices = self._activate(second, out=second).dot(self._output_weight) + self._output_bias
         scores = np.empty(mask.shape, np.float32)
         scores.fill(MASKED_LOGIT)
-        scores[allowed] = self._activate(second, out=second).dot(self._output_weight) - self._kappa * roots[:, self.shape.prior_index]
+        scores[allowed] = -np.add.reduce(np.exp(np.minimum(log_prices, MAX_LOG_PRICE)) * features, axis=1)
         return scores

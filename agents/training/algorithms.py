@@ -69,9 +69,9 @@ class ExploringDQN(DQN):
         return actions, actions
 
 
-def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int, kind: type[PPO] = PPO) -> PPO:
-    """An untrained PPO agent, whose deterministic actions have the least prior cost."""
-    scoring = ScoringConfig(network=config.network, kappa=config.kappa, prior_index=prior_index)
+def make_ppo(env: SB3VecEnv, config: PPOConfig, seed: int, kind: type[PPO] = PPO) -> PPO:
+    """An untrained PPO agent."""
+    scoring = ScoringConfig(network=config.network)
     return kind(
         CandidateScoringPolicy,
         env,
@@ -91,12 +91,9 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, prior_index: int, seed: int, kin
     )
 
 
-def make_dqn(
-    env: SB3VecEnv, config: DQNConfig, prior_index: int, seed: int, kind: type[ExploringDQN] = ExploringDQN, train_freq: int = 1
-) -> ExploringDQN:
-    """An untrained DQN agent, whose deterministic actions have the least prior cost."""
-    kappa = config.reward_scale / 2  # half the root of a prior cost of 0.25 is that cost
-    scoring = ScoringConfig(network=config.network, kappa=kappa, prior_index=prior_index)
+def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int, kind: type[ExploringDQN] = ExploringDQN, train_freq: int = 1) -> ExploringDQN:
+    """An untrained DQN agent."""
+    scoring = ScoringConfig(network=config.network, score_unit=config.reward_scale / config.exploration_sharpness)
     agent = kind(
         CandidateScoringDQNPolicy,
         env,

@@ -15,23 +15,19 @@ Discount = Annotated[float, msgspec.Meta(ge=0.0, lt=1.0)]
 
 
 class NetworkConfig(Config, kw_only=True):
-    """Sizes and first weights of the policy and value networks."""
+    """Sizes of the policy and value networks."""
 
     hidden_size: AtLeastOne = 48
     """Width of the candidate scorer's two hidden layers."""
     value_size: AtLeastOne = 64
     """Width of the value network's two hidden layers."""
     activation: Activation = "relu"
-    start: Literal["generalist", "rule"] = "generalist"
-    """The untrained policy.  A scorer with another width or activation than the generalist's starts as the rule, the queue price."""
 
 
 class PPOConfig(Config, kw_only=True):
     """Proximal policy optimisation.  Source: Schulman et al., arXiv 1707.06347; parameters as in stable-baselines3."""
 
     network: NetworkConfig = NetworkConfig()
-    kappa: Positive = 12.0
-    """Initial logit for a prior cost of 1.  With a larger kappa, the untrained policy explores less."""
     reward_scale: Positive = 1.0
     """Factor on all rewards.  Before it, they are scaled so that a request costs about 0.5."""
     shaping: bool = True
@@ -51,7 +47,7 @@ class PPOConfig(Config, kw_only=True):
     max_grad_norm: Positive = 1.0
 
 
-TAU_CONFIG = PPOConfig(kappa=5.0, learning_rate=3e-3, n_epochs=4, entropy_coefficient=0.003, value_coefficient=0.0)
+TAU_CONFIG = PPOConfig(learning_rate=3e-3, n_epochs=4, entropy_coefficient=0.003, value_coefficient=0.0)
 """For the policy that decides a training job's tau (agents/training/tau_ppo.py), which needs no horizon, discount or scale."""
 
 

@@ -1,6 +1,6 @@
 """A training callback that evaluates the policy at intervals, logs the learning curve and saves the best network.
 
-The reference is the queue price, the rule to which the network learns corrections.  The saved result is a bundle: weights and a manifest.
+The queue price is the reference in the curve.  The saved result is a bundle: weights and a manifest.
 If the scenario has a federated training job, the bundle has a second network, which chooses that job's local steps per round (tau).
 """
 
@@ -20,7 +20,7 @@ from drlctl.agents.learned.bundle import VARIED, Bundle, BundleManifest
 from drlctl.agents.learned.network import Float32, ScoringNetwork
 from drlctl.agents.training.algorithms import get_scorer
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
-from drlctl.agents.tuning.held_out import Chooser, HeldOut, is_clearly_less
+from drlctl.agents.tuning.held_out import Chooser, HeldOut
 from drlctl.envs.features.encoder import Features
 from drlctl.runtime.progress import Progress
 
@@ -49,10 +49,9 @@ class _Episodes(NamedTuple):
 
 
 class EvalCallback(BaseCallback):
-    """A stable-baselines3 callback.  `best` is the cheapest bundle so far that clearly beats the queue price, or else that rule.
+    """A stable-baselines3 callback.  `best` is the cheapest bundle so far.
 
-    Episodes of the scenario and varied ones are weighted as in training, each relative to the rule's cost.  A network must also clearly
-    beat the rule in the scenario alone, because a gain on varied links can hide a loss there.
+    Episodes of the scenario and varied ones are weighted as in training, each relative to the queue price's cost.
     """
 
     def __init__(
@@ -82,9 +81,9 @@ class EvalCallback(BaseCallback):
     def begin(self, phase: TrainingPhase) -> None:
         """Start another phase.  `best` stays until a bundle has less cost."""
         self.phase = phase
-        self._due = np.linspace(0, phase.num_steps, self._num_evaluations + 1)[1:].astype(int).tolist()
+        self._due = [int(step) for step in np.linspace(0, phase.num_steps, self._num_evaluations + 1) if step >= 1]
         """Steps of this phase at which an evaluation is still due."""
-        if phase.first_step:  # the phase for tau: its first update imitates a rule, and may be its best
+        if phase.prefix:  # the phase for tau: its first update imitates a rule, and may be its best
             self._due.insert(0, 1)
 
     def resume(self, timesteps: int) -> None:
@@ -143,16 +142,9 @@ class EvalCallback(BaseCallback):
         bundle = Bundle(manifest=self._manifest, arrays=arrays)
         choose = make_network_chooser(bundle.build_network(), bundle.build_tau_network())
         costs = [each.held_out.costs(choose) for each in self._episodes]
-        # A network learns corrections to the queue price.  Without them, the bundle is that rule, and it is the first `best`.
-        self.best = self.best or self._save(bundle.as_rule(), self._rule_costs)
-        best_costs = [self.best.manifest.scores.get(f"learned{each.suffix}", np.inf) for each in self._episodes]
-        weighted = self._weight_costs(costs)
-        # Index 0 has the episodes of the scenario itself.
-        is_best = (
-            bool(weighted.mean() < self._weight_costs(best_costs).mean())
-            and is_clearly_less(weighted, self._weight_costs(self._rule_costs))
-            and is_clearly_less(costs[0], self._rule_costs[0])
-        )
+        best_scores = self.best.manifest.scores if self.best else {}
+        best_costs = [best_scores.get(f"learned{each.suffix}", 0.0) for each in self._episodes]
+        is_best = self.best is None or self._weight_costs(costs) < self._weight_costs(best_costs)
         if is_best:
             self.best = self._save(bundle, costs)
         point = CurvePoint(
@@ -166,10 +158,9 @@ class EvalCallback(BaseCallback):
         self._folder.append(point)
         return point
 
-    def _weight_costs(self, costs: Sequence[Any]) -> NDArray[np.float64]:
-        """The costs of all episodes in one array, weighted by their share and relative to the rule's mean."""
+    def _weight_costs(self, costs: Sequence[Any]) -> float:
         parts = zip(costs, self._episodes, self._rule_costs, strict=True)
-        return np.hstack([cost * each.share / (abs(rule.mean()) or 1.0) for cost, each, rule in parts])
+        return float(sum(np.mean(cost) * each.share / (abs(rule.mean()) or 1.0) for cost, each, rule in parts))
 
     def _save(self, bundle: Bundle, costs: Sequence[NDArray[np.float64]]) -> Bundle:
         scores = dict(self._manifest.scores)

@@ -20,7 +20,6 @@ from drlctl.agents.training.algorithms import ExploringDQN, PairedPPO, make_dqn,
 from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.wrappers.device_steps import SortedSteps
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from drlctl.envs.features.encoder import PRIOR_INDEX
 
 STEPS_PER_DEVICE = 24
 """Steps of each device by which the inputs are standardised, and that DQN collects before each update."""
@@ -50,11 +49,11 @@ def make_fleet_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, f
     if isinstance(config, PPOConfig):
         batch_size = config.batch_size or max(2, config.n_steps * fleet.num_envs_alone // 8)
         longer = replace(config, n_steps=config.n_steps * fleet.num_devices, batch_size=batch_size)
-        agent = cast(FleetPPO, make_ppo(env, longer, PRIOR_INDEX, seed, FleetPPO))
+        agent = cast(FleetPPO, make_ppo(env, longer, seed, FleetPPO))
     else:
         num_steps = STEPS_PER_DEVICE * fleet.num_devices
         gradient_steps = math.ceil(config.gradient_steps * num_steps * env.num_envs / fleet.num_envs_alone)
-        agent = cast(FleetDQN, make_dqn(env, replace(config, gradient_steps=gradient_steps), PRIOR_INDEX, seed, FleetDQN, num_steps))
+        agent = cast(FleetDQN, make_dqn(env, replace(config, gradient_steps=gradient_steps), seed, FleetDQN, num_steps))
     agent.reward_scale = config.reward_scale
     return agent
 

@@ -44,6 +44,7 @@ class RunRequest(msgspec.Struct, frozen=True, kw_only=True):
     timesteps: int
     num_envs: int
     config: PPOConfig | DQNConfig
+    fine_tune: bool
 
 
 class CurvePoint(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,11 +1,7 @@
 """Policies for stable-baselines3 that score candidate decisions with one small shared network.
 
-    logit_k = kappa * (net(state, candidate_k) - sqrt(prior_cost_k))
-
-The prior cost is a candidate's cost by the rule "queue price", minus that of the cheapest allowed candidate.
-The last layer of `net` is initialised to zero, so an untrained policy is the queue price (agents/heuristics/queue_price.py).  Training
-corrects its estimate of a decision's effect on later requests.  The input of `net` is physical features of a candidate, such as times and
-bytes, so the number of candidates may differ between models.  `agents/learned/network.py` is the same function in numpy.
+`agents/learned/network.py` describes the function, and computes it in numpy.  Its inputs are physical features of a candidate, such as
+times and probabilities, so the number of candidates may differ between models.
 
 The values of a training job's tau (local steps per round) are scored in the same way, by a policy of their own.
 """
@@ -26,13 +22,13 @@ from stable_baselines3.common.type_aliases import PyTorchObs, Schedule
 from stable_baselines3.dqn.policies import DQNPolicy, QNetwork
 from torch import Tensor, nn
 
-from drlctl.agents.learned.network import MASKED_LOGIT, Float32, NetworkShape
+from drlctl.agents.learned.network import MASKED_LOGIT, MAX_LOG_PRICE, ZOOM, Float32, NetworkShape
 from drlctl.agents.training.configs import NetworkConfig
 
 ObsTensors = dict[str, Tensor]
 """{"state": [N, S], "candidates": [N, K, F], "mask": [N, K]}; float32.  N observations have K candidates, with S and F features."""
-OUTPUT_GAIN = 0.3
-"""Factor on the last layer.  It sets how fast the corrections grow beside the prior."""
+FIRST_LOG_PRICE = -1.0
+"""With such low prices, an untrained policy tries all allowed candidates."""
 LEAST_DEVIATION = 0.05
 """Added to a feature's standard deviation, so that noise in a nearly constant one stays small."""
 
@@ -41,10 +37,8 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Hyperparameters of a candidate-scoring policy."""
 
     network: NetworkConfig
-    kappa: float
-    """Initial logit for a prior cost of 1.  The untrained policy explores less when kappa is larger."""
-    prior_index: int
-    """Column of the candidates' features that holds the prior cost."""
+    score_unit: float = 1.0
+    """For DQN: the Q-value that a score of 1 stands for."""
 
     def shape(self, space: spaces.Dict) -> NetworkShape:
         """The scorer's sizes for an observation space {"state" [S], "candidates" [K, F], "mask" [K]}."""
@@ -53,7 +47,6 @@ class ScoringConfig(msgspec.Struct, frozen=True, kw_only=True):
             candidate_size=cast(tuple[int, ...], space["candidates"].shape)[1],
             hidden_size=self.network.hidden_size,
             activation=self.network.activation,
-            prior_index=self.prior_index,
         )
 
 
@@ -79,14 +72,15 @@ class Standardiser(nn.Module):
         return (features - self.mean) * self.gain
 
 
-def take_root(values: Tensor) -> Tensor:
-    """The square root with the argument's sign.  It enlarges the small differences between good candidates, and shrinks large ones."""
-    return values * values.abs().add_(1e-30).rsqrt_()
+def compress(features: Tensor) -> Tensor:
+    """asinh(ZOOM * features), written out because torch's own is several times slower."""
+    zoomed = ZOOM * features.abs()
+    return (zoomed + (zoomed * zoomed + 1).sqrt_()).log_().copysign_(features)
 
 
 def standardise(policy: nn.Module, samples: ObsTensors) -> None:
     """Fit the inputs of all networks of an untrained policy to typical observations."""
-    candidates = take_root(samples["candidates"][samples["mask"] != 0])
+    candidates = compress(samples["candidates"][samples["mask"] != 0])
     for module in policy.modules():
         if isinstance(module, CandidateScorer | StateValue):
             module.of_state.fit(samples["state"])
@@ -96,8 +90,7 @@ def standardise(policy: nn.Module, samples: ObsTensors) -> None:
 class CandidateScorer(nn.Module):
     """Scores of all candidates, [N, K]; MASKED_LOGIT for those that are not allowed."""
 
-    def __init__(self, shape: NetworkShape, kappa: float) -> None:
-        """`kappa` > 0 is the initial logit for a prior cost of 1, and is learned, too."""
+    def __init__(self, shape: NetworkShape) -> None:
         super().__init__()
         self.shape = shape
         self.of_state = Standardiser(shape.state_size)
@@ -105,9 +98,8 @@ class CandidateScorer(nn.Module):
         self.from_state = nn.Linear(shape.state_size, shape.hidden_size)
         self.from_candidate = nn.Linear(shape.candidate_size, shape.hidden_size, bias=False)
         self.hidden = nn.Linear(shape.hidden_size, shape.hidden_size)
-        self.output = nn.Linear(shape.hidden_size, 1, bias=False)
+        self.output = nn.Linear(shape.hidden_size, shape.candidate_size)
         self._activate = torch.tanh_ if shape.activation == "tanh" else torch.relu_
-        self.log_kappa = nn.Parameter(torch.tensor(float(np.log(kappa))))
         self._initialise()
 
     def _initialise(self) -> None:
@@ -120,21 +112,22 @@ class CandidateScorer(nn.Module):
         nn.init.zeros_(self.from_state.bias)
         nn.init.orthogonal_(self.hidden.weight, gain=0.7)
         nn.init.zeros_(self.hidden.bias)
-        nn.init.zeros_(self.output.weight)
+        nn.init.orthogonal_(self.output.weight, gain=0.5)
+        nn.init.constant_(self.output.bias, FIRST_LOG_PRICE)
 
     def forward(self, obs: ObsTensors) -> Tensor:
         """Scores [N, K].  Only the allowed candidates are computed."""
         rows, columns = obs["mask"].nonzero(as_tuple=True)  # [A] each: observation and index of the A allowed candidates
-        candidates = take_root(obs["candidates"][rows, columns])  # [A, F]
+        candidates = obs["candidates"][rows, columns]  # [A, F]
         state_weight, candidate_weight, bias = self._fold_first_layer()
         of_states = torch.addmm(bias, obs["state"], state_weight.T)  # [N, hidden]; computed once for all candidates of a state
-        first = self._activate(torch.addmm(of_states.index_select(0, rows), candidates, candidate_weight.T))
-        learned = self._activate(self.hidden(first)) @ self.output.weight[0]
-        scores = self.log_kappa.exp() * (OUTPUT_GAIN * learned - candidates[:, self.shape.prior_index])
+        first = self._activate(torch.addmm(of_states.index_select(0, rows), compress(candidates), candidate_weight.T))
+        prices = self.output(self._activate(self.hidden(first))).clamp(-2 * MAX_LOG_PRICE, MAX_LOG_PRICE).exp()
+        scores = -(prices * candidates).sum(dim=1)
         return scores.new_full(obs["mask"].shape, MASKED_LOGIT).index_put((rows, columns), scores)
 
     def load(self, arrays: Mapping[str, Float32]) -> None:
-        """Load weights named as by `arrays`, but keep kappa.  The scorer then ranks as those weights do, and explores as before."""
+        """Load weights named as by `arrays`."""
         given = {name: torch.tensor(arrays[name]) for name in self.shape.list_tensor_shapes()}
         # The given weights take raw features, so the standardisation is taken out of them.  This reverses `_fold_first_layer`.
         values = {
@@ -143,7 +136,8 @@ class CandidateScorer(nn.Module):
             "from_state.weight": given["state_weight"] / self.of_state.gain,
             "hidden.bias": given["hidden_bias"],
             "hidden.weight": given["hidden_weight"],
-            "output.weight": given["output_weight"][None] / (OUTPUT_GAIN * given["kappa"]),
+            "output.bias": given["output_bias"],
+            "output.weight": given["output_weight"],
         }
         self.load_state_dict(self.state_dict() | values)
 
@@ -163,8 +157,8 @@ class CandidateScorer(nn.Module):
             "candidate_weight": candidate_weight,
             "hidden_bias": self.hidden.bias,
             "hidden_weight": self.hidden.weight,
-            "kappa": self.log_kappa.exp(),
-            "output_weight": OUTPUT_GAIN * self.log_kappa.exp() * self.output.weight.squeeze(0),
+            "output_bias": self.output.bias,
+            "output_weight": self.output.weight,
             "state_bias": bias,
             "state_weight": state_weight,
         }
@@ -172,11 +166,10 @@ class CandidateScorer(nn.Module):
 
 
 class StateValue(nn.Module):
-    """The value [N, 1] of a state, from its features, those of the candidate with the least prior cost, and the allowed ones' mean."""
+    """The value [N, 1] of a state, from its features, those of the cheapest candidate, and the allowed ones' mean."""
 
     def __init__(self, shape: NetworkShape, hidden_size: int) -> None:
         super().__init__()
-        self.prior_index = shape.prior_index
         self.of_state = Standardiser(shape.state_size)
         self.of_candidate = Standardiser(shape.candidate_size)
         size = shape.state_size + 2 * shape.candidate_size
@@ -187,11 +180,11 @@ class StateValue(nn.Module):
         """Values [N, 1]."""
         candidates = obs["candidates"]
         mask = obs["mask"]
-        best = candidates[:, :, self.prior_index].masked_fill(mask == 0, float("inf")).argmin(dim=1)
+        best = candidates[:, :, 0].masked_fill(mask == 0, float("inf")).argmin(dim=1)
         of_best = candidates[torch.arange(len(best)), best]
         weights = mask / mask.sum(dim=1, keepdim=True).clamp(min=1)
         mean = torch.einsum("nk,nkf->nf", weights, candidates)
-        inputs = [self.of_state(obs["state"]), self.of_candidate(take_root(of_best)), self.of_candidate(take_root(mean))]
+        inputs = [self.of_state(obs["state"]), self.of_candidate(compress(of_best)), self.of_candidate(compress(mean))]
         return self.output(self.layers(torch.cat(inputs, dim=1)))
 
 
@@ -218,7 +211,7 @@ class CandidateScoringPolicy(ActorCriticPolicy):
         """Make the scorer and the value network in place of the base class's layers.  So the methods that use those are replaced too."""
         space = cast(spaces.Dict, self.observation_space)
         shape = self.scoring.shape(space)
-        self.scorer = CandidateScorer(shape, self.scoring.kappa)
+        self.scorer = CandidateScorer(shape)
         self.value = StateValue(shape, self.scoring.network.value_size)
         self.optimizer = self.optimizer_class(self.parameters(), lr=lr_schedule(1), **self.optimizer_kwargs)  # type: ignore[call-arg]  # torch types `lr` on the subclasses only
 
@@ -257,7 +250,8 @@ class ScoringQNetwork(QNetwork):
         super().__init__(observation_space, action_space, **kwargs)
         shape = scoring.shape(observation_space)
         self.q_net = nn.Sequential()  # the plain MLP of the base class is not used
-        self.scorer = CandidateScorer(shape, scoring.kappa)
+        self.scorer = CandidateScorer(shape)
+        self._score_unit = scoring.score_unit
         self.value = StateValue(shape, scoring.network.value_size)
         nn.init.zeros_(self.value.output.weight)
 
@@ -265,7 +259,9 @@ class ScoringQNetwork(QNetwork):
         """Q-values [N, K]; MASKED_LOGIT for candidates that are not allowed."""
         features = cast(ObsTensors, self.extract_features(obs, self.features_extractor))
         scores: Tensor = self.scorer(features)
-        return torch.where(features["mask"] == 0, scores, scores - scores.amax(dim=1, keepdim=True) + self.value(features))
+        return torch.where(
+            features["mask"] == 0, scores, self._score_unit * (scores - scores.amax(dim=1, keepdim=True)) + self.value(features)
+        )
 
 
 class CandidateScoringDQNPolicy(DQNPolicy):

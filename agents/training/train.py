@@ -1,7 +1,6 @@
 """Train a policy in the simulator and save it as a bundle: a folder with the weights and a manifest.
 
-The policy learns corrections to the queue price, a rule that counts a request's own cost and the delay that it causes for later ones.
-The bundle decides as that rule unless training clearly beats it.
+PPO or DQN starts from random weights, or fine-tunes the pretrained policy.  The heuristics only give reference scores.
 A scenario may also run a federated training job beside the requests.  A second phase then trains a second network, which chooses that job's
 tau: its local steps per round.
 """
@@ -25,9 +24,9 @@ from drlctl.agents.heuristics.generalist import load_generalist_network
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.hardware import derive_hardware
-from drlctl.agents.learned.network import Float32, NetworkShape, Weights
+from drlctl.agents.learned.network import NetworkShape, Weights, price_first_feature
 from drlctl.agents.training.algorithms import ExploringDQN, PairedPPO, fit_inputs, get_scorer, make_dqn, make_ppo
-from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, NetworkConfig, PPOConfig, build_config
+from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, PPOConfig, build_config
 from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, make_network_chooser
 from drlctl.agents.training.fleet import STEPS_PER_DEVICE, FleetSize, make_fleet_agent
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
@@ -43,23 +42,24 @@ from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.cost.catalogue import build_catalogue_costs, hash_decisions
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, USUAL_COST, get_schema, list_state_fields
-from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
+from drlctl.envs.features.encoder import LEAST_RISK, USUAL_COST, get_schema, list_state_fields
+from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import choose_training_steps, list_event_driven_features
 from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper
-from drlctl.runtime.errors import InvalidBundle
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress, ignore_progress
 
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
-"""Held-out episodes in the compiled and in the event-driven simulator.  192 show a saving of about 1 % in the shipped scenarios."""
+"""Most held-out episodes in the compiled and in the event-driven simulator.  192 show a difference of about 1 %."""
+FEWEST_HELD_OUT = 4
 NUM_EVALUATIONS = 10
 """Evaluations during the training for one device.  A fleet has fewer, because each takes longer."""
-TAU_STEPS_FACTOR = 4
-"""Steps for learning tau per step of the policy for requests, since a round has many requests.  The event-driven simulator uses 1."""
+TAU_SHARE = 0.8
+"""Share of the steps that train the policy for tau, since a round has many requests."""
 NUM_TAU_GROUPS = 16
 """Maximum number of groups, each with its own episode, that run together while tau is learned."""
 _PACKAGES = ("drlctl", "numpy", "stable_baselines3", "torch")
@@ -99,38 +99,35 @@ def train(
     num_held_out: int | None = None,
     resume: bool = False,
     tensorboard: bool = False,
-    start: Weights | None = None,
+    fine_tune: bool = False,
     learns_requests: bool = True,
 ) -> TrainResult:
     """Train a policy for one scenario.  Writes the run folder `out_dir` (agents/training/folder.py) during training.
 
     `timesteps`, `num_envs` and `config` default to the scenario's, `decisions` to the catalogue.  The policy is evaluated on `num_held_out`
     episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
-    has the best network that clearly costs less there than the queue price, or else is that rule (`Bundle.is_rule`).  The same arguments
+    has the network that costs least there.  By default the evaluations take about as many steps as the training.  The same arguments
     give the same network.  The share `training.varied_share` of the training and of that comparison has other links and loads.
-    Under goals, rewards and scores include the prices of `fix_prices`.
-    `start`: the first weights of the policy for requests; they may be from another catalogue, and their width and
-    activation replace those of `config`.  By default `config.network.start` decides.
+    Under goals, rewards and scores include the prices of `fix_prices`.  `fine_tune`: start from the pretrained policy.
 
     `resume` continues from the folder's checkpoint, if there is one.  It needs the same arguments as before, and a folder that you
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
 
-    In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The steps train the
+    In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The first steps train the
     policy for requests at this tau.  The policy for tau then imitates the tuned threshold rule, and PPO goes on from there
-    (agents/training/tau_ppo.py), on TAU_STEPS_FACTOR times as many steps.
-    Without `learns_requests`, the queue price decides the requests.
+    (agents/training/tau_ppo.py), for TAU_SHARE of the steps.
+    Without `learns_requests`, all steps are for tau, and the initial network decides the requests.
 
-    Raises InvalidProfile when the profile
-    does not match the scenario, InvalidInput when a run is resumed with other arguments or from a damaged checkpoint, InvalidBundle when
-    it is for another catalogue or `start` for other features, and OSError when writing fails.
+    Raises InvalidProfile when the profile does not match the scenario, InvalidInput when a run is resumed with other arguments or from a
+    damaged checkpoint, InvalidBundle when it is for another catalogue, InvalidConfig when `fine_tune` meets another network, and OSError.
     """
     torch.set_num_threads(1)
     timesteps = timesteps or choose_training_steps(scenario)
     settings = config or build_config(algo, scenario.training.settings)
     chosen = decisions or build_catalogue_costs(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 250_000 else 64)
-    num_held_out = num_held_out or scenario.scale_episodes(NUM_HELD_OUT_SLOW if list_event_driven_features(scenario) else NUM_HELD_OUT)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
+    num_held_out = num_held_out or _count_held_out(scenario, timesteps // num_evaluations)
     fleet = FleetSize(scenario.topology.num_devices, num_envs)
     held_out = apply_best_fixed_tau(HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out))
     # Training adds the goals' prices to the objective.  The bundle keeps the original objective, because devices add their own prices.
@@ -150,33 +147,31 @@ def train(
     usual_cost = scores["queue-price"]
     if scenario.job is not None:  # that score includes the training job, so measure the requests without it
         usual_cost = float(held_out.evaluate_policy(QueuePrice(cost_model), with_job=False).mean())
-    start = start or _choose_default_start(settings.network, cost_model)
+    start = load_generalist_network(cost_model) if fine_tune else None
     agent = make_agent(_wrap(env, settings, usual_cost), settings, seed, start, fleet if fleet.num_devices > 1 else None)
     job = cost_model.job
-    untrained_tau_scorer = make_tau_scorer(cost_model, seed) if job is not None else None
-    tau_steps = 0 if job is None else timesteps * (1 if list_event_driven_features(scenario) else TAU_STEPS_FACTOR)
-    manifest = _build_manifest(
-        agent, bundle_cost_model, _build_provenance(scenario, profile, seed, timesteps + tau_steps), scores, untrained_tau_scorer
-    )
+    fixed_tau = make_fixed_tau_network(cost_model) if job is not None else None
+    tau_steps = 0 if job is None else int(timesteps * (TAU_SHARE if learns_requests else 1))
+    manifest = _build_manifest(agent, bundle_cost_model, _build_provenance(scenario, profile, seed, timesteps), scores, fixed_tau)
     folder = TrainingFolder(out_dir)
-    request_phase = TrainingPhase(prefix="", others=export_tau_arrays(untrained_tau_scorer), num_steps=timesteps)
+    tau_arrays = {TAU_PREFIX + name: array for name, array in fixed_tau.arrays.items()} if fixed_tau else {}
+    request_phase = TrainingPhase(prefix="", others=tau_arrays, num_steps=timesteps - tau_steps)
     eval_callback = EvalCallback(
         held_out, manifest, folder, request_phase, num_evaluations if job is None else max(1, num_evaluations // 2), progress
     )
-    _open_folder(
-        folder, RunRequest(scenario=scenario, algo=algo, seed=seed, timesteps=timesteps, num_envs=num_envs, config=settings), resume=resume
+    request = RunRequest(
+        scenario=scenario, algo=algo, seed=seed, timesteps=timesteps, num_envs=num_envs, config=settings, fine_tune=fine_tune
     )
+    _open_folder(folder, request, resume=resume)
     logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else Logger(None, [])
     # Phase 1 trains the policy for requests.  A checkpoint of phase 2 shows that it is over.
-    if learns_requests and not (resume and folder.can_resume(TAUS_NAME)):
+    if not (resume and folder.can_resume(TAUS_NAME)):
         learn(agent, eval_callback, folder if resume else None, logger)
     # Phase 2 trains the policy for tau, while the result of phase 1 decides the requests.
     if job is not None:
-        best = Bundle(manifest=manifest, arrays=get_scorer(agent).arrays()).as_rule()
-        if learns_requests:
-            best = eval_callback.best or eval_callback.load()
+        best = eval_callback.best or eval_callback.load()
         request_arrays = {name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)}
-        eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, tau_steps, TAUS_NAME, timesteps))
+        eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, tau_steps, TAUS_NAME, request_phase.num_steps))
         # A run is one environment.  The runs of a group play the same episode, so that their rewards differ only by their decisions.
         num_runs = GROUP_SIZE * max(1, min(num_envs // GROUP_SIZE, NUM_TAU_GROUPS))
         runs = OffloadVectorEnv(
@@ -192,11 +187,17 @@ def train(
         imitated_rule = TauTuner(scenario, profile, num_held_out).tune_threshold().rule
         assert imitated_rule is not None
         tau_env = SB3VecEnv(TauEnv(runs, make_network_chooser(best.build_network()), imitated_rule))
-        learn(make_ppo(tau_env, TAU_CONFIG, TAU_PRIOR_INDEX, seed, TauPPO), eval_callback, folder if resume else None, logger)
+        learn(make_ppo(tau_env, TAU_CONFIG, seed, TauPPO), eval_callback, folder if resume else None, logger)
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(
         bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds
     )
+
+
+def _count_held_out(scenario: Scenario, num_steps: int) -> int:
+    """The number of held-out episodes that, with as many varied ones, take about `num_steps`."""
+    most = scenario.scale_episodes(NUM_HELD_OUT_SLOW if list_event_driven_features(scenario) else NUM_HELD_OUT)
+    return min(most, max(FEWEST_HELD_OUT, num_steps // (2 * scenario.num_requests)))
 
 
 def _wrap(env: OffloadVectorEnv, settings: PPOConfig | DQNConfig, usual_cost: float) -> SB3VecEnv:
@@ -225,8 +226,7 @@ def learn(agent: PPO | ExploringDQN, eval_callback: EvalCallback, resumed: Train
         agent = resumed.load_checkpoint(agent, phase.checkpoint)
         eval_callback.resume(agent.num_timesteps)
     agent.set_logger(logger)
-    if agent.num_timesteps < phase.num_steps:
-        agent.learn(phase.num_steps - agent.num_timesteps, callback=eval_callback, reset_num_timesteps=False)
+    agent.learn(max(0, phase.num_steps - agent.num_timesteps), callback=eval_callback, reset_num_timesteps=False)
 
 
 def scale_rewards(env: OffloadWrapper, reward_scale: float, usual_cost: float = 0.0) -> SB3VecEnv:
@@ -241,62 +241,44 @@ def scale_rewards(env: OffloadWrapper, reward_scale: float, usual_cost: float = 
 def make_agent(
     env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: Weights | None, fleet: FleetSize | None = None
 ) -> PPO | ExploringDQN:
-    """PPO for a PPOConfig, DQN for a DQNConfig.  The agent decides as `start`, or without it as the queue price.
+    """PPO for a PPOConfig, DQN for a DQNConfig.  Without `start`, the weights are random.
 
     `fleet`: for an environment with several devices, which DeviceSteps wraps.
-    Raises InvalidBundle if `start` is for other features than those of the environment.
+    Raises InvalidConfig if `start` has another shape than the configured network.
     """
-    if start is not None:
-        network = msgspec.structs.replace(config.network, hidden_size=start.shape.hidden_size, activation=start.shape.activation)
-        config = msgspec.structs.replace(config, network=network)
     agent: PPO | ExploringDQN
     if fleet is None:
         if isinstance(config, PPOConfig):
-            agent = make_ppo(env, config, PRIOR_INDEX, seed, PairedPPO)
+            agent = make_ppo(env, config, seed, PairedPPO)
         else:
-            agent = make_dqn(env, config, PRIOR_INDEX, seed)
+            agent = make_dqn(env, config, seed)
         fit_inputs(agent)
     else:
         agent = make_fleet_agent(env, config, seed, fleet)
         fit_inputs(agent, STEPS_PER_DEVICE * fleet.num_devices)
     if start is not None:
         if start.shape != (shape := get_scorer(agent).shape):
-            raise InvalidBundle(f"the weights to start from are for {start.shape}, the scenario needs {shape}; train without them")
+            raise InvalidConfig(f"the pretrained network is {start.shape}, but the settings ask for {shape}; train from scratch")
         for module in agent.policy.modules():  # DQN has a second scorer in its target network
             if isinstance(module, CandidateScorer):
                 module.load(start.arrays)
     return agent
 
 
-def _choose_default_start(network: NetworkConfig, cost_model: CostModel) -> Weights | None:
-    if network.start == "rule":
-        return None
-    start = load_generalist_network(cost_model)
-    return start if (start.shape.hidden_size, start.shape.activation) == (network.hidden_size, network.activation) else None
-
-
-def make_tau_scorer(cost_model: CostModel, seed: int) -> CandidateScorer:
-    """An untrained scorer of the values of tau, which prefers the job's initial one."""
+def make_fixed_tau_network(cost_model: CostModel) -> Weights:
+    """A network for tau that keeps the job's initial one."""
     network = TAU_CONFIG.network
     shape = NetworkShape(
         state_size=len(list_state_fields(cost_model)),
         candidate_size=len(TAU_FIELDS),
         hidden_size=network.hidden_size,
         activation=network.activation,
-        prior_index=TAU_PRIOR_INDEX,
     )
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
-        return CandidateScorer(shape, TAU_CONFIG.kappa)
-
-
-def export_tau_arrays(scorer: CandidateScorer | None) -> dict[str, Float32]:
-    """The scorer's tensors by their names in a bundle; none without a scorer."""
-    return {TAU_PREFIX + name: array for name, array in scorer.arrays().items()} if scorer is not None else {}
+    return price_first_feature(shape)
 
 
 def _build_manifest(
-    agent: BaseAlgorithm, cost_model: CostModel, provenance: Provenance, scores: dict[str, float], taus: CandidateScorer | None
+    agent: BaseAlgorithm, cost_model: CostModel, provenance: Provenance, scores: dict[str, float], taus: Weights | None
 ) -> BundleManifest:
     return BundleManifest(
         algorithm="ppo" if isinstance(agent, PPO) else "dqn",

@@ -1,23 +1,17 @@
 """Work arrays that are reused between calls, one set for each number of states.
 
-The predictor and the feature encoder work on a batch of N observations, called states.  They run for each request, so they avoid
-allocating arrays.  `BySize` keeps their arrays for each N.
+The predictor works on a batch of N observations, called states.  It runs for each request, so it avoids
+allocating arrays.  `BySize` keeps its arrays for each N.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-import numpy as np
-import numpy.typing as npt
+from typing import TypeVar
 
 T = TypeVar("T")
 
 KEPT_SIZES = 4
-SMALL = 4096
-"""Operands with at most so many elements are copied to their full shape.  Broadcasting a small array costs more than reading a copy."""
 
 
 class BySize(dict[int, T]):
@@ -31,8 +25,3 @@ class BySize(dict[int, T]):
             del self[next(iter(self))]
         buffers = self[num] = self._make(num)
         return buffers
-
-
-def broadcast_constant(values: npt.ArrayLike, shape: tuple[int, ...]) -> npt.NDArray[Any]:
-    """Values broadcast to a shape: as a copy if that is small, which halves numpy's overhead, else as a view."""
-    return np.full(shape, values) if math.prod(shape) <= SMALL else np.broadcast_to(values, shape)

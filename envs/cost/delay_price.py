@@ -9,7 +9,7 @@ The prices of device and edge have upper limits, so that an overloaded machine s
 In shapes, D is the number of decisions and N that of requests.
 The constants were fitted to the cost of the queue price in 110 simulated worlds, 25 of them on measured uplinks.
 
-`Predictor.add_prices` adds this price to the predicted cost.  The rule "queue price" and the learned policy both use the sum.
+`Predictor.compute_queue_cost` adds this price to the predicted cost, for the heuristic "queue price".
 """
 
 from __future__ import annotations

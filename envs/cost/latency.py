@@ -166,6 +166,7 @@ class Inputs:
             for rows in (self._scaled, self._paces, self._squared, self["arrivals_pace"]):
                 np.multiply(rows, raw.input_scale, out=rows)
         self.deadline_s = self._values[INPUT["deadline_s"]]
+        self.waited_s = self._values[INPUT["waited_s"]]
         self.device_time = self._values[INPUT["device_time"]]
         self.mean_gap_s = self._values[INPUT["mean_gap_s"]]
         self.mean_neighbours_load = self._values[INPUT["mean_neighbours_load"]]

@@ -143,10 +143,10 @@ _AT = {name: index for index, name in enumerate(ROWS)}
 class Timeline:
     """Results of a prediction in reused buffers, valid until the next prediction with the same N."""
 
-    def __init__(self, num_rows: int, num: int, dtype: npt.DTypeLike, spare_rows: int, inputs: Inputs | None = None) -> None:
+    def __init__(self, num_rows: int, num: int, dtype: npt.DTypeLike, inputs: Inputs | None = None) -> None:
         self.inputs = inputs or Inputs(num, dtype)
-        self.rows: FloatArray = np.ones((len(ROWS) + spare_rows, num_rows, num), dtype)
-        """[ROWS and `spare_rows`, V or D, N]"""
+        self.rows: FloatArray = np.ones((len(ROWS), num_rows, num), dtype)
+        """[ROWS, V or D, N]"""
         self.linear = self.rows[: len(LINEAR)].reshape(-1, num)
         self.late_s = self.rows[: _AT["cloud_late"] + 1]
         self.latency_s, self.wait_s, self.miss, self.cost = (self.rows[_AT[name]] for name in ("latency_s", "wait_s", "miss", "cost"))
@@ -179,16 +179,14 @@ class Timeline:
 class Predictor:
     """Predictions for a cost model's decisions.  Use one instance per thread, because buffers are reused."""
 
-    def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike = np.float64, spare_rows: int = 0) -> None:
-        """`dtype`: the precision of the arithmetic.  `spare_rows`: number of extra rows at the end of a Timeline, for the caller's use."""
+    def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike = np.float64) -> None:
+        """`dtype`: the precision of the arithmetic."""
         self.cost_model = cost_model
         self.uses = find_uses(cost_model)
         self._dtype = np.dtype(dtype)
-        self._spare_rows = spare_rows
         self._mixture = cost_model.mixture.astype(dtype) if cost_model.num_exit_paths > cost_model.num_decisions else None
         """[D, V] the probability of each exit path under each decision; None if each decision has only one."""
-        exit_path_spare_rows = spare_rows if self._mixture is None else 0
-        self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype, exit_path_spare_rows))
+        self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype))
         self._linear = build_linear_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
         self._files = _FileEffects(cost_model, dtype) if cost_model.files is not None else None
         """None if inputs are tensors of one size."""
@@ -223,16 +221,16 @@ class Predictor:
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Predictor:
         """A new predictor.  The buffers are views of each other, and copies of them would not be."""
-        return Predictor(self.cost_model, self._dtype, self._spare_rows)
+        return Predictor(self.cost_model, self._dtype)
 
     def run(self, raw: RawState) -> Timeline:
         """Predict every decision in N states.  Returns this instance's buffers, [., D, N]."""
         timeline = exit_paths = self.run_exit_paths(raw)
         if self._mixture is not None:
             if exit_paths.mixed is None:
-                exit_paths.mixed = Timeline(len(self._mixture), len(raw), self._dtype, self._spare_rows, exit_paths.inputs)
+                exit_paths.mixed = Timeline(len(self._mixture), len(raw), self._dtype, exit_paths.inputs)
             timeline = exit_paths.mixed
-            np.matmul(self._mixture, exit_paths.rows, out=timeline.rows[: len(ROWS)])
+            np.matmul(self._mixture, exit_paths.rows, out=timeline.rows)
             timeline.contended = exit_paths.contended
             timeline.goal_prices = exit_paths.goal_prices
         return timeline
@@ -301,12 +299,6 @@ class Predictor:
         """[D, N]: the cost of a Timeline plus the price of the time that later requests wait longer because of the decision.
 
         `factors` [3, N] or [8, N]: used in place of the cost model's `queue_factors`, and of its `fleet_factors`.
-        """
-        return self.add_prices(timeline, factors)[1]
-
-    def add_prices(self, timeline: Timeline, factors: FloatArray | None = None) -> tuple[FloatArray, FloatArray]:
-        """[D, N] each: the cost of a Timeline plus the prices of a fleet, and that sum plus the price of later requests' waiting.
-
         Contention is the work of other devices that the servers report.  With it, a decision pays for the time that those devices lose,
         and for the risk that their work makes it miss.  `crowd`, from 0 to 1, grows with their requests (envs/cost/fleet_price.py).
         The first 3 rows of `factors` are the queue factors, and any further rows the fleet factors.
@@ -316,7 +308,7 @@ class Predictor:
         goal_price = timeline.goal_prices[0]
         of_queues = self._queue_factors if factors is None else factors[:3]
         if raw is None or raw.contention is None:
-            return timeline.cost, timeline.cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues, goal_price)
+            return timeline.cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues, goal_price)
         if factors is not None and len(factors) > 3:
             of_fleet = factors[3:]
         else:
@@ -327,7 +319,7 @@ class Predictor:
         cost = timeline.cost + price_delay(objective, per_miss, state.deadline_s) * self._fleet.estimate_lost_s(raw, of_fleet)
         margin = compute_margin(raw.contention, crowd, of_fleet)
         cost += per_miss * self._fleet.estimate_risk(timeline.latency_s, timeline.miss, state.deadline_s, margin)
-        return cost, cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues * (1 + self._crowd_factors * crowd), goal_price)
+        return cost + self._delays.price_imposed(state, timeline.imposed_s, of_queues * (1 + self._crowd_factors * crowd), goal_price)
 
     def compute_quantities(self, timeline: Timeline) -> ExpectedQuantities:
         """Expected quantities in each state of a Timeline, arrays [V, N]."""

@@ -1,19 +1,11 @@
 """The features of observations, which are the input of learned policies.
 
 `Encoder` computes `state` float32 [N, S], `candidates` float32 [N, K, F] with one row for each decision, and `mask` bool [N, K].
-All features are divided by the unit in the tables below and clipped to [-5, 5].  T is the workload's deadline.  M is the cost of
+All features are divided by the unit in the tables below and clipped to [-5, 5].  T is the request's whole deadline.  M is the cost of
 a missed request at the present prices, so no feature depends on the unit of cost.
 
-The predicted cost of a decision does not include its effect on later requests.  So the candidates also have the time that they occupy
-on the device, the uplink and the edge, the delay that this imposes on later requests, and the queue price, which contains both.
-A candidate's prior cost is its queue price above the best one's.  Its slack is the time between its predicted answer and the deadline.
-
-`Encoder._encode` takes these steps:
-
-1. The predictor fills a `Timeline` (envs/cost/predictor.py): named input rows [N], and a named row [K, N] for each predicted quantity.
-2. A matrix product turns the input rows into the state.  The prices and the number of other devices are set separately.
-3. The predictor gives the mask.  `_complete` scales the costs, and writes prior cost and slack into two spare rows of the Timeline.
-4. A second matrix product turns the Timeline's rows into the candidates.  The two loads are computed last.
+The candidates' features are predictions (envs/cost/predictor.py).  The predicted cost is that of the request alone.  The other features
+tell how much of each machine and link a candidate takes from other requests.  What that is worth is left to the policy.
 """
 
 from __future__ import annotations
@@ -23,9 +15,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.envs.cost.buffers import BySize, broadcast_constant
-from drlctl.envs.cost.latency import INPUTS
-from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, compute_margin, estimate_crowd
+from drlctl.envs.cost.latency import INPUT, INPUTS
+from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
@@ -37,13 +29,11 @@ if TYPE_CHECKING:
 
 Float32Array = npt.NDArray[np.float32]
 
-SLACK_ZOOM = 4.0
-"""Factor that enlarges the slack, because its values near zero matter most."""
 COST_ZOOM = 4.0
 USUAL_COST = 0.5
-"""Prior costs and the rewards of a training are scaled as if a request cost this much."""
+"""Extra costs and the rewards of a training are scaled as if a request cost this much."""
 LEAST_RISK = 0.01
-"""Share of the price of a miss that is added to the least predicted cost when prior costs are scaled."""
+"""Share of the price of a miss that is added to the least predicted cost when extra costs are scaled."""
 MAX_OTHERS = 31
 
 STATE_FIELDS = (
@@ -54,11 +44,14 @@ STATE_FIELDS = (
     Field("wan_queue", "the same for the wan", "T", 0, BOUND),
     Field("uplink_delay", "estimated one-way delay", "T", 0, BOUND),
     Field("wan_delay", "estimated one-way delay", "T", 0, BOUND),
+    Field("edge_age", "age of the edge's report", "T", 0, BOUND),
+    Field("cloud_age", "age of the cloud's report", "T", 0, BOUND),
+    Field("deadline", "time the request has left", "T", 0, BOUND),
+    Field("uplink_overdue", "how late the uplink's next acknowledgement is", "T/8", 0, BOUND),
+    Field("mean_edge_backlog", "recent mean of the edge's reported work", "T", 0, BOUND),
     Field("uplink_log_rate", "ln(estimated rate / 1 MB/s)", "2", -BOUND, BOUND),
     Field("wan_log_rate", "ln(estimated rate / 1 MB/s)", "2", -BOUND, BOUND),
     Field("uplink_age", "time since the uplink's rate was measured", "2 s", 0, BOUND),
-    Field("edge_age", "age of the edge's report", "T", 0, BOUND),
-    Field("cloud_age", "age of the cloud's report", "T", 0, BOUND),
     Field("edge_reachable", "1 if the edge answers", "1", 0, 1),
     Field("cloud_reachable", "1 if the cloud answers", "1", 0, 1),
     Field("device_num_own", "own unfinished requests that compute on the device", "8", 0, BOUND),
@@ -66,13 +59,10 @@ STATE_FIELDS = (
     Field("edge_num_waiting", "computations waiting on the edge, the neighbours' included", "16", 0, BOUND),
     Field("num_in_flight", "own unfinished requests", "16", 0, BOUND),
     Field("arrivals", "requests expected within T at the estimated arrival rate", "4", 0, BOUND),
-    Field("deadline", "time the request has left", "T", 0, BOUND),
-    Field("uplink_overdue", "how late the uplink's next acknowledgement is", "T/8", 0, BOUND),
     Field("uplink_trend", "ln(estimated rate / its recent mean)", "1", -BOUND, BOUND),
     Field("uplink_spread", "recent mean of the rate's distance from its mean, divided by their sum", "1", 0, 1),
     Field("log_gap", "ln(recent mean time between requests / T)", "2", -BOUND, BOUND),
     Field("arrival_trend", "ln(recent mean time between requests / that of the last few)", "1", -BOUND, BOUND),
-    Field("mean_edge_backlog", "recent mean of the edge's reported work", "T", 0, BOUND),
     Field("neighbours_load", "work that others offered to the edge between its last two heartbeats", "its capacity", 0, BOUND),
     Field("mean_neighbours_load", "recent mean of that", "its capacity", 0, BOUND),
     Field("radio_idle", "time since the radio's last transmission; above 1 it sleeps; 0 without a tail", "its tail", 0, BOUND),
@@ -81,41 +71,34 @@ STATE_FIELDS = (
     Field("byte_price", "sqrt(price of the candidates' mean bytes / M)", "1", 0, 1),
     Field("joule_price", "sqrt(price of the energy of the candidates' mean time on the device / M)", "1", 0, 1),
     Field("log_others", "ln(1 + other devices that use the edge), up to 31 of them", "2", 0, BOUND),
+    Field("log_stakes", "ln(M / the unit of `extra_cost`)", "2", -BOUND, BOUND),
 )
 CANDIDATE_FIELDS = (
-    Field(
-        "prior_cost",
-        "cost with later requests' waiting (queue price), above the least allowed one; 5 where masked",
-        "2 (that least cost + M/100)",
-        0,
-        BOUND,
-    ),
-    Field("cost", "predicted cost, in a fleet with the prices of contention and risk; 5 where masked", "M/4", 0, BOUND),
-    Field("latency", "predicted latency", "T", 0, BOUND),
-    Field("wait", "of that, waiting in queues", "T", 0, BOUND),
-    Field("slack", "deadline - predicted latency", "T/4", -BOUND, BOUND),
+    Field("extra_cost", "predicted cost above the least allowed one; 5 where masked", "2 (that least cost + M/100)", 0, BOUND),
+    Field("cost", "predicted cost; 5 where masked", "M/4", 0, BOUND),
     Field("miss", "predicted probability of a miss", "1", 0, 1),
+    Field("error", "expected error", "1", 0, 1),
+    Field("contention_miss", "further probability of a miss, through other devices' requests since the last report", "1", 0, 1),
+    Field("others_imposed", "how much longer the reported jobs of other devices wait, in total", "T", 0, BOUND),
+    Field("latency", "predicted latency", "T", 0, BOUND),
     Field("uplink_s", "sending on the uplink at its estimated rate", "T", 0, BOUND),
     Field("wan_s", "sending on the wan at its estimated rate", "T", 0, BOUND),
     Field("device_imposed", "how much longer later requests wait if they use the device, in total", "T", 0, BOUND),
-    Field("uplink_imposed", "how much longer later requests wait if they use the uplink, in total", "T", 0, BOUND),
-    Field("edge_imposed", "how much longer later requests wait if they use the edge, in total", "T", 0, BOUND),
+    Field("uplink_imposed", "the same for the uplink", "T", 0, BOUND),
+    Field("edge_imposed", "the same for the edge; up to ten times that in a large fleet", "T", 0, BOUND),
+    Field("wait", "the part of the latency that is spent in queues", "T", 0, BOUND),
     Field("device_s", "compute on the device", "T", 0, BOUND),
     Field("edge_s", "compute on the edge", "T", 0, BOUND),
     Field("cloud_s", "compute in the cloud", "T", 0, BOUND),
-    Field("error", "expected error", "1", 0, 1),
     Field("device_load", "compute on the device, if all requests were decided so", "the recent time between requests", 0, BOUND),
+    Field("edge_load", "the same for compute on the edge", "the recent time between requests", 0, BOUND),
     Field("uplink_load", "the same for sending on the uplink", "the recent time between requests", 0, BOUND),
 )
-PRIOR_INDEX = [field.name for field in CANDIDATE_FIELDS].index("prior_cost")
-"""Index of the queue price above the best candidate's (agents/heuristics/queue_price.py).  Minus this feature is the untrained logit."""
+STATE = {field.name: index for index, field in enumerate(STATE_FIELDS)}
+CANDIDATE = {field.name: index for index, field in enumerate(CANDIDATE_FIELDS)}
 
-_COMPUTING_INDEX = {tier: [field.name for field in CANDIDATE_FIELDS].index(f"{tier}_s") for tier in TIERS}
-_LOADING_INDEX = [[field.name for field in CANDIDATE_FIELDS].index(name) for name in ("device_s", "uplink_s")]
-"""The fields from which the two loads, the last candidate fields, are computed."""
-
-SCHEMA = "5"
-"""Version of the features.  Raise it if the value of any feature changes: policies of a later version are not loaded."""
+SCHEMA = "6"
+"""Version of the features.  Raise it if the value of any feature changes: policies of another version are not loaded."""
 
 
 def get_schema(cost_model: CostModel) -> str:
@@ -156,78 +139,43 @@ class Features(NamedTuple):
 
 # ---------------------------------------------------------------- computation of the fields
 
-_ROW = {"latency": "latency_s", "wait": "wait_s"}
-"""Candidate field -> row of the timeline, if their names differ."""
-_SPARE_ROWS = ("prior_cost", "slack")
-_FIRST = ROWS.index("latency_s")
-_BASIS = (*ROWS[_FIRST:], *_SPARE_ROWS)
-"""Rows of the timeline from which candidate fields are computed.  The Encoder adds the last two, and clips."""
-_TIMES = slice(_FIRST, ROWS.index("wait_s") + 1)
-_COSTS_AND_SLACK = slice(ROWS.index("cost"), ROWS.index("cost") + 3)
-"""`cost` is the last of ROWS, and the two spare rows for prior cost and slack follow it."""
+_STATE_TIMES = slice(STATE["mean_edge_backlog"] + 1)
+_PRICES = slice(STATE["latency_price"], STATE["joule_price"] + 1)
+_CANDIDATE_TIMES = slice(CANDIDATE["others_imposed"], CANDIDATE["cloud_s"] + 1)
+_COMPUTING = slice(CANDIDATE["device_s"], CANDIDATE["cloud_s"] + 1)
+_PREDICTED = slice(CANDIDATE["latency"], CANDIDATE["wait"] + 1)
+_PREDICTED_ROWS = slice(ROWS.index("latency_s"), ROWS.index("wait_s") + 1)
+"""The rows of a Timeline that are the fields _PREDICTED, in the same order."""
+_LOADING = np.array([CANDIDATE[name] for name in ("device_s", "edge_s", "uplink_s")])
+_TIME_FACTORS = np.array([[INPUT[f"{tier}_time"]] for tier in TIERS])
+_SHORTEST_S = 1e-6
 _BLOCK = 6144
 """Number of (state, candidate) pairs that are encoded at once, to stay in the processor's cache."""
 _MASKED_COST = np.float32(1e20)
 """The cost of a masked candidate before clipping.  It is so large that both cost features become BOUND."""
-_PRICES, _OTHERS = slice(-5, -1), -1
-"""The state fields that are not linear in the input rows."""
-_ROUNDING = 1e-6
-"""Relative margin for rounding in float32, so that features stay within BOUND."""
 
 
 def _build_state_matrix(cost_model: CostModel) -> Float32Array:
-    """[INPUTS, S]: the coefficients of the input rows; 0 for the fields that are not linear in them."""
+    """[S, INPUTS]: the coefficients of the input rows with a T of one second; 0 for the fields that are not linear in them."""
     row = dict(zip(INPUTS, np.eye(len(INPUTS)), strict=True))
-    usual_s = cost_model.deadline_s
     tail_s = cost_model.radio_power.radio_states.tail_s
     times = ("device_backlog", "edge_backlog", "cloud_backlog", "uplink_delay", "wan_delay", "edge_age", "cloud_age", "deadline")
     columns = {
-        **{name: row[f"{name}_s"] / usual_s for name in (*times, "mean_edge_backlog")},
-        **{name: row[name] / usual_s for name in ("uplink_queue", "wan_queue")},
+        **{name: row[f"{name}_s"] for name in (*times, "mean_edge_backlog")},
+        **{name: row[name] for name in ("uplink_queue", "wan_queue")},
         **{name: (row[name] - np.log(1e6) * row["one"]) / 2 for name in ("uplink_log_rate", "wan_log_rate")},
         **{name: row[name] for name in ("edge_reachable", "cloud_reachable", "uplink_spread", "neighbours_load", "mean_neighbours_load")},
         **{name: row[name] / 8 for name in ("device_num_own", "edge_num_own")},
         **{name: row[name] / 16 for name in ("edge_num_waiting", "num_in_flight")},
         "uplink_age": row["uplink_age_s"] / 2,
-        "arrivals": row["arrival_rate_per_s"] * usual_s / 4,
-        "uplink_overdue": row["uplink_overdue_s"] * 8 / usual_s,
+        "arrivals": row["arrival_rate_per_s"] / 4,
+        "uplink_overdue": row["uplink_overdue_s"] * 8,
         "uplink_trend": row["uplink_log_rate"] - row["mean_uplink_log_rate"],
-        "log_gap": (row["log_mean_gap"] - np.log(usual_s) * row["one"]) / 2,
+        "log_gap": row["log_mean_gap"] / 2,
         "arrival_trend": row["log_mean_gap"] - row["log_recent_gap"],
         "radio_idle": row["radio_idle_s"] * (1 / tail_s if tail_s else 0.0),
     }
-    return np.stack([columns.get(field.name, 0 * row["one"]) for field in STATE_FIELDS], axis=1).astype(np.float32)
-
-
-def _build_candidate_matrix(model: CostModel) -> Float32Array:
-    """[K, BASIS, F]: each candidate field but the loads is a scaled row of the basis; constants are multiples of the row `one`."""
-    matrix = np.zeros((model.num_decisions, len(_BASIS), len(CANDIDATE_FIELDS)), np.float32)
-    scale = {"miss": 1.0, "cost": 1.0, "prior_cost": 1.0, "slack": SLACK_ZOOM / model.deadline_s}
-    for column, field in enumerate(CANDIDATE_FIELDS[:-2]):
-        name = _ROW.get(field.name, field.name)
-        if name in _BASIS:
-            matrix[:, _BASIS.index(name), column] = scale.get(name, 1 / model.deadline_s)
-        elif name == "error":
-            matrix[:, _BASIS.index("one"), column] = model.mean("expected_error")
-        else:
-            matrix[:, _BASIS.index("one"), column] = np.minimum(model.mean(name) / model.deadline_s, BOUND)
-    return matrix
-
-
-class _Limits:
-    """Bounds for clipping the arrays of N states."""
-
-    def __init__(self, model: CostModel, num: int) -> None:
-        longest_s = np.float32(BOUND * model.deadline_s * (1 - _ROUNDING))
-        shape = (model.num_decisions, num)
-        num_times = _TIMES.stop - _TIMES.start
-        # [3, 1, 1]: cost, prior cost and slack.  Times and slack are clipped in seconds, before the candidate matrix scales them.
-        most = np.array([BOUND, BOUND, longest_s / SLACK_ZOOM], np.float32)[:, None, None]
-        self.times = broadcast_constant(longest_s, (num_times, *shape))
-        self.costs_and_slack = broadcast_constant(most, (3, *shape))
-        self.least_slack = broadcast_constant(-most[2], shape)
-        self.state = broadcast_constant(np.float32(BOUND), (num, len(STATE_FIELDS)))
-        self.least_state = broadcast_constant(np.float32(-BOUND), (num, len(STATE_FIELDS)))
+    return np.stack([columns.get(field.name, 0 * row["one"]) for field in STATE_FIELDS]).astype(np.float32)
 
 
 class Encoder:
@@ -235,15 +183,14 @@ class Encoder:
 
     def __init__(self, cost_model: CostModel) -> None:
         self.cost_model = cost_model
-        self._predictor = Predictor(cost_model, np.float32, len(_SPARE_ROWS))
-        self._limits = BySize(lambda num: _Limits(cost_model, num))
+        self._predictor = Predictor(cost_model, np.float32)
+        self._fleet = FleetPrice(remove_tuning(cost_model), np.float32)
         self._block = max(1, _BLOCK // cost_model.num_decisions)
         self._state_matrix = _build_state_matrix(cost_model)
-        self._candidate_matrix = _build_candidate_matrix(cost_model)
+        self._computing_s = np.array([cost_model.mean(f"{tier}_s") for tier in TIERS], np.float32)[:, :, None]
+        self._errors = cost_model.mean("expected_error")[:, None]
         joules = cost_model.compute_power.compute_above_idle_joules(float(np.mean(cost_model.device_s)))
-        # The amounts that the four price features put a price on: a latency of T, a wrong answer, mean bytes, and mean joules.
-        self._amounts = np.array([[cost_model.deadline_s], [1.0], [np.mean(cost_model.uplink_bytes)], [joules]])
-        self._usual_prices = self._encode_prices(np.zeros((3, 1)))
+        self._mean_bytes_and_joules = float(np.mean(cost_model.uplink_bytes)), joules
         self._job = JobEncoder(cost_model.job, cost_model.deadline_s) if cost_model.job is not None else None
 
     @property
@@ -292,49 +239,57 @@ class Encoder:
     def _encode(self, raw: RawState, state: Float32Array, candidates: Float32Array, mask: BoolArray) -> None:
         """Fill the three arrays."""
         timeline = self._predictor.run(raw)
-        limits = self._limits[raw.matrix.shape[1]]
-        np.matmul(timeline.inputs.rows.T, self._state_matrix, out=state)
-        np.minimum(state, limits.state, out=state)
-        np.maximum(state, limits.least_state, out=state)
-        state[:, _PRICES] = self._usual_prices if raw.prices is None else self._encode_prices(timeline.goal_prices)
-        if raw.contention is not None:
-            state[:, _OTHERS] = np.log1p(np.minimum(raw.contention[NUM_OTHERS], MAX_OTHERS)) / 2
         sensible = self._predictor.find_sensible(raw, timeline)
         mask[...] = sensible.T
-        timeline.cost[~sensible] = _MASKED_COST
-        self._complete(timeline, limits)
-        # One product for each candidate: [K, N, BASIS] @ [K, BASIS, F] gives [K, N, F].
-        np.matmul(timeline.rows[_FIRST:].transpose(1, 2, 0), self._candidate_matrix, out=candidates.transpose(1, 0, 2))
-        if timeline.inputs.has_factors:  # the machines or the input's size differ from the cost model's
-            for tier, column in _COMPUTING_INDEX.items():
-                np.minimum(candidates[:, :, column] * timeline.inputs[f"{tier}_time"][:, None], BOUND, out=candidates[:, :, column])
-        # A load is a time in units of T, multiplied by the number of requests that arrive within T.
-        num_arrivals = self.cost_model.deadline_s / timeline.inputs.mean_gap_s
-        fields = candidates.T
-        for load, source in enumerate(_LOADING_INDEX, start=-2):
-            np.minimum(fields[source] * num_arrivals, BOUND, out=fields[load])
+        deadline_s = timeline.inputs.deadline_s + timeline.inputs.waited_s + _SHORTEST_S
+        longer_s = deadline_s - self.cost_model.deadline_s
+        miss_cost = self._predictor.price_of_miss + self.cost_model.objective.latency_per_s * longer_s + timeline.goal_prices[0]
+        cost = np.where(sensible, timeline.cost, _MASKED_COST)
+        least = np.minimum.reduce(cost)
+        cost_unit = (least + LEAST_RISK * miss_cost) / USUAL_COST
 
-    def _encode_prices(self, goal_prices: FloatArray) -> FloatArray:
-        """The state fields `latency_price` to `joule_price`, [N, 4].  `goal_prices` [3, N] are those of a miss, a byte and a joule."""
+        fields = self._encode_state(raw, timeline, deadline_s, miss_cost)
+        fields[STATE["log_stakes"]] = np.log(miss_cost / cost_unit) / 2
+        np.minimum(np.maximum(fields, -BOUND), BOUND, out=state.T)
+
+        fields = self._encode_candidates(raw, timeline, deadline_s)
+        fields[CANDIDATE["extra_cost"]] = (cost - least) / cost_unit
+        fields[CANDIDATE["cost"]] = cost * (COST_ZOOM / miss_cost)
+        candidates[...] = np.minimum(fields, BOUND, out=fields).T
+
+    def _encode_state(self, raw: RawState, timeline: Timeline, deadline_s: FloatArray, miss_cost: FloatArray) -> Float32Array:
+        """[S, N], not clipped, and without `log_stakes`."""
+        fields: Float32Array = self._state_matrix @ timeline.inputs.rows
+        fields[_STATE_TIMES] /= deadline_s
+        fields[STATE["arrivals"]] *= deadline_s
+        fields[STATE["log_gap"]] -= np.log(deadline_s) / 2
         objective = self.cost_model.objective
-        weights = [[objective.latency_per_s], [objective.error], [objective.uplink_per_byte], [objective.energy_per_joule]]
-        prices = weights + np.zeros_like(goal_prices[0])  # [4, N]: the weights, repeated for each observation
-        prices[2:] += goal_prices[1:]  # goals raise the prices of a byte and a joule
-        shares: FloatArray = prices * self._amounts / (self._predictor.price_of_miss + goal_prices[0])
-        return np.sqrt(np.minimum(shares, 1.0)).T
+        num_bytes, joules = self._mean_bytes_and_joules
+        prices = fields[_PRICES]
+        prices[0] = objective.latency_per_s * deadline_s
+        prices[1] = objective.error
+        prices[2] = (objective.uplink_per_byte + timeline.goal_prices[1]) * num_bytes
+        prices[3] = (objective.energy_per_joule + timeline.goal_prices[2]) * joules
+        np.sqrt(np.minimum(prices / miss_cost, 1.0), out=prices)
+        if raw.contention is not None:
+            fields[STATE["log_others"]] = np.log1p(np.minimum(raw.contention[NUM_OTHERS], MAX_OTHERS)) / 2
+        return fields
 
-    def _complete(self, timeline: Timeline, limits: _Limits) -> None:
-        """Add the prices of a fleet, prior cost and slack, and clip."""
-        rows = timeline.rows
-        costs_and_slack = rows[_COSTS_AND_SLACK]
-        times = rows[_TIMES]
-        cost, prior_cost, slack = costs_and_slack
-        per_miss = self._predictor.price_of_miss + timeline.goal_prices[0]
-        own, with_queues = self._predictor.add_prices(timeline)
-        least = np.minimum.reduce(with_queues, axis=0)
-        np.multiply(own, COST_ZOOM / per_miss, out=cost)
-        np.multiply(with_queues - least, USUAL_COST / (least + LEAST_RISK * per_miss), out=prior_cost)
-        np.subtract(timeline.inputs.deadline_s, timeline.latency_s, out=slack)
-        np.minimum(costs_and_slack, limits.costs_and_slack, out=costs_and_slack)
-        np.maximum(slack, limits.least_slack, out=slack)
-        np.minimum(times, limits.times, out=times)
+    def _encode_candidates(self, raw: RawState, timeline: Timeline, deadline_s: FloatArray) -> Float32Array:
+        """[F, K, N], not clipped, and without the two costs."""
+        fields = np.zeros((len(CANDIDATE_FIELDS), *timeline.cost.shape), np.float32)
+        fields[CANDIDATE["miss"]] = timeline.miss
+        fields[CANDIDATE["error"]] = self._errors
+        fields[_PREDICTED] = timeline.rows[_PREDICTED_ROWS]
+        fields[_COMPUTING] = self._computing_s * timeline.inputs.rows[_TIME_FACTORS]
+        fields[CANDIDATE["device_load"] :] = fields[_LOADING] / timeline.inputs.mean_gap_s
+        if raw.contention is not None:
+            crowd = estimate_crowd(raw, self.cost_model.deadline_s)
+            margin = compute_margin(raw.contention, crowd, self._fleet.factors)
+            left_s = timeline.inputs.deadline_s
+            fields[CANDIDATE["contention_miss"]] = self._fleet.estimate_risk(timeline.latency_s, timeline.miss, left_s, margin)
+            fields[CANDIDATE["others_imposed"]] = self._fleet.estimate_lost_s(raw, np.ones((3, 1)))
+            fields[CANDIDATE["edge_imposed"]] *= 1 + CROWD_QUEUE_FACTORS[-1] * crowd
+        fields[_CANDIDATE_TIMES] /= deadline_s
+        # The imposed delays of a small picture are extrapolated from the mean one's, and may be negative.
+        return np.maximum(fields, 0.0, out=fields)

@@ -3,9 +3,6 @@
 The agent chooses a tau when a round has begun, and again when its last choice is a second old.  A tau is then due.  At other requests
 the mask allows only the tau of the first round, and the action has no effect.
 
-A prior cost is the feature by which an untrained network ranks its candidates.  That of a tau grows with its distance from the tau of
-the first round, so an untrained policy prefers that one.
-
 A `Field` has a name, a meaning, a unit by which the value is divided, and a range.  In the meanings, T is the workload's deadline.
 """
 
@@ -35,17 +32,14 @@ JOB_FIELDS = (
     Field("job_due", "1 if a tau is to be decided", "1", 0, 1),
 )
 TAU_FIELDS = (
-    Field("prior_cost", "what it takes to leave the tau that the job begins with", "cost", 0, BOUND),
+    Field("distance", "absolute value of ln(tau / tau of the first round)", "2", 0, BOUND),
     Field("log_tau", "ln(tau)", "2", 0, BOUND),
     Field("log_change", "ln(tau / tau of the present round)", "2", -BOUND, BOUND),
     Field("compute", "ln(1 + time of so many steps / T)", "2", 0, BOUND),
     Field("send", "ln(1 + time of the update on the uplink at its estimated rate / T)", "2", 0, BOUND),
     Field("uplink_share", "of a round's time in which the update is on the uplink", "1", 0, 1),
-    Field("bias", "always 1: tells taus from decisions", "1", 0, 1),
+    Field("bias", "always 1", "1", 0, 1),
 )
-TAU_PRIOR_INDEX = [field.name for field in TAU_FIELDS].index("prior_cost")
-PRIOR_COST = 0.05
-"""Prior cost for each factor of e between a tau and that of the first round.  It is small, so that the agent explores other taus."""
 MIN_LOSS = 1e-6
 
 
@@ -58,7 +52,7 @@ class JobEncoder:
         taus = np.array(traits.taus, np.float64)
         self._log_taus = np.log(taus)
         self._compute_s = taus * traits.step_s
-        self._prior_cost = PRIOR_COST * np.abs(np.log(taus / traits.tau))
+        self._distances = np.abs(np.log(taus / traits.tau)) / 2
 
     def encode(self, raw: RawState) -> tuple[npt.NDArray[np.float32], npt.NDArray[np.float32], npt.NDArray[np.bool_]]:
         """The features of N states: JOB_FIELDS [N, fields], TAU_FIELDS [N, taus, fields], and the mask [N, taus].
@@ -100,7 +94,7 @@ class JobEncoder:
         send_s = self._traits.up_bytes / np.maximum(raw.uplink_rate_bytes_per_s, 1.0)
         taus = np.empty((num, num_taus, len(TAU_FIELDS)))
         # The last index is the position in TAU_FIELDS.
-        taus[:, :, 0] = self._prior_cost
+        taus[:, :, 0] = self._distances
         taus[:, :, 1] = self._log_taus / 2
         taus[:, :, 2] = (self._log_taus - np.log(job[JOB_ROW["tau"]])[:, None]) / 2
         taus[:, :, 3] = np.log1p(self._compute_s / self._deadline_s) / 2
