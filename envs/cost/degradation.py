@@ -15,9 +15,9 @@ import numpy.typing as npt
 
 from drlctl.envs.cost.latency import Inputs
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.runtime.latency import SAFETY_SHARE
-from drlctl.runtime.messages import TIERS
 from drlctl.runtime.messages.common import LossLevel
 
 MAX_RISK = 0.05
@@ -32,15 +32,13 @@ class DegradationMask:
     def __init__(self, cost_model: CostModel) -> None:
         is_degraded = np.array(cost_model.loss_levels) == LossLevel.DEGRADED
         self._errors = np.where(is_degraded, cost_model.mean("expected_error"), -1.0)[:, None]
-        self._loads_s = {tier: cost_model.mean(f"{tier}_s")[:, None] * cost_model.cores(tier).load_factor for tier in TIERS}
+        self._occupancy = Occupancy(cost_model)
 
     def apply(
         self, allowed: npt.NDArray[np.bool_], state: Inputs, risk: FloatArray, latency_s: FloatArray, wait_s: FloatArray, link_s: FloatArray
     ) -> npt.NDArray[np.bool_]:
         """`allowed` without the needlessly degraded decisions.  All arrays are [D, N].  `link_s`: the time on the slower link."""
-        bottleneck_s = link_s
-        for tier, load_s in self._loads_s.items():
-            bottleneck_s = np.maximum(bottleneck_s, load_s * state[f"{tier}_time"])
+        bottleneck_s = self._occupancy.find_bottleneck_s(state, link_s)
         num_following = state["arrival_rate_per_s"] * (state["waited_s"] + wait_s)
         reserve_s = FOLLOWING_SHARE * num_following * bottleneck_s + SAFETY_SHARE * (state["waited_s"] + state.deadline_s)
         suffices = allowed & (risk <= MAX_RISK) & (latency_s + reserve_s <= state.deadline_s)

@@ -65,7 +65,7 @@ class DelayPrice:
         self._limits = []
         """For device and edge: the queue's index and all decisions' times there. Then, for the decisions that compute only there,
         their times and what they save against a miss."""
-        if all(decision.cuts[0] for decision in cost_model.decisions):
+        if cost_model.always_starts_on_device:
             is_local = np.ones_like(is_local)  # under a privacy limit, the device's time also enables every offload
         for queue, times_s, is_whole in ((0, self._device_s, is_local), (2, cost_model.mean("edge_s").astype(dtype)[:, None], on_edge)):
             if is_whole.any():

@@ -236,6 +236,11 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return f"{nearest.label()}: variant={nearest.variant!r}, cuts={nearest.cuts}, exit={nearest.exit}, codec={nearest.codec!r}"
 
     @cached_property
+    def always_starts_on_device(self) -> bool:
+        """Whether every decision computes at least a stage on the device, as under a privacy limit."""
+        return all(decision.cuts[0] for decision in self.decisions)
+
+    @cached_property
     def num_exit_paths(self) -> int:
         """The number of exit paths, called V in array shapes.  It equals D if no decision has early exit."""
         return len(self.exit_path_decision)

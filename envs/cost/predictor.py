@@ -64,6 +64,7 @@ from drlctl.envs.cost.latency import (
 )
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.risk import estimate_miss
+from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.objective import is_linear, price, price_miss
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 from drlctl.runtime.energy.model import estimate_request_joules
@@ -209,6 +210,7 @@ class Predictor:
         self.price_of_miss = price_miss(objective, cost_model.deadline_s)
         self._loss_levels = np.array(cost_model.loss_levels or [LossLevel.EXACT])[:, None]
         self._degradation = DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
+        self._occupancy = Occupancy(cost_model)
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _find_unused_links(cost_model)
@@ -371,9 +373,10 @@ class Predictor:
         return self.cost_model.mixture @ prices
 
     def find_sensible(self, raw: RawState, timeline: Timeline) -> BoolArray:
-        """bool [D, N]: the allowed decisions, without detours and hopeless ones.  At least one allowed decision remains.
+        """bool [D, N]: the allowed decisions, without detours, blocking and hopeless ones.  At least one allowed decision remains.
 
         A detour computes a part or encodes on the device, although sending the plain input is faster and costs no more in other respects.
+        envs/cost/throughput.py says which decisions block.
         """
         allowed = self.find_allowed(raw, timeline).T
         time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline.uplink_s + timeline.wan_s)
@@ -382,6 +385,9 @@ class Predictor:
         rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - per_miss * timeline.miss
         is_detour = (time_s > time_s.take(self._plain, axis=0)) & (rest + ROUNDING * timeline.cost >= rest.take(self._plain, axis=0))
         sensible = allowed & ~(is_detour & allowed.take(self._plain, axis=0))
+        if self.cost_model.always_starts_on_device and raw.contention is None:
+            link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
+            sensible &= ~self._occupancy.find_blocking(timeline.inputs, link_s, np.where(sensible, rest / self.price_of_miss, np.inf))
         cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
         sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
         return sensible

@@ -38,13 +38,24 @@ def add_options(world: World, request: SimulatedRequest) -> None:
             is_running |= pipeline.is_running(attempt)
     if world.demands[request.exit_path].top == DEVICE or not (world.env.constants.hedge or is_broken):
         return
-    if not uses_device and world.backups_s[-1] < math.inf:
+    would_block = world.demands[request.exit_path].has_stages[DEVICE] and not is_broken and _is_feeding_server(world, request.node)
+    if not (uses_device or would_block) and world.backups_s[-1] < math.inf:
         attempts.allocate(world, request, request.node, _choose_backup_path(world, request), request.hop)
     if num_sent < MAX_SENDS and not is_running:
         for hop in hops.list_node_hops(world, request.node):
             path = _choose_server_path(world, request, hop)
             if path != NONE:
                 attempts.allocate(world, request, request.node, path, hop)
+
+
+def _is_feeding_server(world: World, node: int) -> bool:
+    for hop in hops.list_node_hops(world, node):
+        place = world.hops[hop].first_attempt
+        while place != NONE:
+            if world.attempts[place].state == LOCAL:
+                return True
+            place = world.attempts[place].following
+    return False
 
 
 def _choose_backup_path(world: World, request: SimulatedRequest) -> int:

@@ -6,6 +6,7 @@
 
 A request is on at most one route at a time, and a backup may run beside that (a hedged request). The first response cancels the other.
 A request that the policy keeps on the device never leaves it, and one that comes with its client's decision gets no further attempt.
+A partitioned request that is merely late gets no backup while others pass through the device, because that would make several late.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from drlctl.runtime.protocol.request import Attempt, Failed, Response
 LEAST_ACCURACY_SHARE = 0.8
 """A backup is at least this accurate, relative to the best variant. Graceful degradation has its own limit instead."""
 REFUSALS = ("overload", "deadline")
+ON_DEVICE = ("queued", "computing")
 MAX_SENDS = 2
 """Most attempts of a request on servers. More would add load just when fewer servers are left."""
 
@@ -85,12 +87,17 @@ class Failover:
         if any(each.plan.top == DEVICE and isinstance(each.end, Failed) and each.end.status not in REFUSALS for each in tried):
             return []  # the input is probably to blame, and must not open the circuit breaker of yet another server
         options = []
-        if all(each.plan.top > DEVICE and each.state not in ("queued", "computing") for each in tried):
+        would_block = first.plan.has_stages[DEVICE] and not is_broken and self._is_feeding_server()
+        if not would_block and all(each.plan.top > DEVICE and each.state not in ON_DEVICE for each in tried):
             options.append(self._make_backup(request, at_s))
         num_sent = sum(each.plan.top > DEVICE and each in request.attempts for each in tried)
         if num_sent < MAX_SENDS and all(each.state in ("new", "ended") for each in tried):
             options += self._list_servers(request, tried)
         return options
+
+    def _is_feeding_server(self) -> bool:
+        """Whether the device has its part of an offloaded request to compute."""
+        return any(each.state in ON_DEVICE for peer in self._node.peers.active for each in peer.attempts.values())
 
     def _make_backup(self, request: DeviceRequest, at_s: float) -> Attempt:
         scheduler = self._node.scheduler
