@@ -253,3 +253,15 @@ def test_encoded_outputs_fail_only_the_attempt_that_they_belong_to() -> None:
     for attempt, num_backups in ((7, 0), (0, 1)):
         event = received(Result(request_id=1, attempt=attempt, exit=1, spans=()), at_s=1.01, source="up")
         assert len(runs(device.handle(replace(event, payload=pack([LOGITS], "identity+zstd"))))) == num_backups
+
+
+@pytest.mark.parametrize(
+    ("status", "next_cuts", "has_backup"), [("overload", (1, 3), False), ("overload", (3, 3), True), ("internal", (1, 3), True)]
+)
+def test_a_late_partitioned_request_does_not_block_the_next_ones(status: Status, next_cuts: tuple[int, int], has_backup: bool) -> None:
+    device = make_device(fallback=lambda _: decision((1, 3)))
+    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
+    assert sent(device.handle(replace(computed(run.request_id, 1.0, 1.01, [LOGITS]), exit=None)), "up")
+    assert runs(device.handle(submit(2, 1.011, decision(next_cuts), deadline_s=2.0)))
+    device.handle(received(Failure(request_id=1, status=status, message=""), at_s=1.012, source="up"))
+    assert device.node.scheduler.queue.num_waiting == has_backup
