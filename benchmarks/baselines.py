@@ -22,7 +22,7 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.agents.tuning.rules import simulate_fixed_costs
-from drlctl.console.output import ProgressLine, note
+from drlctl.console.output import ProgressLine
 from drlctl.envs.make import resolve
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.runs import create_run
@@ -47,7 +47,6 @@ def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Pr
     scenario, profile = resolve(name, None)
     scenario = add_queue_factors(scenario, profile)
     trained = train_seeds(Training(scenario=scenario, profile=profile), range(num_trainings), out / scenario.name, "", progress)
-    note(f"{scenario.name}: {sum(one.is_rule for one in trained)} of {num_trainings} bundles are the rule")
     part = SimulatedPart(
         scenario=adapt_for_evaluation(scenario),
         profile=profile,

@@ -17,7 +17,7 @@ from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import build_catalogue, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, STATE_FIELDS
 from drlctl.envs.scenario import load_scenario
 from drlctl.policy.choosers import Chooser, ChooserProcess
 from drlctl.policy.device_policy import RunningPolicy
@@ -36,12 +36,10 @@ def random_bundle() -> Bundle:
     with resources.as_file(resources.files("drlctl.envs") / "profiles" / "digits-cnn.json") as path:
         every = build_cost_model(load_profile(path), scenario)
     cost_model: CostModel = build_catalogue(every, samples=2000)
-    shape = NetworkShape(
-        state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=HIDDEN_SIZE, prior_index=PRIOR_INDEX
-    )
+    shape = NetworkShape(state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=HIDDEN_SIZE)
     rng = np.random.default_rng(0)
     arrays = {name: np.asarray(0.1 * rng.standard_normal(size), np.float32) for name, size in shape.list_tensor_shapes().items()}
-    arrays["kappa"] = np.full((), 10.0, np.float32)
+
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,

@@ -17,7 +17,7 @@ from stable_baselines3 import DQN, PPO
 from stable_baselines3.common.monitor import Monitor
 
 import drlctl  # noqa: F401  # registers the environments
-from drlctl.envs.features.encoder import PRIOR_INDEX
+from drlctl.envs.features.encoder import CANDIDATE
 
 LIVE = "drlctl/OffloadLive-v1"
 SCENARIO = "congested"
@@ -41,9 +41,9 @@ class Played(NamedTuple):
     waited_s: float
 
 
-def by_queue_price(observation: dict[str, np.ndarray]) -> int:
-    """The rule whose price is a feature of each decision."""
-    return int(np.where(observation["mask"], observation["candidates"][:, PRIOR_INDEX], np.inf).argmin())
+def choose_cheapest(observation: dict[str, np.ndarray]) -> int:
+    """The greedy baseline."""
+    return int(np.where(observation["mask"], observation["candidates"][:, CANDIDATE["extra_cost"]], np.inf).argmin())
 
 
 def play(env: gymnasium.Env[Any, Any], choose: Choose, pause_s: float = 0.0) -> Played:
@@ -71,11 +71,11 @@ def show(name: str, played: Played) -> None:
 
 
 def pauses() -> None:
-    """The queue price with and without a pause, on a workload that waits and on one that does not."""
+    """Greedy with and without a pause, on a workload that waits and on one that does not."""
     for waits in (True, False):
         with gymnasium.make(LIVE, scenario=SCENARIO, waits=waits) as env:
             for pause_s in (0.0, PAUSE_S):
-                show(f"queue price, waits={waits}, pause of {pause_s:g} s", play(env, by_queue_price, pause_s))
+                show(f"greedy, waits={waits}, pause of {pause_s:g} s", play(env, choose_cheapest, pause_s))
 
 
 def learning(name: str, timesteps: int, seed: int) -> None:

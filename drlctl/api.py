@@ -16,7 +16,6 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.configs import Algorithm
-from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.scenario import Scenario, load_scenario
@@ -44,21 +43,23 @@ def train(
     *,
     profile: AnyProfile = None,
     algo: Algorithm = "ppo",
+    fine_tune: bool = False,
     timesteps: int | None = None,
     seed: int = 0,
     out: str | Path = "runs/train",
 ) -> TrainResult:
     """Train an offloading policy in the simulator with "ppo" or "dqn", as `drlctl train` does.  Needs the extra `train`.
 
+    `fine_tune`: start from the pretrained policy, and not from random weights.
     `timesteps`: number of decisions, by default the scenario's.  The result replaces an earlier one in the folder `out`.
-    The result has the policy's `bundle_path`, its saving against the tuned queue price as `gain_fraction`, and the learning `curve`.
+    The result has the policy's `bundle_path`, its saving against the queue price as `gain_fraction`, and the learning `curve`.
     Raises InvalidConfig for the scenario, InvalidProfile for a profile that does not fit it, and MissingExtra.
     """
     require("train")
     from drlctl.agents.training import train as training  # it imports torch
 
     chosen, measured = resolve(scenario, profile)
-    return training.train(add_queue_factors(chosen, measured), measured, algo=algo, timesteps=timesteps, seed=seed, out_dir=Path(out))
+    return training.train(chosen, measured, algo=algo, fine_tune=fine_tune, timesteps=timesteps, seed=seed, out_dir=Path(out))
 
 
 def evaluate(

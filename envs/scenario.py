@@ -61,7 +61,7 @@ class TrainingConfig(Config, kw_only=True):
     """The length of the agent's training, its number of parallel environments, and the settings of its algorithm."""
 
     timesteps: AtLeastOne | None = None
-    """Decisions that `drlctl train` trains the policy on. Default: 500,000, down to 250,000 for fleets.
+    """Decisions that `drlctl train` trains the policy on. Default: 500,000, down to 250,000 for fleets, and 1,500,000 with a [job].
     In the slower event-driven simulator, 200,000."""
     num_envs: AtLeastOne | None = None
     """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 250,000 decisions."""
@@ -145,7 +145,7 @@ class Scenario(Config, kw_only=True):
     objective: Objective = Objective()
     """Weights of the cost, which policies minimise within the goals."""
     queue_factors: QueueFactors | None = None
-    """Factors of the queue price for device, uplink and edge. If absent, `drlctl train` and `evaluate` find them in the simulator."""
+    """Factors of the queue price for device, uplink and edge. If absent, `drlctl evaluate` finds them in the simulator."""
     fleet_factors: FleetFactors | None = None
     """Factors of the queue price for devices that share servers. They are tuned with `queue_factors`, unless either is set."""
     techniques: Techniques = NO_TECHNIQUES

@@ -21,7 +21,7 @@ def format_settings(values: dict[str, float]) -> list[str]:
 
 
 def measure_saving(trial: optuna.Trial) -> float:
-    """Train once, and return the saving against the tuned queue price on held-out episodes."""
+    """Train once, and return the saving against the queue price on held-out episodes."""
     trial.suggest_float("learning_rate", 3e-4, 1e-2, log=True)
     trial.suggest_float("entropy_coefficient", 1e-4, 0.05, log=True)
     trial.suggest_categorical("gamma", [0.9, 0.95, 0.97, 0.99])

@@ -15,6 +15,7 @@ from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.neurosurgeon import Neurosurgeon, NeurosurgeonExtended
 from drlctl.agents.heuristics.one_tier import make_one_tier
+from drlctl.agents.heuristics.overflow import OffloadUnlessFull
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.random_choice import RandomChoice
 from drlctl.agents.heuristics.receding_horizon import RecedingHorizon
@@ -38,6 +39,7 @@ HEURISTICS: dict[str, HeuristicFactory] = {
     "mu-linucb": lambda decisions, _: MuLinUCB(decisions),
     "neurosurgeon": lambda decisions, _: Neurosurgeon(decisions),
     "neurosurgeon-extended": lambda _, catalogue: NeurosurgeonExtended(catalogue),
+    "offload-unless-full": lambda _, catalogue: OffloadUnlessFull(catalogue),
     "queue-price": lambda _, catalogue: QueuePrice(remove_tuning(catalogue)),
     "random": lambda _, catalogue: RandomChoice(catalogue),
     "receding-horizon": lambda _, catalogue: RecedingHorizon(catalogue),

@@ -36,3 +36,6 @@ class QueuePrice(Rule):
         """[D, N] predicted costs for this request and later ones; infinite for decisions that make no sense."""
         timeline = self.predictor.run(raw)
         return np.where(self.predictor.find_sensible(raw, timeline), self.predictor.compute_queue_cost(timeline), np.inf)
+
+    def _mask_values(self, raw: RawState) -> FloatArray:
+        return self.values(raw)  # as the fallback of devices, it cannot afford a second prediction

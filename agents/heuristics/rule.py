@@ -18,7 +18,7 @@ from drlctl.runtime.messages import Decision, Observation
 
 
 class Rule(ABC):
-    """Takes the allowed decision with the least value.  A subclass computes the values.
+    """Takes the decision with the least value, under the action mask of the learned policy.  A subclass computes the values.
 
     Use one instance per thread, because the predictor reuses its buffers.
     """
@@ -38,10 +38,13 @@ class Rule(ABC):
 
     def choose(self, raw: RawState) -> NDArray[np.int64]:
         """Indices [N] of the decisions, the first if several are equal.  Raises NoDecision if a request has none."""
-        values = np.where(self.predictor.find_allowed(raw).T, self.values(raw), np.inf)
+        values = self._mask_values(raw)
         if not np.isfinite(values.min(axis=0)).all():
             raise NoDecision(f"{self.name} has no decision, because none of {len(self.decisions)} is allowed and has a finite value")
         return values.argmin(axis=0)
+
+    def _mask_values(self, raw: RawState) -> FloatArray:
+        return np.where(self.predictor.find_sensible(raw, self.predictor.run(raw)), self.values(raw), np.inf)
 
     def decide(self, observation: Observation) -> Decision:
         """The choice for one request."""

@@ -9,6 +9,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
@@ -141,11 +142,10 @@ def _evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:
 def evaluate_references(held_out: HeldOut) -> dict[str, float]:
     """Mean cost per request on the held-out episodes.
 
-    The policies are greedy and the queue price.  With a training job, both keep its initial tau, and the queue price is also evaluated with
-    every fixed tau.  Rules such as cloud-only are left to evaluations, because the catalogue may lack their best picture format.
+    The policies are greedy, the queue price and the generalist.  With a training job, they keep its initial tau, and the queue price is
+    also evaluated with every fixed tau.
     """
     model = held_out.cost_model
-    rule = QueuePrice(model)
-    costs = {"greedy": held_out.evaluate_policy(Greedy(model)), "queue-price": held_out.evaluate_policy(rule)}
-    means = {name: float(each.mean()) for name, each in costs.items()}
+    policies: list[BatchPolicy] = [Greedy(model), QueuePrice(model), make_generalist(model)]
+    means = {policy.name: float(held_out.evaluate_policy(policy).mean()) for policy in policies}
     return dict(sorted((means | {f"queue-price, tau {tau}": cost for tau, cost in _evaluate_fixed_taus(held_out).items()}).items()))

@@ -64,27 +64,22 @@ _FIRST_MARGIN = 0.3
 """Initial `FleetFactors.first_margin` of the search.  Its default is 0, from which a search in logarithms cannot start."""
 
 
-def add_queue_factors(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None, varied_share: float = 0.0
-) -> Scenario:
-    """The scenario with tuned factors for `decisions` (default: the catalogue); unchanged if it already has factors.
-
-    `varied_share` of the episodes have other links and loads.  Without them, the factor of a queue that never fills can have any value.
-    """
+def add_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
+    """The scenario with tuned factors for `decisions` (default: the catalogue); unchanged if it already has factors."""
     if scenario.queue_factors is not None or scenario.fleet_factors is not None:
         return scenario
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
     priced = fix_prices(scenario, profile, decisions)
     if scenario.topology.num_devices > 1:
-        queue_factors, fleet_factors = tune_fleet_factors(priced, profile, decisions, varied_share)
+        queue_factors, fleet_factors = tune_fleet_factors(priced, profile, decisions)
         return replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
-    return replace(scenario, queue_factors=tune_factors(priced, profile, decisions, varied_share))
+    return replace(scenario, queue_factors=tune_factors(priced, profile, decisions))
 
 
-def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision], varied_share: float = 0.0) -> QueueFactors:
+def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> QueueFactors:
     """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
     effort = _SLOW if list_event_driven_features(scenario) else _FAST
-    simulate = partial(simulate_mean_costs, scenario, profile, decisions, varied_share=varied_share)
+    simulate = partial(simulate_mean_costs, scenario, profile, decisions)
     centre, seeds = _search(simulate, USUAL_QUEUE_FACTORS, _SPREAD, effort)
     rivals = np.array([USUAL_QUEUE_FACTORS, centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
     found = rivals[simulate(rivals, seeds).argmin()]
@@ -97,9 +92,7 @@ def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decis
     return device, uplink, edge
 
 
-def tune_fleet_factors(
-    scenario: Scenario, profile: Profile, decisions: Sequence[Decision], varied_share: float
-) -> tuple[QueueFactors, FleetFactors]:
+def tune_fleet_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> tuple[QueueFactors, FleetFactors]:
     """The best queue factors and fleet factors found for a scenario with several devices."""
     if list_event_driven_features(scenario):
         effort = _SLOW
@@ -107,7 +100,7 @@ def tune_fleet_factors(
         effort = replace(_FAST, num_rounds=_FLEET_ROUNDS)
     num_episodes, num_final = (scenario.scale_episodes(num) for num in (effort.num_episodes, effort.num_final))
     effort = replace(effort, num_episodes=num_episodes, num_final=num_final)
-    simulate = partial(simulate_mean_costs, scenario, profile, decisions, varied_share=varied_share)
+    simulate = partial(simulate_mean_costs, scenario, profile, decisions)
     # A row has the three queue factors, then the five of FleetFactors.  The last two of those are safety margins before the deadline.
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
     centre, seeds = _search(simulate, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
@@ -144,12 +137,9 @@ def simulate_mean_costs(
     decisions: Sequence[Decision],
     factors: FloatArray,
     seeds: Sequence[int],
-    varied_share: float = 0.0,
 ) -> FloatArray:
     """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].  Rows as for `compute_queue_cost`."""
-    sim = choose_simulator(scenario)(
-        scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1, varied_share=varied_share
-    )
+    sim = choose_simulator(scenario)(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
     predictor = Predictor(sim.cost_model, np.float32)
     # Environment c * len(seeds) + s has row c of the factors, and seed s.  `each` has a column for each environment.
     each = np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)

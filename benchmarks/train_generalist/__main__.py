@@ -1,6 +1,7 @@
 """Train the generalist (agents/heuristics/generalist.py): python -m benchmarks.train_generalist [--traces FOLDER] [--steps N]
 
-PPO learns in many random worlds at once.  Rewards are relative to what the queue price costs in each world, so that no world dominates.
+After imitating the queue price, PPO learns in many random worlds at once.
+Rewards are relative to what the queue price costs in each world, so that no world dominates.
 The weights that save most in other random worlds are written into the package.
 """
 
@@ -25,20 +26,22 @@ from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.logger import Logger
 
 from benchmarks.generalist import write_uplinks
+from benchmarks.train_generalist.imitation import demonstrate, imitate
 from benchmarks.train_generalist.mixed_env import MixedEnv
 from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
 from drlctl.agents.heuristics.generalist import WEIGHTS
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork
-from drlctl.agents.training.algorithms import PairedPPO, fit_inputs, get_scorer, make_ppo
+from drlctl.agents.training.algorithms import PairedPPO, get_scorer, make_ppo
 from drlctl.agents.training.configs import NetworkConfig, PPOConfig
 from drlctl.agents.training.eval_callback import make_network_chooser
+from drlctl.agents.training.scoring import standardise
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from drlctl.envs.cost.model import CostModel, remove_tuning
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.features.encoder import LEAST_RISK, PRIOR_INDEX, STATE_FIELDS, USUAL_COST, Encoder, Features
+from drlctl.envs.features.encoder import LEAST_RISK, STATE, STATE_FIELDS, USUAL_COST, Features
 from drlctl.envs.features.view import AllFeatures
 from drlctl.envs.make import list_shipped_profiles, load_shipped_profile
 from drlctl.envs.objective import price_miss
@@ -58,8 +61,8 @@ SETTINGS = PPOConfig(
     n_steps=48,
     gamma=0.99,
     gae_lambda=0.95,
-    kappa=16.0,
-    entropy_coefficient=0.01,
+    learning_rate=5e-4,
+    entropy_coefficient=0.003,
 )
 NUM_AT_ONCE = 24
 """Worlds that are simulated together."""
@@ -67,14 +70,15 @@ NUM_ENVS = 64
 """Environments of each world."""
 NUM_EPISODES = 16
 """Episodes of each world in which the queue price and the weights are evaluated."""
+UPDATES_PER_WORLD = 20
 FIRST_WORLD = 100_000
 """Seed of the first world for training.  Those for evaluation begin at 0."""
 IGNORED = (
     "uplink_log_rate", "wan_log_rate", "uplink_age", "wan_queue", "wan_delay", "cloud_backlog", "cloud_age",
-    "cloud_reachable", "deadline",
+    "cloud_reachable",
 )  # fmt: skip
 """State features that get no weight.  Their units are absolute, or real systems leave the range that they have in the random worlds."""
-_FOR_VALUES = [field.name for field in STATE_FIELDS].index("deadline")
+_FOR_VALUES = STATE["cloud_age"]
 """An ignored feature.  In its place the value network gets the cost of the queue price, on which the size of the rewards depends."""
 
 
@@ -98,8 +102,7 @@ def draw_worlds(profiles: Sequence[Profile], first_seed: int, measured: TraceRat
             continue
         if len(world.decisions) > 1:
             held_out = HeldOut(*world, NUM_EPISODES)
-            held_out.encoder = Encoder(remove_tuning(held_out.cost_model))
-            rule_cost = float(held_out.evaluate_policy(QueuePrice(held_out.encoder.cost_model)).mean())
+            rule_cost = float(held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean())
             if 0 < rule_cost < 0.5 * price_miss(world.scenario.objective, world.scenario.workload.deadline_s) and (
                 seed % 3 == 0 or abs(held_out.evaluate_policy(Greedy(held_out.cost_model)).mean() / rule_cost - 1) > 0.05
             ):
@@ -128,7 +131,7 @@ class FleetRewards(OffloadWrapper):
     def __init__(self, env: OffloadVectorEnv) -> None:
         super().__init__(env)
         self._world = env
-        self._predictor = Predictor(env.encoder.cost_model, np.float32)
+        self._predictor = Predictor(env.cost_model, np.float32)
 
     def step(self, actions: np.ndarray) -> VectorStep:
         if self._world.scenario.topology.num_devices == 1:
@@ -143,7 +146,6 @@ def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     """Environments of one world, with rewards that are savings relative to the cost of the queue price."""
     (scenario, profile, decisions), view = world, partial(WithRuleCost, rule_cost)
     env = OffloadVectorEnv(scenario, profile, NUM_ENVS, decisions=decisions, autoreset_mode="SameStep", pool_size=NUM_ENVS, view=view)
-    env.encoder = Encoder(remove_tuning(env.cost_model))
     scale = USUAL_COST / (rule_cost + 3 * LEAST_RISK * price_miss(scenario.objective, scenario.workload.deadline_s))
     return TransformReward(FleetRewards(env), lambda rewards: (rule_cost + rewards) * scale)
 
@@ -156,7 +158,7 @@ class KeepBest(BaseCallback):
         self._judged = judged
         self._interval = interval
         self._path = path
-        self._due = interval
+        self._due = 0
         self._best = np.inf
         self._started_at_s = time.perf_counter()
 
@@ -200,11 +202,13 @@ def train_generalist(
 ) -> PPO:
     """Train in random worlds, and write the best weights to `path`.  Raises OSError."""
     torch.set_num_threads(1)
-    drawn = itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed), measured), num_worlds)
+    drawn = list(itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed), measured), num_worlds))
     envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
-    agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, PRIOR_INDEX, seed, PairedPPO)
-    fit_inputs(agent)
+    agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, seed, PairedPPO)
+    shown = demonstrate([each.world for each in drawn], np.random.default_rng(seed))
+    standardise(agent.policy, shown)
     get_scorer(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
+    imitate(get_scorer(agent), shown, UPDATES_PER_WORLD * num_worlds)
     agent.set_logger(Logger(None, []))  # the default logger leaves a temporary folder behind
     judged = list(itertools.islice(draw_worlds(profiles, 0, measured), num_judged))
     agent.learn(num_steps, callback=KeepBest(judged, num_steps // 6, path))

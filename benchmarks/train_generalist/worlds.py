@@ -24,7 +24,8 @@ from drlctl.runtime.energy.model import RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.profiling.profile import Profile, VariantProfile
+from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.profiling.profile import Overheads, Profile, VariantProfile
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, RateConfig, TraceRate
 
@@ -47,14 +48,14 @@ class World(NamedTuple):
 def draw_world(profile: Profile, rng: np.random.Generator, measured: TraceRate | None = None) -> World:
     """A random world for a network like that of the profile.  Raises InvalidConfig if no decision can meet its deadline.
 
-    A third of the worlds have one variant and one exit, as most published tables do.  A third have no cloud.
+    Many worlds have one variant and one exit, as a site has by default.  Half have no cloud.
     Half of them replay the `measured` uplinks, at another scale.
     """
     scenario, changed = _draw_scenario(profile, rng, measured)
     decisions: Sequence[Decision] = list_allowed_decisions(changed, scenario)
-    if rng.random() < 1 / 3:
+    if rng.random() < 0.4:
         decisions = [each for each in decisions if is_plain(each) and changed.end(each) == changed.num_stages]
-    if rng.random() < 1 / 3:
+    if rng.random() < 0.5:
         decisions = [each for each in decisions if each.cuts[1] == changed.end(each)]
     return World(scenario, changed, build_catalogue(build_cost_model(changed, scenario, decisions), NUM_CANDIDATES, samples=1000).decisions)
 
@@ -68,11 +69,11 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRa
     changed = _other_network(profile, rng)
     device_s = between(0.015, 1.5)
     batches = rng.random() < BATCHING_SHARE
-    num_devices = int(between(2, 24)) if rng.random() < 0.35 else 1
+    num_devices = int(between(2, 24)) if rng.random() < 0.25 else 1
     edge_s = device_s / between(1.5, 20)
     deadline_s = device_s * (between(0.5, 8) if rng.random() < 0.9 else between(8, 200))
     input_bytes = changed.input_bytes
-    rate = input_bytes / (device_s * between(0.02, 4))
+    rate = input_bytes / (device_s * between(0.005, 4))
     fast = ConstantRate(bytes_per_s=max(between(1, 20) * rate, 1e6))
     period_s = deadline_s * between(0.05, 4)
     uplink: RateConfig = CellularRate(
@@ -86,6 +87,7 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRa
     if measured is not None and rng.random() < 0.5:
         uplink = msgspec.structs.replace(measured, scale=rate / USUAL_UPLINK_BYTES_PER_S)
     trip_s = min(deadline_s, 8 * device_s)
+    overheads = Overheads(base_s=trip_s * between(0.001, 0.08), uplink_s=trip_s * between(0.001, 0.05))
     topology = Topology(
         num_devices=num_devices,
         telemetry_period_s=min(max(period_s, 0.005), 2.0),
@@ -93,18 +95,19 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRa
         device=TierConfig(full_model_s=device_s),
         edge=TierConfig(full_model_s=edge_s, cores=int(rng.choice([1, 1, 2, 4])), batching=BatchingConfig(max_batch=8 if batches else 1)),
         cloud=TierConfig(full_model_s=edge_s / between(1, 5)),
-        uplink=LinkConfig(delay_s=trip_s * between(0.003, 0.12), jitter_s=trip_s * between(0.003, 0.04), rate=uplink, down_rate=fast),
+        uplink=LinkConfig(delay_s=trip_s * between(0.001, 0.12), jitter_s=trip_s * between(0.001, 0.04), rate=uplink, down_rate=fast),
         wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
     )
-    calm = (between(0.15, 1) if rng.random() < 0.3 else between(1, 6)) / max(device_s, deadline_s / 8)
+    calm = (between(0.15, 1) if rng.random() < 0.3 else between(1, 8)) / max(device_s, deadline_s / 8)
     burst = calm * between(1, 3)
-    others = (rng.random() < 0.6) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
+    others = (rng.random() < 0.5) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
     is_private = bool(profile.variants[profile.full_variant].reconstruction_ssim) and rng.random() < 1 / 3
     return pair(
         Scenario(
             name="random",
             model=profile.model,
             topology=topology,
+            goals=Goals(degrade=rng.random() < 0.15),
             workload=WorkloadConfig(
                 num_requests=100 // num_devices if batches else int(between(100, 300) / math.sqrt(num_devices)),
                 rate_per_s=calm,
@@ -121,14 +124,14 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRa
                 burst_s=deadline_s * between(1, 6),
             ),
             objective=Objective(
-                latency_per_s=(rng.random() < 0.85) * between(0.3, 3) / deadline_s,
+                latency_per_s=(rng.random() < 0.85) * between(0.3, 10) / deadline_s,
                 miss=between(0.3, 3) if rng.random() < 0.6 else between(3, 300),
                 error=between(0.7, 30),
                 energy_per_joule=(between(0.0005, 0.04) if rng.random() < 0.8 else between(0.04, 3)) / device_s,
                 uplink_per_byte=(rng.random() < 0.3) * between(0.03, 10) / input_bytes,
             ),
         ),
-        changed,
+        msgspec.structs.replace(changed, overheads=overheads),
     )
 
 

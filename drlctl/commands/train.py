@@ -1,6 +1,6 @@
 """`drlctl train`: train an offloading policy in the simulator.
 
-The command gets a scenario and a profile, tunes the queue price for them, and trains one policy for each seed.
+The command gets a scenario and a profile, and trains one policy for each seed.
 With --site, it first fits scenario and profile to the site, and afterwards adds a network for tau if the model has had a training job.
 It then compares the best policy with the one in use.  Only a policy that passes is offered: released, or named in the next command.
 """
@@ -42,6 +42,12 @@ def command(
     model: ModelOption = "",
     profile: ProfileOption = None,
     algo: Annotated[Literal["ppo", "dqn"], typer.Option(help="Learning algorithm.")] = "ppo",
+    fine_tune: Annotated[
+        bool | None,
+        typer.Option(
+            "--fine-tune/--from-scratch", help="Start from the pretrained policy (the default with --site), or from random weights."
+        ),
+    ] = None,
     n_timesteps: TimestepsOption = None,
     settings: SetOption = None,
     seed: SeedOption = 0,
@@ -68,7 +74,7 @@ def command(
     A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a setting of the algorithm.
 
     With --site, it trains for --model, or else the site's first model, and keeps the site's world as OUT/scenario.toml.
-    It offers no policy that loses to the one in use.  With --release,
+    It offers only a policy that beats the one in use.  With --release,
     the exit code is 1 if the trial withdraws the policy.  If `drlctl fit` trains or has trained that model there, the policy also learns
     tau; for that, the devices first try the job with each tau for up to `job.record_s`.
     """
@@ -87,7 +93,6 @@ def command(
     config = build_config(algo, chosen.training.settings)
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
     # These imports follow `require`, which explains a missing package.
-    from drlctl.agents.tuning.queue_factors import add_queue_factors
     from drlctl.envs.simulation.supported import describe_training_gaps
     from drlctl.policy.generalist import pack_generalist
     from drlctl.workflows.profiles.profiling import ensure_pair
@@ -108,14 +113,15 @@ def command(
         next_command = f"release --site {scenario}" if scenario else "release"
     note(*describe_training_gaps(chosen))
     with ProgressLine() as progress:
-        progress("tuning the rule", 0.0)
+        progress("simulating the baselines", 0.0)
         training = Training(
-            scenario=add_queue_factors(chosen, chosen_profile, decisions, chosen.training.varied_share if site else 0.0),
+            scenario=chosen,
             profile=chosen_profile,
             algo=algo,
             seed=seed,
             timesteps=n_timesteps,
             config=config,
+            fine_tune=site if fine_tune is None else fine_tune,
             tensorboard=tensorboard,
             decisions=decisions,
         )
@@ -133,7 +139,7 @@ def command(
     elif is_offered:
         print_text(f"next: drlctl {next_command} --bundle {best.bundle}")
     else:
-        print_text("The policy in use is clearly cheaper, so there is nothing to release.")
+        print_text("The new policy is not clearly better than the one in use, so there is nothing to release.")
 
 
 def _release(site: Path, trained: Trained, *, as_json: bool) -> None:
@@ -173,7 +179,6 @@ def _print_json(training: Training, results: list[Trained], offered: Trained | N
             "bundle": one.bundle,
             "digest": load_bundle(Path(one.bundle)).manifest.digest,
             "scores": one.scores,
-            "is_rule": one.is_rule,
             "is_offered": one is offered,
             "seconds": one.seconds,
             "not_modelled": list_unmodelled(training.scenario),
@@ -199,6 +204,7 @@ def _print_results(best: Trained, results: list[Trained]) -> None:
     else:
         print_text("mean cost per request in the simulator")
         print_grid(tabulate_seeds(results))
-    for trained in results:
-        if trained.is_rule:
-            print_text(f"{trained.bundle} decides as the tuned queue price, because no network clearly cost less")
+    if best.scores["learned"] >= best.scores["generalist"]:
+        print_text(
+            f"That is no better than the pretrained policy, which costs {best.scores['generalist']:.4f}; try --fine-tune or a larger -n."
+        )

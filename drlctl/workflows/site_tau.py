@@ -8,7 +8,6 @@ last training job (jobs/job_world.py).
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -36,9 +35,7 @@ if TYPE_CHECKING:
 
 TAU_NAME = "tau"
 """Name of the run's subfolder with the job's world and the results for tau."""
-HELD_OUT_REQUESTS = 60_000
-"""Limit on the requests of all held-out episodes, which matters if they are long.  A usual training has about as many."""
-MOST_EPISODES = 256
+MOST_EPISODES = 1024
 """The steps that are passed to `train` are at most those of so many episodes.  This limit matters if the episodes are short."""
 
 
@@ -47,7 +44,7 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
 
     If that job cannot be simulated, the bundles keep the released network for tau.
     """
-    from drlctl.agents.training.train import NUM_HELD_OUT, train  # imports torch
+    from drlctl.agents.training.train import train  # imports torch
 
     tau_bundle = site.policy.bundle
     if (world := _find_world(site, Pair(training.scenario, training.profile), site.job, progress, may_measure=True)) is not None:
@@ -57,18 +54,15 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
             profile,
             seed=training.seed,
             timesteps=min(training.timesteps or choose_training_steps(scenario), MOST_EPISODES * scenario.num_requests),
-            config=training.config,
             decisions=training.decisions,
             out_dir=out / TAU_NAME,
             progress=progress,
-            num_held_out=min(NUM_HELD_OUT, math.ceil(HELD_OUT_REQUESTS / scenario.num_requests)),
+            fine_tune=True,
             learns_requests=False,
         ).bundle
     if (job := tau_bundle.manifest.cost_model.job) is None:
         return
     note(f"the policy also decides tau, and begins with the best fixed one, {job.tau}")
-    if tau_bundle.is_rule:
-        note("it keeps that tau, because no network clearly cost less")
     for one in results:
         save_bundle(load_bundle(Path(one.bundle)).take_tau_network(tau_bundle), Path(one.bundle))
 

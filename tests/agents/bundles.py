@@ -10,7 +10,7 @@ from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import build_catalogue, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, SCHEMA, STATE_FIELDS
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, STATE_FIELDS
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.runtime.messages import Observation
 from tests.envs.observations import to_observation
@@ -28,12 +28,9 @@ def cost_models() -> tuple[CostModel, CostModel]:
 def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:
     """A bundle with random weights, large enough that its decisions differ from greedy's.  `save_bundle` fills in its digests."""
     _, cost_model = cost_models()
-    shape = NetworkShape(
-        state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=hidden_size, prior_index=PRIOR_INDEX
-    )
+    shape = NetworkShape(state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=hidden_size)
     rng = np.random.default_rng(seed)
     arrays = {name: rng.standard_normal(size).astype(np.float32) for name, size in shape.list_tensor_shapes().items()}
-    arrays["kappa"] = np.array(2.0, dtype=np.float32)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,

@@ -29,7 +29,6 @@ WORK = np.array([1.5, 0.5, 0.0])
 """Work of deep, early and device."""
 GAPS = np.array([0.5, 1.0, 1.5])
 STEPS, GAMMA = 100, 0.95
-PRIOR_INDEX = 0
 BACKLOGS = np.arange(0, MAX_BACKLOG + UNIT, UNIT)
 
 

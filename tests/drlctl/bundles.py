@@ -13,8 +13,8 @@ from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Pro
 from drlctl.agents.learned.network import NetworkShape
 from drlctl.envs.cost.catalogue import hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, PRIOR_INDEX, get_schema, list_state_fields
-from drlctl.envs.features.job import TAU_FIELDS, TAU_PRIOR_INDEX
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, get_schema, list_state_fields
+from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.policy.generalist import measure_reference, pack_generalist
 from tests.envs.profiles import make_profile, make_scenario
@@ -41,17 +41,18 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
         state_size=len(list_state_fields(cost_model)),
         candidate_size=len(CANDIDATE_FIELDS),
         hidden_size=HIDDEN_SIZE,
-        prior_index=PRIOR_INDEX,
     )
     of_taus = None
     if cost_model.job is not None:
-        of_taus = msgspec.structs.replace(shape, candidate_size=len(TAU_FIELDS), prior_index=TAU_PRIOR_INDEX)
+        of_taus = msgspec.structs.replace(shape, candidate_size=len(TAU_FIELDS))
     sizes = shape.list_tensor_shapes()
     if of_taus is not None:
         sizes |= {TAU_PREFIX + name: size for name, size in of_taus.list_tensor_shapes().items()}
     rng = np.random.default_rng(seed)
     arrays = {name: (scale * rng.standard_normal(size)).astype(np.float32) for name, size in sizes.items()}
-    arrays |= {name: np.full((), 10.0, np.float32) for name in sizes if name.endswith("kappa")}
+    for name in sizes:
+        if name.endswith("output_bias"):
+            arrays[name][0] += 5  # mostly the cheapest decision, and the first tau
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,

@@ -10,7 +10,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.learned.bundle import BUNDLE_SCHEMA, OLDER_FEATURES, load_bundle
+from drlctl.agents.learned.bundle import BUNDLE_SCHEMA, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.runtime.artifacts.manifest import FORMAT, load_manifest
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
@@ -104,9 +104,6 @@ def test_the_bundle_has_its_signature_and_makes_its_decisions(folder: Path) -> N
         return
     bundle = load_bundle(folder / "bundle")
     assert bundle.manifest.digest == kept.digest
-    if OLDER_FEATURES.fullmatch(json_in(folder / "bundle" / "manifest.json")["feature_schema"]):
-        assert not bundle.arrays["output_weight"].any(), "weights for older features are dropped"
-        return
     assert_new_fields_are_empty(bundle.manifest, folder / "bundle" / "manifest.json", frozenset({"provenance"}))
     policy = BundlePolicy(bundle)
     for observation, decision, score in kept.cases:

@@ -31,6 +31,7 @@ class Training(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = 0
     timesteps: int | None = None
     config: PPOConfig | DQNConfig | None = None
+    fine_tune: bool = False
     tensorboard: bool = False
     decisions: tuple[Decision, ...] | None = None
 
@@ -46,8 +47,6 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     gain_fraction: float
     """The policy's saving on the held-out episodes, as a fraction of the queue price's cost."""
-    is_rule: bool
-    """Whether the networks correct nothing, so that the bundle decides as the queue price."""
 
 
 def train_part(part: Part, progress: Progress) -> Trained:
@@ -64,6 +63,7 @@ def train_part(part: Part, progress: Progress) -> Trained:
         timesteps=training.timesteps,
         config=training.config,
         decisions=training.decisions,
+        fine_tune=training.fine_tune,
         out_dir=folder,
         progress=progress,
         resume=True,
@@ -76,7 +76,6 @@ def train_part(part: Part, progress: Progress) -> Trained:
         scores=manifest.scores,
         seconds=result.seconds,
         gain_fraction=result.gain_fraction,
-        is_rule=result.bundle.is_rule,
     )
 
 

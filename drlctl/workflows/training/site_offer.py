@@ -1,4 +1,4 @@
-"""Decide whether `drlctl train --site` offers its new policy for a release: it must not clearly cost more than the policy in use.
+"""Decide whether `drlctl train --site` offers its new policy for a release: it must clearly cost less than the policy in use.
 
 Both policies run on the same new simulated episodes: first with the site's recorded links and loads, then with varied ones.
 """
@@ -30,8 +30,8 @@ NUM_EPISODES, NUM_EPISODES_SLOW = 96, 24
 def may_offer(site: MeasuredSite, path: Path) -> bool:
     """Whether the bundle in `path` may be released.  Prints the costs.  Raises OSError.
 
-    It may if it clearly costs more in neither comparison, or if the site runs a class or agent that cannot be compared here.
-    A dearer bundle that decides tau is offered too if the site runs a network: `path` is then overwritten with the released network
+    It may if it clearly costs less in the first comparison and not clearly more in the second, or if the site runs a custom policy.
+    Any other bundle that decides tau is offered too if the site runs a network: `path` is then overwritten with the released network
     for requests and the new one for tau.
     """
     profile = site.pair.profile
@@ -54,14 +54,14 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
     decisions = tuple(dict.fromkeys(decision for policy in policies for decision in policy.decisions))
     num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
     recorded = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_SEED)
-    is_dearer = False
+    is_better = True
     for name, world in {"in the recorded world": recorded, "with other links and loads": recorded.make_varied()}.items():
         new, old = map(world.evaluate_policy, policies)
         note(f"{name}, the trained policy costs {new.mean():.4f}, and the one in use {old.mean():.4f}")
-        is_dearer |= is_clearly_less(old, new)
-    if is_dearer and trained.manifest.tau_network is not None and not chooser:
-        note("the bundle keeps the released network for requests, which is cheaper, and has the new one for tau")
+        is_better &= is_clearly_less(new, old) if world is recorded else not is_clearly_less(old, new)
+    if not is_better and trained.manifest.tau_network is not None and not chooser:
+        note("the bundle keeps the released network for requests, and has the new one for tau")
         merged = site.policy.bundle.take_tau_network(trained)
         save_bundle(replace(merged, manifest=replace(merged.manifest, provenance=trained.manifest.provenance)), path)
         return True
-    return not is_dearer
+    return is_better

@@ -223,7 +223,7 @@ def test_a_network_of_other_sizes_is_refused(path: Path) -> None:
         load_bundle(path)
 
 
-@pytest.mark.parametrize("damage", ["missing", "extra", "renamed", "dtype", "shape", "nan", "inf", "kappa"])
+@pytest.mark.parametrize("damage", ["missing", "extra", "renamed", "dtype", "shape", "nan", "inf"])
 def test_wrong_tensors_are_refused_even_with_the_right_digest(path: Path, damage: str) -> None:
     """Tensors with unexpected names, dtypes, shapes or values are refused."""
     arrays = {name: array.copy() for name, array in load_bundle(path).arrays.items()}
@@ -242,10 +242,8 @@ def test_wrong_tensors_are_refused_even_with_the_right_digest(path: Path, damage
             arrays["hidden_weight"][0, 0] = np.nan
         case "inf":
             arrays["hidden_weight"][0, 0] = np.inf
-        case "kappa":
-            arrays["kappa"] = np.array(-1.0, np.float32)
     _reseal_weights(path, arrays)
-    with pytest.raises(InvalidBundle, match=r"tensors|hidden_|kappa"):
+    with pytest.raises(InvalidBundle, match=r"tensors|hidden_"):
         load_bundle(path)
 
 
@@ -290,32 +288,3 @@ def test_another_catalogue_is_refused(path: Path) -> None:
     bundle.check_catalogue(bundle.manifest.catalogue_digest)
     with pytest.raises(InvalidBundle, match="catalogue"):
         bundle.check_catalogue("0" * 64)
-
-
-def test_a_bundle_with_a_digest_of_its_features_is_loaded(path: Path) -> None:
-    """It is from a drlctl in which features had no version number."""
-    _reseal(path, feature_schema="9da0a073928c166b")
-    assert load_bundle(path).is_rule
-
-
-def test_a_bundle_with_older_features_decides_as_its_rule(tmp_path: Path) -> None:
-    plain = make_bundle()
-    wider = np.pad(plain.arrays["candidate_weight"], ((0, 0), (0, 1)), constant_values=7)
-    network = msgspec.structs.replace(plain.manifest.network, candidate_size=wider.shape[1])
-    tuned = msgspec.structs.replace(plain.manifest.cost_model, queue_factors=(9.0, 9.0, 9.0))
-    manifest = msgspec.structs.replace(plain.manifest, network=network, feature_schema="1+loading", cost_model=tuned)
-    old = save_bundle(
-        msgspec.structs.replace(plain, manifest=manifest, arrays=plain.arrays | {"candidate_weight": wider}), tmp_path / "old"
-    )
-    written = msgspec.to_builtins(old.manifest, order="deterministic") | {"digest": ""}
-    written["cost_model"]["load_s"] = [[0.05, 0.05, 0.0]] * manifest.cost_model.num_decisions
-    written["cost_model"]["relieves_overload"] = True
-    written["digest"] = hashlib.sha256(msgspec.json.encode(written)).hexdigest()
-    (tmp_path / "old" / "manifest.json").write_bytes(msgspec.json.encode(written))
-
-    loaded = load_bundle(tmp_path / "old")
-    loaded.check_decides(plain.manifest.cost_model)
-    assert loaded.is_rule
-    assert loaded.manifest.cost_model == plain.manifest.cost_model
-    save_bundle(loaded, tmp_path / "again")
-    assert load_bundle(tmp_path / "again").manifest.network == plain.manifest.network

@@ -27,7 +27,7 @@ NUM_RECORDED = 2000
 def test_deployed_and_trained_network_decide_alike_on_recorded_observations() -> None:
     """On 2,000 observations, the numpy and torch networks choose the same candidate, except when two scores are equal up to rounding."""
     bundle = make_bundle(seed=5)
-    scorer = CandidateScorer(bundle.manifest.network, kappa=float(bundle.arrays["kappa"]))
+    scorer = CandidateScorer(bundle.manifest.network)
     scorer.load(bundle.arrays)
     policy = BundlePolicy(bundle)
     _, cost_model = cost_models()
@@ -74,9 +74,7 @@ def test_another_model_gets_no_decision() -> None:
         BundlePolicy(make_bundle()).decide(make_observation(model="another"))
 
 
-@pytest.mark.parametrize(
-    ("name", "value"), [("output_weight", np.inf), ("output_weight", np.nan), ("hidden_bias", np.nan), ("kappa", np.nan)]
-)
+@pytest.mark.parametrize(("name", "value"), [("output_weight", np.nan), ("hidden_bias", np.nan), ("output_bias", np.nan)])
 def test_weights_that_are_not_finite_get_no_decision(name: str, value: float) -> None:
     """A network with NaN weights raises NoDecision."""
     bundle = make_bundle()

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from drlctl.agents.learned.network import MASKED_LOGIT, NetworkShape, ScoringNetwork
+from drlctl.agents.learned.network import MASKED_LOGIT, NetworkShape, ScoringNetwork, price_first_feature
 from drlctl.agents.training.scoring import CandidateScorer, standardise
 
 
@@ -17,11 +17,8 @@ def _scorer(activation: str, seed: int = 0) -> CandidateScorer:
         candidate_size=9,
         hidden_size=32,
         activation=activation,  # type: ignore[arg-type]
-        prior_index=4,
     )
-    scorer = CandidateScorer(shape, kappa=3.0)
-    torch.nn.init.normal_(scorer.output.weight)
-    return scorer
+    return CandidateScorer(shape)
 
 
 def _features(rng: np.random.Generator, num: int, candidates: int = 48) -> dict[str, np.ndarray]:
@@ -59,15 +56,14 @@ def test_masked_candidates_are_never_best() -> None:
     assert (features["mask"][np.arange(500), logits.argmax(axis=1)] == 1).all()
 
 
-def test_an_untrained_scorer_ranks_by_prior_cost() -> None:
-    """An untrained network's scores are -kappa times the root of the prior cost."""
-    shape = NetworkShape(state_size=11, candidate_size=9, hidden_size=32, prior_index=4)
-    scorer = CandidateScorer(shape, kappa=3.0)
-    features = _features(np.random.default_rng(3), 100)
-    features["mask"][:] = 1
-    features["candidates"] **= 2
-    logits = ScoringNetwork(shape, scorer.arrays()).compute_logits(features["state"], features["candidates"], features["mask"])
-    np.testing.assert_allclose(logits, -3.0 * np.sqrt(features["candidates"][:, :, 4]), rtol=1e-5)
+def test_a_score_is_minus_the_priced_features() -> None:
+    shape, arrays = price_first_feature(NetworkShape(state_size=1, candidate_size=3, hidden_size=4))
+    observation = np.ones(1, np.float32), np.array([[1, 2, 3], [4, 0, 1]], np.float32), np.ones(2)
+    assert ScoringNetwork(shape, arrays).compute_logits(*observation) == pytest.approx([-1, -4])
+    arrays["output_bias"][2] = np.log(10)
+    assert ScoringNetwork(shape, arrays).compute_logits(*observation) == pytest.approx([-31, -14])
+    arrays["output_bias"][:] = 1e30
+    assert (ScoringNetwork(shape, arrays).compute_logits(*observation) > MASKED_LOGIT).all()
 
 
 @pytest.mark.slow

@@ -12,7 +12,7 @@ from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.training.train import scale_rewards
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from tests.agents import shared_queue
-from tests.agents.shared_queue import BACKLOGS, GAMMA, PRIOR_INDEX, SharedQueue, best_policy, costs, mean_cost
+from tests.agents.shared_queue import BACKLOGS, GAMMA, SharedQueue, best_policy, costs, mean_cost
 
 
 def _decisions(agent: BaseAlgorithm) -> np.ndarray:
@@ -21,15 +21,14 @@ def _decisions(agent: BaseAlgorithm) -> np.ndarray:
 
 
 def _ppo(seed: int) -> BaseAlgorithm:
-    config = PPOConfig(gamma=GAMMA, n_steps=16, batch_size=256, kappa=4.0)
-    return make_ppo(SB3VecEnv(SharedQueue(64, group_size=8)), config, PRIOR_INDEX, seed, PairedPPO)
+    config = PPOConfig(gamma=GAMMA, n_steps=16, batch_size=256)
+    return make_ppo(SB3VecEnv(SharedQueue(64, group_size=8)), config, seed, PairedPPO)
 
 
 def _dqn(seed: int) -> BaseAlgorithm:
-    """The prior is poor here, so the agent explores more widely and learns faster than by default."""
     bolder = {"exploration_sharpness": 10.0, "learning_rate": 1e-3, "batch_size": 256, "gradient_steps": 2}
     config = DQNConfig(gamma=GAMMA, buffer_size=20_000, learning_starts=500, target_update_interval=1000, **bolder)
-    return make_dqn(scale_rewards(SharedQueue(64), config.reward_scale), config, PRIOR_INDEX, seed)
+    return make_dqn(scale_rewards(SharedQueue(64), config.reward_scale), config, seed)
 
 
 @pytest.fixture(autouse=True)
@@ -44,18 +43,12 @@ def test_greedy_is_far_from_the_optimum() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [_ppo, _dqn], ids=["ppo", "dqn"])
-def test_an_untrained_agent_is_greedy(make) -> None:  # type: ignore[no-untyped-def]
-    """An untrained agent takes the candidate with the least cost for the current request."""
-    np.testing.assert_array_equal(_decisions(make(seed=3)), costs(BACKLOGS).argmin(axis=1))
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("make", [_ppo, pytest.param(_dqn, marks=pytest.mark.long)], ids=["ppo", "dqn"])
 @pytest.mark.timeout(120)
 def test_learning_finds_the_optimum(make) -> None:  # type: ignore[no-untyped-def]
     """A trained agent's cost is within 3 % of the optimum."""
     agent = make(seed=1)
+    assert mean_cost(_decisions(agent)) > 1.1 * mean_cost(best_policy())
     agent.learn(40_000)
     assert mean_cost(_decisions(agent)) <= 1.03 * mean_cost(best_policy())
 

@@ -32,7 +32,7 @@ def test_a_group_stays_together_in_later_episodes(settings: tuple[str, ...]) -> 
 
 
 def test_what_a_group_has_in_common_is_no_advantage() -> None:
-    agent = make_agent(scale_rewards(make_pairs(), 1.0), PPOConfig(n_steps=10, kappa=1.0), seed=0, start=None)
+    agent = make_agent(scale_rewards(make_pairs(), 1.0), PPOConfig(n_steps=10), seed=0, start=None)
     agent.learn(40)
     advantages = agent.rollout_buffer.advantages.reshape(2, 2, 10)
     np.testing.assert_allclose(advantages.sum(axis=1), 0, atol=1e-5)

@@ -17,7 +17,7 @@ from drlctl.agents.training.configs import DQNConfig, PPOConfig
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
 from drlctl.envs.offload import FeatureDict
 from tests.agents import shared_queue
-from tests.agents.shared_queue import BACKLOGS, PRIOR_INDEX, SharedQueue
+from tests.agents.shared_queue import BACKLOGS, SharedQueue
 
 pytestmark = pytest.mark.slow
 
@@ -25,18 +25,18 @@ MakeAgent = Callable[[], BaseAlgorithm]
 
 
 def _ppo() -> BaseAlgorithm:
-    return make_ppo(SB3VecEnv(SharedQueue(4)), PPOConfig(n_steps=8, batch_size=16), PRIOR_INDEX, seed=0)
+    return make_ppo(SB3VecEnv(SharedQueue(4)), PPOConfig(n_steps=8, batch_size=16), seed=0)
 
 
 def _dqn() -> BaseAlgorithm:
     config = DQNConfig(buffer_size=500, learning_starts=20, batch_size=16, exploration_sharpness=10.0)
-    return make_dqn(SB3VecEnv(SharedQueue(4)), config, PRIOR_INDEX, seed=0)
+    return make_dqn(SB3VecEnv(SharedQueue(4)), config, seed=0)
 
 
 def _masked() -> FeatureDict:
     """Features of all backlogs, with greedy's candidate masked."""
     features = shared_queue.features(BACKLOGS)
-    best = features["candidates"][:, :, PRIOR_INDEX].argmin(axis=1)
+    best = features["candidates"][:, :, 0].argmin(axis=1)
     features["mask"][np.arange(len(BACKLOGS)), best] = 0
     return features
 

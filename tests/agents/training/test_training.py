@@ -15,21 +15,19 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.heuristics.generalist import build_generalist
+from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle
-from drlctl.agents.learned.network import ScoringNetwork, Weights
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig
-from drlctl.agents.training.eval_callback import make_network_chooser
 from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NAME, CurvePoint
 from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
 from drlctl.envs.cost.catalogue import hash_decisions
 from drlctl.envs.vector_env import OffloadVectorEnv
-from drlctl.runtime.errors import InvalidBundle, InvalidInput
+from drlctl.runtime.errors import InvalidBundle, InvalidConfig, InvalidInput
 from drlctl.runtime.messages import Decision
-from tests.agents.bundles import cost_models, make_bundle, record_observations
+from tests.agents.bundles import cost_models, record_observations
 from tests.agents.scenarios import short_scenario
 from tests.envs.profiles import make_profile
 
@@ -103,53 +101,30 @@ def _held_out() -> HeldOut:
 
 
 @pytest.mark.slow
-def test_training_starts_as_the_generalist(run: Run) -> None:
-    """The first evaluation's cost is that of the generalist's network, with the cost model of the training."""
+def test_only_fine_tuning_starts_as_the_generalist(run: Run, tmp_path: Path) -> None:
     held_out = _held_out()
-    manifest = run.result.bundle.manifest
-    generalist = BundlePolicy(build_generalist(manifest.cost_model, manifest.provenance))
-    assert run.result.curve[0].learned_cost == pytest.approx(held_out.evaluate_policy(generalist).mean())
-    assert run.result.curve[0].learned_cost != pytest.approx(run.result.curve[0].rule_cost)
+    pretrained = pytest.approx(held_out.evaluate_policy(make_generalist(held_out.cost_model)).mean())
+    assert _train(tmp_path, run.algo, timesteps=128, fine_tune=True).curve[0].learned_cost == pretrained
+    assert run.result.curve[0].learned_cost != pretrained
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("network", [NetworkConfig(start="rule"), NetworkConfig(hidden_size=8)])
-def test_training_can_start_as_the_queue_price(tmp_path: Path, network: NetworkConfig) -> None:
-    """It does on request, and if the generalist's weights do not fit."""
-    first = _train(tmp_path, timesteps=128, config=msgspec.structs.replace(SMALL_PPO, network=network)).curve[0]
-    assert first.learned_cost == pytest.approx(first.rule_cost, rel=1e-9)
-
-
-def _poor_weights(**sizes: int) -> Weights:
-    shape, rng = msgspec.structs.replace(make_bundle().manifest.network, hidden_size=5, **sizes), np.random.default_rng(0)
-    arrays = {name: rng.normal(size=size).astype(np.float32) for name, size in shape.list_tensor_shapes().items()}
-    return Weights(shape, arrays | {"kappa": np.array(0.01, np.float32)})
+def test_fine_tuning_refuses_another_network(tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfig, match=r"hidden_size=8.*from scratch"):
+        _train(tmp_path, fine_tune=True, config=PPOConfig(network=NetworkConfig(hidden_size=8)))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("algo", ["ppo", "dqn"])
-def test_a_poor_start_leaves_the_rule(tmp_path: Path, algo: Algorithm) -> None:
-    """Training begins with the given weights.  They never beat the queue price, so the saved bundle decides as that rule."""
-    start, held_out = _poor_weights(), _held_out()
-    first = _train(tmp_path, algo, timesteps=128, start=start).curve[0]
-    assert first.rule_cost < first.learned_cost == pytest.approx(held_out.costs(make_network_chooser(ScoringNetwork(*start))).mean())
-    bundle = load_bundle(tmp_path / BUNDLE_NAME)
-    assert bundle.is_rule
-    np.testing.assert_allclose(held_out.evaluate_policy(BundlePolicy(bundle)), held_out.evaluate_policy(QueuePrice(held_out.cost_model)))
-
-
-@pytest.mark.slow
-def test_a_start_for_other_features_is_refused(tmp_path: Path) -> None:
-    """The error has both sizes."""
-    with pytest.raises(InvalidBundle, match=r"state_size=3,.*needs.*state_size="):
-        _train(tmp_path, start=_poor_weights(state_size=3))
+def test_the_bundle_is_the_network_that_was_scored(run: Run) -> None:
+    bundle = load_bundle(run.folder / BUNDLE_NAME)
+    assert _held_out().evaluate_policy(BundlePolicy(bundle)).mean() == pytest.approx(bundle.manifest.scores["learned"])
 
 
 @pytest.mark.slow
 def test_scores_name_the_static_policies(run: Run) -> None:
     """A bundle has the held-out costs of the learned policy, the rules and the static policies."""
     scores = run.result.bundle.manifest.scores
-    assert scores.keys() == {"greedy", "learned", "queue-price", "learned, varied", "queue-price, varied"}
+    assert scores.keys() == {"generalist", "greedy", "learned", "queue-price", "learned, varied", "queue-price, varied"}
     assert np.isfinite(list(scores.values())).all()
 
 
@@ -163,10 +138,9 @@ def test_the_same_seed_trains_the_same_network(run: Run, tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_the_best_clear_saving_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A larger mean saving that comes from one lucky episode does not count, and neither does one at the scenario's expense."""
-    own = [(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (40, -1, -1, -1), (-3, 1, -3, 1)]
-    varied = [(0, 0, 0, 0), (1, 1, 1, 1), (3, 2, 3, 2), (0, 0, 0, 0), (90, 90, 90, 90)]
+def test_the_best_network_is_kept_even_if_the_heuristic_is_better(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    own = [-90, -50, -20, -19, -30]
+    varied = [-90, -50, -20, -90, -30]
     savings = iter([each for pair in zip(own, varied, strict=True) for each in pair])
     costs = HeldOut.costs
 
@@ -180,9 +154,8 @@ def test_the_best_clear_saving_is_kept(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr("drlctl.agents.training.eval_callback.make_network_chooser", lambda *_: None)
     monkeypatch.setattr(HeldOut, "costs", scripted)
     result = _train(tmp_path, num_evaluations=4)
-    assert [point.is_best for point in result.curve] == [False, True, True, False, False]
+    assert [point.is_best for point in result.curve] == [True, True, True, False, False]
     assert result.bundle.manifest.scores["learned"] == result.curve[2].learned_cost
-    assert not result.bundle.is_rule
 
 
 class Crash(Exception):

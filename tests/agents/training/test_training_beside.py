@@ -21,8 +21,6 @@ from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from drlctl.envs.features.encoder import PRIOR_INDEX
-from drlctl.envs.features.job import TAU_PRIOR_INDEX
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -145,8 +143,8 @@ def test_the_first_update_imitates_the_rule() -> None:
     """The rule wants the least tau in quiet times and the greatest in busy ones.  The job begins with neither."""
     inner = OffloadVectorEnv(*scenario_and_profile(), 16 * GROUP_SIZE, shaping=False, autoreset_mode="SameStep")
     rule = ThresholdTau((1, 1, 20, 20), slow_bytes_per_s=0.0, busy_per_s=6.0)
-    env = TauEnv(inner, lambda features: features.candidates[:, :, PRIOR_INDEX].argmin(axis=1), rule)
-    agent = make_ppo(SB3VecEnv(env), TAU_CONFIG, TAU_PRIOR_INDEX, 1, TauPPO)
+    env = TauEnv(inner, lambda features: features.candidates[:, :, 0].argmin(axis=1), rule)
+    agent = make_ppo(SB3VecEnv(env), TAU_CONFIG, 1, TauPPO)
     agent.set_logger(Logger(None, []))
     agent.learn(1)
     features, _ = env.reset(seed=2)

@@ -42,7 +42,7 @@ class Camera:
         scenario = scenario_of(list(settings))
         limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
         without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
-        policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(OWN), without_privacy).as_rule()))
+        policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(OWN), without_privacy)))
         self.device = make_device(manifest=OWN, limits=limits, policy=policy, controller=True, **options)
         self.auditor = self.device.node.get_feature(Auditor)
         self.auditor._random.seed(0)

@@ -130,10 +130,10 @@ def read_policy(site: Path, release: Release | None = None) -> ModelPolicy:
     return folder.policy(release or folder.read(folder.coming()[0] or folder.find_present()).release, "net")
 
 
-def train(policy: ModelPolicy, kappa: float) -> ModelPolicy:
-    """A policy that counts as trained, and that `kappa` tells from others."""
+def train(policy: ModelPolicy, bias: float) -> ModelPolicy:
+    """A policy that counts as trained, and that `bias` tells from others."""
     manifest = policy.bundle.manifest
-    arrays = policy.bundle.arrays | {"kappa": np.full_like(policy.bundle.arrays["kappa"], kappa)}
+    arrays = policy.bundle.arrays | {"output_bias": np.full_like(policy.bundle.arrays["output_bias"], bias)}
     return ModelPolicy(Bundle(manifest=replace(manifest, provenance=replace(manifest.provenance, timesteps=1000)), arrays=arrays))
 
 
@@ -418,7 +418,7 @@ CHANGES = st.sampled_from([(key, value) for key, values in CHOICES.items() for v
 
 
 class Owner(RuleBasedStateMachine):
-    """Gives orders, while the controller carries them out or is away.  `wanted` has the settings, and the kappa of a trained policy."""
+    """Gives orders, while the controller carries them out or is away.  `wanted` has the settings, and the bias of a trained policy."""
 
     def __init__(self, folder: Path, versions: list[Path]) -> None:
         super().__init__()
@@ -455,10 +455,10 @@ class Owner(RuleBasedStateMachine):
             assert self.folder.coming()[0], "only an order on its way is a reason to refuse"
 
     @precondition(lambda self: self.folder.coming()[1] != "trial")
-    @rule(kappa=st.integers(2, 9))
-    def release_policy(self, kappa: int) -> None:
-        publish(self.site, policies=[train(read_policy(self.site), kappa)], mode="direct")
-        self.wanted["kappa"] = kappa
+    @rule(bias=st.integers(2, 9))
+    def release_policy(self, bias: int) -> None:
+        publish(self.site, policies=[train(read_policy(self.site), bias)], mode="direct")
+        self.wanted["bias"] = bias
 
     @precondition(lambda self: self.folder.state().earlier or self.folder.coming()[0])
     @rule()
@@ -474,8 +474,8 @@ class Owner(RuleBasedStateMachine):
         wanted = dict(self.wanted)
         self.by_release.setdefault(self.folder.numbers()[-1], dict(wanted))
         policy = read_policy(self.site)
-        if "kappa" in wanted:
-            assert policy.bundle.arrays["kappa"] == wanted.pop("kappa")
+        if "bias" in wanted:
+            assert policy.bundle.arrays["output_bias"][0] == wanted.pop("bias")
         text = read_description(self.site)
         assert {key: json.loads(value) for key, value in list_values(text).items()} == {"extends": "local", "model": "net", **wanted}
         assert policy.cost_model.objective.uplink_per_byte == wanted.get("objective.uplink_per_byte", 0)

@@ -29,7 +29,6 @@ def test_the_bundle_is_valid_for_the_built_model(digits_model: Path, bundle: Bun
     save_bundle(bundle, tmp_path / "bundle")
     loaded = load_bundle(tmp_path / "bundle")
     loaded.check_built(load_manifest(digits_model))
-    assert not loaded.is_rule
     assert loaded.manifest.cost_model.deadline_s == 2.0
 
 

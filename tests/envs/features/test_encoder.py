@@ -14,7 +14,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.catalogue import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.features.encoder import BOUND, CANDIDATE_FIELDS, PRIOR_INDEX, STATE_FIELDS, Encoder, Features
+from drlctl.envs.features.encoder import BOUND, CANDIDATE, CANDIDATE_FIELDS, STATE, STATE_FIELDS, Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.messages import Observation, Trends
 from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
@@ -23,8 +23,6 @@ from tests.envs.profiles import make_fixed_scenario, make_observation, make_prof
 
 MODEL = msgspec.structs.replace(build_cost_model(make_profile(), make_fixed_scenario()), queue_factors=(1.0, 1.0, 1.0))
 ENCODER = Encoder(MODEL)
-STATE = {field.name: index for index, field in enumerate(STATE_FIELDS)}
-CANDIDATE = {field.name: index for index, field in enumerate(CANDIDATE_FIELDS)}
 
 
 def states(num: int, seed: int) -> RawState:
@@ -87,18 +85,16 @@ def test_candidates_are_the_predictors_numbers() -> None:
     """Candidate features are the scaled and clipped predictions that they name."""
     raw = states(50, seed=4)
     features, prediction = ENCODER.encode(raw).candidates, Predictor(MODEL).predict(raw)
-    T = MODEL.deadline_s
+    T = (raw.deadline_s + raw.waited_s)[:, None]
     slack_s = raw.deadline_s[:, None] - prediction.latency_s
-    with_queues = QueuePrice(MODEL).values(raw).T
-    best = np.where(prediction.allowed, with_queues, np.inf).min(axis=1, keepdims=True)
+    cost = np.where(np.isfinite(QueuePrice(MODEL).values(raw).T), prediction.cost, np.inf)
+    best = cost.min(axis=1, keepdims=True)
     of_miss = 4 * T + 1 + 2
-    prior = np.where(prediction.allowed, (with_queues - best) / (2 * (best + of_miss / 100)), BOUND)
     expected = {
-        "cost": np.where(np.isfinite(with_queues), 4 * prediction.cost / of_miss, BOUND),
-        "prior_cost": prior,
+        "cost": 4 * cost / of_miss,
+        "extra_cost": (cost - best) / (2 * (best + of_miss / 100)),
         "latency": prediction.latency_s / T,
         "wait": prediction.wait_s / T,
-        "slack": slack_s / (T / 4),
         "uplink_s": prediction.sending_s / T,
         "device_s": np.array(MODEL.device_s) / T * np.ones((50, 1)),
         "edge_s": np.array(MODEL.edge_s) / T * np.ones((50, 1)),
@@ -114,7 +110,7 @@ def test_candidates_are_the_predictors_numbers() -> None:
     np.testing.assert_allclose(features[:, :, CANDIDATE["miss"]], prediction.miss, atol=1e-4)
     imposed = features[:, :, CANDIDATE["device_imposed"] : CANDIDATE["edge_imposed"] + 1].sum(axis=2)
     small = prediction.imposed_s < T
-    np.testing.assert_allclose(imposed[small], prediction.imposed_s[small] / T, rtol=1e-4, atol=1e-5)
+    np.testing.assert_allclose(imposed[small], (prediction.imposed_s / T)[small], rtol=1e-4, atol=1e-5)
 
 
 def test_state_fields_by_hand() -> None:
@@ -137,6 +133,7 @@ def test_state_fields_by_hand() -> None:
         wan__outstanding_bytes=60_000.0,
         wan__delay_s=0.06,
         deadline_s=0.15,
+        waited_s=0.15,
         num_in_flight=6,
         arrival_rate_per_s=20.0,
         neighbours_load=0.9,
@@ -159,24 +156,17 @@ def test_state_fields_by_hand() -> None:
         "latency_price": (1.2 / 8.4) ** 0.5, "error_price": (2 / 8.4) ** 0.5, "byte_price": 0.5, "joule_price": 1, "log_others": np.log(2),
     }  # fmt: skip
     state = ENCODER.encode_one(observation).state[0]
-    assert set(expected) == set(STATE)
+    assert {*expected, "log_stakes"} == set(STATE)
     for name, value in expected.items():
         assert state[STATE[name]] == pytest.approx(value, abs=1e-5), name
 
 
-def test_the_best_allowed_candidate_has_prior_cost_zero() -> None:
-    """The prior cost is 0 for the cheapest allowed candidate, at least 0 for the others, and 5 where masked."""
+def test_no_feature_depends_on_the_heuristics_factors_or_on_the_usual_deadline() -> None:
     raw = states(100, seed=5)
-    features, prediction = ENCODER.encode(raw), Predictor(MODEL).predict(raw)
-    prior = features.candidates[:, :, PRIOR_INDEX]
-    assert (prior >= 0).all()
-    assert (prior.min(axis=1) == 0).all()
-    chosen = prior.argmin(axis=1)
-    with_queues = QueuePrice(MODEL).values(raw).T
-    best = np.where(prediction.allowed, with_queues, np.inf).min(axis=1)
-    np.testing.assert_allclose(with_queues[np.arange(100), chosen], best, rtol=1e-5)
-    assert prior[~features.mask] == pytest.approx(BOUND, rel=1e-5)
-    assert (~features.mask).any()
+    features = ENCODER.encode(raw)
+    other = Encoder(msgspec.structs.replace(MODEL, queue_factors=(9.0, 0.0, 90.0), deadline_s=7.0)).encode(raw)
+    np.testing.assert_allclose(other.state, features.state, rtol=1e-4, atol=1e-5)
+    np.testing.assert_allclose(other.candidates, features.candidates, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize(("edge", "cloud"), [(True, True), (True, False), (False, True), (False, False)])
@@ -256,7 +246,7 @@ def test_features_carry_over_to_another_time_scale() -> None:
     for name in ("uplink_rate_bytes_per_s", "wan_rate_bytes_per_s", "arrival_rate_per_s"):
         setattr(slower, name, getattr(raw, name) / slow)
     fast, other = ENCODER.encode(raw).candidates, Encoder(model).encode(slower).candidates
-    for name in ("latency", "wait", "slack", "uplink_s", "wan_s", "device_imposed", "uplink_imposed", "edge_imposed", "device_s", "error"):
+    for name in ("latency", "wait", "uplink_s", "wan_s", "device_imposed", "uplink_imposed", "edge_imposed", "device_s", "error"):
         np.testing.assert_allclose(fast[:, :, CANDIDATE[name]], other[:, :, CANDIDATE[name]], rtol=1e-3, atol=1e-4, err_msg=name)
 
 
@@ -264,4 +254,4 @@ def test_feature_names_are_unique() -> None:
     """Feature names are unique."""
     names = [field.name for field in STATE_FIELDS + CANDIDATE_FIELDS]
     assert len(set(names)) == len(names)
-    assert CANDIDATE_FIELDS[PRIOR_INDEX].name == "prior_cost"
+    assert CANDIDATE_FIELDS[0].name == "extra_cost"

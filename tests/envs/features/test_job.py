@@ -9,7 +9,7 @@ import pytest
 from drlctl.envs.cost.model import build_cost_model, list_valid_decisions
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.features.encoder import Encoder, get_schema, list_state_fields
-from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, TAU_PRIOR_INDEX
+from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS
 from drlctl.envs.observation_batch import JOB_ROWS, RawState, make_job_column
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import JobView
@@ -66,7 +66,7 @@ def test_features_are_those_of_their_table_by_hand() -> None:
     assert of_twenty["log_change"] == pytest.approx(np.log(4) / 2)
     assert of_twenty["send"] == pytest.approx(np.log(2) / 2)
     assert of_twenty["uplink_share"] == pytest.approx(0.3 / 2.3)
-    assert features.taus[0, :, TAU_PRIOR_INDEX].argmin() == TRAITS.default_row
+    assert features.taus[0, :, 0].argmin() == TRAITS.default_row
 
 
 def test_features_lie_in_their_space() -> None:

@@ -1,0 +1,24 @@
+"""Offload unless the server is full: the policy of a load balancer whose last resort is the device."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from drlctl.agents.heuristics.rule import Cuts, Rule
+from drlctl.envs.cost.model import CostModel
+from drlctl.envs.observation_batch import FloatArray, RawState
+from drlctl.runtime.protocol.admission import USABLE_SLACK
+
+
+class OffloadUnlessFull(Rule):
+    """Takes the cheapest offload that is predicted to be on time, with the reserve of admission control; else the cheapest candidate."""
+
+    def __init__(self, catalogue: CostModel) -> None:
+        super().__init__("offload-unless-full", catalogue)
+        self._offloads = Cuts(catalogue).leaves_device
+
+    def values(self, raw: RawState) -> FloatArray:
+        """[D, N] predicted costs, plus the highest one for all but those offloads."""
+        timeline = self.predictor.run(raw)
+        has_room = self._offloads & (timeline.latency_s <= USABLE_SLACK * raw.deadline_s)
+        return timeline.cost + np.where(has_room, 0.0, timeline.cost.max(axis=0))
