@@ -72,6 +72,7 @@ from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.telemetry import NO_PRICES
+from drlctl.runtime.protocol.admission import USABLE_SLACK
 
 BoolArray = npt.NDArray[np.bool_]
 
@@ -387,7 +388,9 @@ class Predictor:
         sensible = allowed & ~(is_detour & allowed.take(self._plain, axis=0))
         if self.cost_model.always_starts_on_device and raw.contention is None:
             link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
-            sensible &= ~self._occupancy.find_blocking(timeline.inputs, link_s, np.where(sensible, rest / self.price_of_miss, np.inf))
+            can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (raw.deadline_s + raw.waited_s)
+            other_cost = np.where(sensible & can_be_on_time, rest / self.price_of_miss, np.nan)
+            sensible &= ~self._occupancy.find_blocking(timeline.inputs, link_s, other_cost)
         cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
         sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
         return sensible

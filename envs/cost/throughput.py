@@ -1,7 +1,7 @@
 """A part of the action mask that keeps a busy pipeline flowing, if every decision begins on the device, as under a privacy limit.
 
 A late partition point may rescue one request.  But meanwhile no other request can leave the device, so the link and the server run idle.
-So under heavy load a decision may not occupy the device for longer than an equally good one occupies its slowest resource.
+So under heavy load a decision may not occupy the device for longer than the equally good one with the highest throughput does.
 
 Source: the heavy-load mode in Hu et al., "Dynamic adaptive DNN surgery for inference acceleration on the edge", INFOCOM 2019.
 """
@@ -18,7 +18,10 @@ from drlctl.runtime.messages import TIERS
 
 EQUALLY_GOOD = 0.02
 """Decisions are equally good if their costs without latency and misses differ by less than this share of a miss."""
+HEAVY_LOAD = 0.5
+"""The load is heavy for a decision that would take more than this share of the device's time."""
 MAX_OTHERS_LOAD = 0.1
+TIE_BREAK = 1e-3
 
 
 class Occupancy:
@@ -34,11 +37,13 @@ class Occupancy:
         return link_s
 
     def find_blocking(self, state: Inputs, link_s: FloatArray, other_cost: FloatArray) -> npt.NDArray[np.bool_]:
-        """Whether a decision would block the pipeline.  `other_cost` is in misses, and infinite for a decision that is not allowed."""
-        bottleneck_s = self.find_bottleneck_s(state, link_s + np.sign(link_s) * state.uplink_overdue_s)
+        """Whether a decision would block the pipeline.  `other_cost` is in misses, and NaN for a decision that is no alternative."""
+        device_s = self._loads_s["device"] * state["device_time"]
+        bottleneck_s = self.find_bottleneck_s(state, link_s + np.sign(link_s) * state.uplink_overdue_s) + TIE_BREAK * device_s
         is_as_good = other_cost[:, None] <= other_cost + EQUALLY_GOOD  # [D, D, N]
-        shortest_s = np.where(is_as_good, bottleneck_s[:, None], np.inf).min(axis=0)
-        # The throughput of a server with other users is unknown, and one that takes none of the device's requests has none.
-        is_flowing = (state["edge_num_own"] > 0) & (state.mean_neighbours_load < MAX_OTHERS_LOAD)
-        blocks: npt.NDArray[np.bool_] = self._loads_s["device"] * state["device_time"] > np.maximum(shortest_s, state.mean_gap_s)
-        return blocks & is_flowing
+        fastest = np.where(is_as_good, bottleneck_s[:, None], np.inf).argmin(axis=0)
+        is_long = device_s > np.maximum(np.take_along_axis(device_s, fastest, axis=0), HEAVY_LOAD * state.mean_gap_s)
+        # The throughput of a server is unknown if it has other work.
+        is_own = (state.mean_neighbours_load < MAX_OTHERS_LOAD) & ((state["edge_num_own"] > 0) | (state["edge_left"] == 0))
+        blocks: npt.NDArray[np.bool_] = is_long & is_own & ~np.isnan(other_cost)
+        return blocks

@@ -19,14 +19,15 @@ BUSY = {"mean_gap_s": 0.1, "edge_num_own": 2, "uplink_rate_bytes_per_s": 1e6}
     ("changes", "cuts"),
     [
         ({}, [1]),
-        ({"mean_gap_s": 0.3}, [1, 2]),
+        ({"mean_gap_s": 0.6}, [1, 2]),
         ({"uplink_rate_bytes_per_s": 5e5}, [1, 2]),
         ({"uplink_overdue_s": 0.5}, [1, 2, END]),
-        ({"edge_num_own": 0}, [1, 2, END]),
+        ({"edge_num_own": 0, "edge_backlog_s": 0.5}, [1, 2, END]),
+        ({"uplink_delay_s": 6.0}, [END]),
         ({"mean_neighbours_load": 0.5}, [1, 2, END]),
     ],
 )
-def test_the_device_computes_no_longer_than_the_best_bottleneck_takes(changes: dict[str, float], cuts: list[int]) -> None:
+def test_the_device_computes_no_more_than_for_the_highest_throughput(changes: dict[str, float], cuts: list[int]) -> None:
     """The bottlenecks are the link with 0.14 s, and the device with 0.2 and 0.4 s."""
     model = MODEL.restrict([Decision(model="digits-cnn", variant="fp32", cuts=(cut, END), exit=2) for cut in (1, 2, END)])
     objective = replace(model.objective, energy_per_joule=0.0)
