@@ -11,6 +11,7 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
@@ -67,6 +68,8 @@ class Contender(NamedTuple):
 
     bundle: Bundle | None = None
     decision: Decision | None = None
+    rule: QueuePrice | None = None
+    """Decides in place of the bundle's network."""
 
 
 class DriveComparison:
@@ -88,7 +91,7 @@ class DriveComparison:
         model = learned.manifest.cost_model
         self.contenders = {
             "learned": Contender(learned),
-            "tuned rule": Contender(learned.as_rule()),
+            "tuned rule": Contender(learned, rule=QueuePrice(model, "queue-price-tuned")),
             "learned without traces": Contender(load_bundle(work / "train" / "bundle")),
             "device-only": self._best_fixed([each for each in model.decisions if each.cuts[0] == self._profile.end(each)]),
             "edge-only": self._best_fixed([each for each in model.decisions if each.cuts == (0, self._profile.end(each))]),
@@ -107,12 +110,12 @@ class DriveComparison:
 
     def simulated_costs(self, contender: Contender, rate: TraceRate, first_seed: int, num_episodes: int) -> np.ndarray:
         """Mean cost of a request in each episode."""
-        policy: BundlePolicy | Static
+        policy: BundlePolicy | QueuePrice | Static
         if contender.decision is not None:
             policy = Static("fixed", contender.decision)
         else:
             assert contender.bundle is not None
-            policy = BundlePolicy(contender.bundle)
+            policy = contender.rule or BundlePolicy(contender.bundle)
         scenario = self._on(rate)
         return HeldOut(scenario, self._profile, policy.decisions, num_episodes, split=SPLIT, first_seed=first_seed).evaluate_policy(policy)
 

@@ -1,98 +1,75 @@
-"""Benchmark of the generalist and of `drlctl train` against the rule that was tuned for each case.  SIMULATED.
+"""The pretrained policy against the queue price that was tuned for each of many generated scenarios.  SIMULATED.
 
-    python -m benchmarks.generalist FIT_TRACES TEST_TRACES [--table CSV] [--seeds 0 1 2 3 4]
+    python -m benchmarks.generalist [--traces FOLDER] [--scenarios 100] [--ray ADDRESS]
 
-Rule and agents are fitted to the uplinks in the first folder, and all are judged on those in the second.
-A cell has the change of the cost against the rule in percent, with two standard errors, and then the share of late answers.
+Tuning and comparison use different episodes.  The best single setting is chosen in hindsight, from the default factors and those with
+one factor halved or doubled.  Ray's workers need this repository, and the traces at the same path.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
-import json
-import tempfile
 from pathlib import Path
 
 import numpy as np
 
-from benchmarks.goals import load_worlds, on_uplink, read_uplinks
+from benchmarks.train_generalist.__main__ import draw_worlds
+from benchmarks.train_generalist.worlds import write_uplinks
 from drlctl.agents.heuristics.generalist import make_generalist
-from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.policy import BatchPolicy
-from drlctl.agents.training.train import train
-from drlctl.agents.tuning.queue_factors import add_queue_factors
-from drlctl.envs.cost.catalogue import build_catalogue_costs
-from drlctl.envs.cost.model import remove_tuning
-from drlctl.envs.pairing import Pair
-from drlctl.envs.scenario import override_settings
-from drlctl.envs.simulation.compiled.simulator import VectorSim
-from drlctl.runtime.transport.link_rates import TraceRate
+from drlctl.agents.heuristics.overflow import OffloadUnlessFull
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.tuning.queue_factors import simulate_mean_costs
+from drlctl.agents.tuning.rules import tune_queue_price
+from drlctl.console.output import note
+from drlctl.envs.make import list_shipped_profiles, load_shipped_profile
+from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
+from drlctl.runtime.progress import Progress
+from drlctl.workflows.spread import Part, spread
 
-OBJECTIVES = {
-    "usual": ["objective.error=2"],
-    "site": ["objective.error=20"],
-    "strict": ["objective.error=2", "objective.miss=30"],
-    "in time": ["objective.error=2", "objective.latency_per_s=0", "objective.energy_per_joule=0"],
-}
-NUM_CAMERAS = 384
+SETTINGS = USUAL_QUEUE_FACTORS * 2 ** np.vstack([np.zeros(3), np.eye(3), -np.eye(3)])
+NUM_EPISODES, FIRST_EPISODE = 128, 5000
 
 
-def play(sim: VectorSim, policy: BatchPolicy) -> tuple[np.ndarray, float]:
-    """The mean cost of each episode, and the share of late answers."""
-    raw = sim.reset(range(5000, 5000 + sim.num_envs))
-    costs, num_late = np.zeros(sim.num_envs), 0
-    for _ in range(sim.num_requests):
-        step = sim.step(policy.choose(raw))
-        costs -= step.reward / sim.num_requests
-        num_late += (~step.ended.answered).sum()
-        raw = step.raw
-    return costs, num_late / (sim.num_envs * sim.num_requests)
+def compare(part: Part, progress: Progress) -> np.ndarray:
+    """Percent above the tuned queue price's cost, for the pretrained policy, offload-unless-full, and each of SETTINGS."""
+    scenario, profile, decisions = part.argument
+    seeds = range(FIRST_EPISODE, FIRST_EPISODE + scenario.scale_episodes(NUM_EPISODES))
+    episodes = HeldOut(scenario, profile, decisions, len(seeds), first_seed=FIRST_EPISODE)
+    catalogue = episodes.cost_model
+    policies = tune_queue_price(scenario, profile, catalogue), make_generalist(catalogue), OffloadUnlessFull(catalogue)
+    tuned, *costs = (episodes.evaluate_policy(policy).mean() for policy in policies)
+    return 100 * (np.append(costs, simulate_mean_costs(scenario, profile, decisions, SETTINGS, seeds)) / tuned - 1)
 
 
-def describe(sim: VectorSim, policy: BatchPolicy, rule_costs: np.ndarray) -> str:
-    costs, late = play(sim, policy)
-    change = 100 * (costs - rule_costs) / rule_costs.mean()
-    return f"{change.mean():+z.1f} ± {2 * change.std() / len(change) ** 0.5:.1f}; {late:.2%}"
-
-
-def write_uplinks(folder: Path, path: Path) -> TraceRate:
-    path.write_text("".join(json.dumps(line) + "\n" for line in read_uplinks(folder)))
-    return TraceRate(path=str(path))
-
-
-def make_case(world: Pair, objective: str, num_devices: int) -> Pair:
-    settings = [*OBJECTIVES[objective], f"topology.num_devices={num_devices}", f"workload.num_requests={300 if num_devices == 1 else 100}"]
-    return Pair(override_settings(world.scenario, settings), world.profile)
+def describe_mean(percents: np.ndarray) -> str:
+    """The mean, with two standard errors."""
+    return f"{percents.mean():+z.1f} ±{2 * percents.std() / len(percents) ** 0.5:.1f}"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("fit", type=Path)
-    parser.add_argument("test", type=Path)
-    parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
-    parser.add_argument("--seeds", type=int, nargs="*", default=[], help="a training for each")
-    parser.add_argument("--algo", choices=("ppo", "dqn"), default="ppo")
-    parser.add_argument("--worlds", nargs="+", help="names of the worlds; by default all")
-    parser.add_argument("--objectives", choices=OBJECTIVES, nargs="+", default=list(OBJECTIVES))
-    parser.add_argument("--devices", type=int, nargs="+", default=[1, 16])
+    parser.add_argument("--traces", type=Path, help="folder of measured traces, whose uplinks half of the scenarios replay")
+    parser.add_argument("--scenarios", type=int, default=100)
+    parser.add_argument("--seed", type=int, default=50_000, help="of the first scenario; training uses those from 0 and from 100,000 on")
+    parser.add_argument("--ray", default="", help="address of a Ray cluster")
+    parser.add_argument("--out", type=Path, default=Path("runs/generalist"))
     given = parser.parse_args()
-    header = ["world", "objective", "devices", "tuned rule", "untuned rule", "generalist", *(f"seed {seed}" for seed in given.seeds)]
-    print(f"| {' | '.join(header)} |\n" + "|---" * len(header) + "|")
-    with tempfile.TemporaryDirectory() as folder:
-        rates = [write_uplinks(getattr(given, part), Path(folder, part)) for part in ("fit", "test")]
-        worlds = load_worlds(given.table)
-        for num_devices, name, objective in itertools.product(given.devices, given.worlds or worlds, given.objectives):
-            fit, test = (on_uplink(make_case(worlds[name], objective, num_devices), rate) for rate in rates)
-            tuned = add_queue_factors(*fit)
-            catalogue = build_catalogue_costs(tuned, fit.profile)
-            sim = VectorSim(*test, NUM_CAMERAS // num_devices, decisions=catalogue.decisions, expected_error=True, pool_size=1)
-            costs, late = play(sim, QueuePrice(catalogue))
-            bundles = [train(tuned, fit.profile, algo=given.algo, seed=seed, out_dir=Path(folder, "run")).bundle for seed in given.seeds]
-            policies: list[BatchPolicy] = [QueuePrice(remove_tuning(catalogue)), make_generalist(catalogue), *map(BundlePolicy, bundles)]
-            cells = [describe(sim, policy, costs) for policy in policies]
-            print(f"| {name} | {objective} | {num_devices} | {costs.mean():.3f}; {late:.2%} | {' | '.join(cells)} |", flush=True)
+    given.out.mkdir(parents=True, exist_ok=True)
+    measured = write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
+    drawn = draw_worlds(list(map(load_shipped_profile, list_shipped_profiles())), given.seed, measured, keeps_easy=True)
+    parts = [Part(f"scenario {number}", each.world) for number, each in enumerate(itertools.islice(drawn, given.scenarios))]
+    results = []
+    for part, percents in spread(compare, parts, ray=given.ray):
+        note(f"{part.name}, {part.argument.scenario.topology.num_devices} device(s): {percents.round(1).tolist()}")
+        results.append(percents)
+    pretrained, overflow, *settings = np.transpose(results)
+    best = min(settings, key=np.mean)
+    rows = {"pretrained": pretrained, "default setting": settings[0], "best single setting": best, "offload-unless-full": overflow}
+    print("| cost against the tuned heuristic, % | mean | median | worst | scenarios within 3 % |\n|---|---|---|---|---|")
+    for name, row in rows.items():
+        print(f"| {name} | {describe_mean(row)} | {np.median(row):+z.1f} | {row.max():+.0f} | {(row <= 3).sum()} of {len(row)} |")
+    print(f"\npretrained minus the best single setting: {describe_mean(pretrained - best)} points")
 
 
 if __name__ == "__main__":

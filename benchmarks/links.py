@@ -28,6 +28,7 @@ import psutil
 
 from benchmarks import drives
 from benchmarks.network import FRAME_BYTES, PLACES, Network, Site, become_device
+from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
@@ -240,7 +241,7 @@ class Experiments:
         examples = load_sample(self._model_dir, drives.SPLIT)
         for name, contender in comparison.contenders.items():
             if contender.bundle is not None:
-                self._use(contender.bundle)
+                self._use(contender.bundle, format_tuned(contender.rule) if contender.rule else "")
             everywhere = comparison.simulated_costs(contender, comparison.others, 100, 1000).mean()
             print(
                 f"{name}{f' ({contender.decision.label()})' if contender.decision else ''}: simulated on the other uplinks {everywhere:.3f}"
@@ -263,8 +264,8 @@ class Experiments:
                         break
         self._use(load_bundle(self._bundle))
 
-    def _use(self, bundle: Bundle) -> None:
-        digest = self._site.release(bundle)
+    def _use(self, bundle: Bundle, rule: str = "") -> None:
+        digest = self._site.release(bundle, rule)
         with self._site.client() as session:
             until_s = time.monotonic() + 60
             while (policy := session.status().policy) is None or digest not in policy.digests.values():

@@ -185,9 +185,9 @@ class Site:
         command = ("env", f"DRLCTL_SITE={self.folder}", sys.executable, "-m", "drlctl", *arguments)
         return self.network.spawn(host, *command, cwd=self.work, **options)
 
-    def release(self, bundle: Bundle) -> str:
+    def release(self, bundle: Bundle, rule: str = "") -> str:
         """Order a policy without a trial, and return its digest."""
-        release, _ = publish(self.folder, policies=[ModelPolicy(bundle)], mode="direct")
+        release, _ = publish(self.folder, policies=[ModelPolicy(bundle, rule, bundle.manifest.cost_model if rule else None)], mode="direct")
         return release.policies[bundle.manifest.cost_model.model].digest
 
     def start_node(self, tier: Tier) -> None:

@@ -25,10 +25,9 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.logger import Logger
 
-from benchmarks.generalist import write_uplinks
 from benchmarks.train_generalist.imitation import demonstrate, imitate
 from benchmarks.train_generalist.mixed_env import MixedEnv
-from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world
+from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world, write_uplinks
 from drlctl.agents.heuristics.generalist import WEIGHTS
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -90,10 +89,12 @@ class Judged(NamedTuple):
     rule_cost: float
 
 
-def draw_worlds(profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None) -> Iterator[Judged]:
+def draw_worlds(
+    profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None, *, keeps_easy: bool = False
+) -> Iterator[Judged]:
     """Endless random worlds with these profiles in turn, without those that leave no choice or in which most requests are missed.
 
-    Of the worlds in which greedy is as good as the queue price, only a third stay, because they teach little.
+    Of the worlds in which greedy is as good as the queue price, only a third stay by default, because they teach little.
     """
     for seed in itertools.count(first_seed):
         try:
@@ -104,7 +105,7 @@ def draw_worlds(profiles: Sequence[Profile], first_seed: int, measured: TraceRat
             held_out = HeldOut(*world, NUM_EPISODES)
             rule_cost = float(held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean())
             if 0 < rule_cost < 0.5 * price_miss(world.scenario.objective, world.scenario.workload.deadline_s) and (
-                seed % 3 == 0 or abs(held_out.evaluate_policy(Greedy(held_out.cost_model)).mean() / rule_cost - 1) > 0.05
+                keeps_easy or seed % 3 == 0 or abs(held_out.evaluate_policy(Greedy(held_out.cost_model)).mean() / rule_cost - 1) > 0.05
             ):
                 yield Judged(world, held_out, rule_cost)
 
@@ -202,6 +203,7 @@ def train_generalist(
 ) -> PPO:
     """Train in random worlds, and write the best weights to `path`.  Raises OSError."""
     torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # the gradients of unlikely candidates are denormal, which is slow
     drawn = list(itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed), measured), num_worlds))
     envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
     agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, seed, PairedPPO)

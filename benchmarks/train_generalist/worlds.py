@@ -6,13 +6,16 @@ the deadline, the median rate of the uplink relative to the time for an input, a
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 import numpy as np
 
+from benchmarks.goals import read_uplinks
 from drlctl.agents.heuristics.selection import is_plain
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
@@ -43,6 +46,12 @@ class World(NamedTuple):
     scenario: Scenario
     profile: Profile
     decisions: tuple[Decision, ...]
+
+
+def write_uplinks(folder: Path, path: Path) -> TraceRate:
+    """Gather the mobile uplinks of a folder of traces in one file."""
+    path.write_text("".join(json.dumps(line) + "\n" for line in read_uplinks(folder)))
+    return TraceRate(path=str(path))
 
 
 def draw_world(profile: Profile, rng: np.random.Generator, measured: TraceRate | None = None) -> World:

@@ -24,7 +24,9 @@ from PIL import Image
 from benchmarks.__main__ import descriptions
 from benchmarks.in_process import Federated
 from benchmarks.network import why_impossible
+from benchmarks.train_generalist.worlds import World
 from drlctl.cli import app
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.runtime.messages import DataSpec, FitJob
@@ -168,8 +170,14 @@ def tiny_worlds(run: Run) -> Callable[..., dict[str, Pair]]:
     return lambda _: {"tiny": Pair(*resolve("tiny.toml", None))}
 
 
-def test_generalist(run: Run, tiny_worlds: object) -> None:
-    assert "| tiny | usual | 1 |" in run("generalist . . --objectives usual --devices 1", load_worlds=tiny_worlds, NUM_CAMERAS=4)
+def test_generalist(run: Run) -> None:
+    tiny = SimpleNamespace(world=World(*resolve("tiny.toml", None), build_catalogue_costs(*resolve("tiny.toml", None)).decisions))
+    assert "| pretrained |" in run("generalist", draw_worlds=lambda *_, **__: [tiny], NUM_EPISODES=4)
+
+
+def test_learning(run: Run) -> None:
+    assert "| tiny.toml |" in run("learning tiny.toml --seeds 1 --episodes 4")
+    assert Path("runs/learning/curves.png").exists()
 
 
 def test_goals(run: Run, tiny_worlds: object, monkeypatch: pytest.MonkeyPatch) -> None:
