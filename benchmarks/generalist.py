@@ -57,7 +57,7 @@ def main() -> None:
     given = parser.parse_args()
     given.out.mkdir(parents=True, exist_ok=True)
     measured = write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
-    drawn = draw_worlds(list(map(load_shipped_profile, list_shipped_profiles())), given.seed, measured, keeps_easy=True)
+    drawn = draw_worlds(list(map(load_shipped_profile, list_shipped_profiles())), given.seed, measured)
     parts = [Part(f"scenario {number}", each.world) for number, each in enumerate(itertools.islice(drawn, given.scenarios))]
     results = []
     for part, percents in spread(compare, parts, ray=given.ray):

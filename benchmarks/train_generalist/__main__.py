@@ -29,7 +29,6 @@ from benchmarks.train_generalist.imitation import demonstrate, imitate
 from benchmarks.train_generalist.mixed_env import MixedEnv
 from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World, draw_world, write_uplinks
 from drlctl.agents.heuristics.generalist import WEIGHTS
-from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.algorithms import PairedPPO, get_scorer, make_ppo
@@ -47,7 +46,7 @@ from drlctl.envs.objective import price_miss
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict
 from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper, VectorStep
-from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.errors import InvalidConfig, InvalidInput
 from drlctl.runtime.profiling.profile import Profile, load_profile
 from drlctl.runtime.transport.link_rates import TraceRate
 
@@ -89,24 +88,17 @@ class Judged(NamedTuple):
     rule_cost: float
 
 
-def draw_worlds(
-    profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None, *, keeps_easy: bool = False
-) -> Iterator[Judged]:
-    """Endless random worlds with these profiles in turn, without those that leave no choice or in which most requests are missed.
-
-    Of the worlds in which greedy is as good as the queue price, only a third stay by default, because they teach little.
-    """
+def draw_worlds(profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None) -> Iterator[Judged]:
+    """Endless random worlds with these profiles in turn, without those that leave no choice or in which most requests are missed."""
     for seed in itertools.count(first_seed):
         try:
             world = draw_world(profiles[seed % len(profiles)], np.random.default_rng(seed), measured)
-        except InvalidConfig:
+        except (InvalidConfig, InvalidInput):
             continue
         if len(world.decisions) > 1:
             held_out = HeldOut(*world, NUM_EPISODES)
             rule_cost = float(held_out.evaluate_policy(QueuePrice(held_out.cost_model)).mean())
-            if 0 < rule_cost < 0.5 * price_miss(world.scenario.objective, world.scenario.workload.deadline_s) and (
-                keeps_easy or seed % 3 == 0 or abs(held_out.evaluate_policy(Greedy(held_out.cost_model)).mean() / rule_cost - 1) > 0.05
-            ):
+            if 0 < rule_cost < 0.5 * price_miss(world.scenario.objective, world.scenario.workload.deadline_s):
                 yield Judged(world, held_out, rule_cost)
 
 

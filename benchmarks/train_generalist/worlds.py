@@ -55,14 +55,17 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
 
 
 def draw_world(profile: Profile, rng: np.random.Generator, measured: TraceRate | None = None) -> World:
-    """A random world for a network like that of the profile.  Raises InvalidConfig if no decision can meet its deadline.
+    """A random world for a network like that of the profile.
 
+    Raises InvalidConfig if no decision can meet its deadline, and InvalidInput if it needs too many candidates.
     Many worlds have one variant and one exit, as a site has by default.  Half have no cloud.
     Half of them replay the `measured` uplinks, at another scale.
     """
     scenario, changed = _draw_scenario(profile, rng, measured)
     decisions: Sequence[Decision] = list_allowed_decisions(changed, scenario)
-    if rng.random() < 0.4:
+    if scenario.goals.degrade:
+        decisions = [each for each in decisions if each.codec == "identity" and changed.end(each) == changed.num_stages]
+    elif rng.random() < 0.45:
         decisions = [each for each in decisions if is_plain(each) and changed.end(each) == changed.num_stages]
     if rng.random() < 0.5:
         decisions = [each for each in decisions if each.cuts[1] == changed.end(each)]

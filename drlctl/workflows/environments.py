@@ -48,7 +48,7 @@ def make_sim(
     | `scenario` | the name of a shipped scenario, the path of a TOML file, or a Scenario |
     | `model` | an added model in place of the scenario's.  As by `drlctl train`, it is profiled once, into the folder `profiles` |
     | `profile` | the path of a profile, or a Profile.  It determines the model |
-    | `split` | the part of the data set that the inputs are drawn from, "validation" or "test" |
+    | `split` | the part of the data set that the inputs are drawn from, "validation" or "test".  Live, the default is "test" |
     | `decisions` | the actions, in place of the default selection |
     | `shaping` | whether a request is charged when it is decided (the default), or when it ends |
     | `expected_error` | whether a wrong prediction counts by its probability, which is the default in simulators |
