@@ -19,8 +19,7 @@ from drlctl.agents.wrappers.device_steps import DeviceSteps, SortedSteps
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder
-from drlctl.envs.features.field import BOUND
+from drlctl.envs.features.encoder import CANDIDATE, Encoder
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
@@ -77,9 +76,9 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     lost_s = 2 * FleetFactors().edge * model.mean("edge_s")[:, None] * model.cores("edge").load_factor
     others = price_of_second(model) * lost_s
     np.testing.assert_allclose(predictor.compute_queue_cost(predictor.run(raw)) - alone, queues + risk + others, atol=1e-8)
-    seen = Encoder(model).encode(raw).candidates[0, :, [field.name for field in CANDIDATE_FIELDS].index("cost")]
-    mask = Encoder(model).encode(raw).mask[0]
-    np.testing.assert_allclose(seen[mask], np.minimum(predictor.run(raw).cost + risk + others, BOUND)[mask, 0], rtol=1e-4)
+    seen = Encoder(model).encode(raw).candidates.T
+    np.testing.assert_allclose(seen[CANDIDATE["contention_miss"]], risk / 3, atol=1e-5)
+    np.testing.assert_allclose(seen[CANDIDATE["others_imposed"]], lost_s / FleetFactors().edge / 0.75, atol=1e-5)
 
 
 @pytest.mark.long

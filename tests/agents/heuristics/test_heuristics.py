@@ -101,6 +101,7 @@ def _edgent_by_loops(observation: Observation) -> tuple[int, int]:
     return exit, cut
 
 
+@pytest.mark.usefixtures("_as_published")
 def test_edgent_takes_the_deepest_exit_in_time() -> None:
     """Edgent decides as the paper's algorithm for various bandwidths and deadlines."""
     policy, exits_taken = _policy("edgent"), set()
@@ -149,6 +150,7 @@ def test_decisions_are_plain_values() -> None:
     assert len(decisions) == 1
 
 
+@pytest.mark.usefixtures("_as_published")
 def test_pictures_are_sent_in_the_fastest_format_that_is_accurate() -> None:
     """Heuristics without codecs of their own send a picture in the fastest format that costs at most one point of accuracy."""
     profile = with_files(make_profile())
@@ -231,6 +233,7 @@ def test_the_bandwidth_threshold_is_where_the_edge_gets_cheaper() -> None:
         assert both.decisions[int(Predictor(both).predict_one(observation).cost.argmin())].cuts == cuts
 
 
+@pytest.mark.usefixtures("_as_published")
 def test_extended_rules_use_every_candidate() -> None:
     """Extended Neurosurgeon is greedy without what it ignores; extended Edgent takes the most accurate candidate in time."""
     _, catalogue = cost_models()
@@ -271,3 +274,17 @@ def test_the_receding_horizon_plans_later_requests_at_the_prices_of_the_goals() 
     free, own_free = policy.values(raw)[0, 0], policy.predictor.run(raw).cost[0, 0]
     raw.prices = np.array([[0.0], [1e-4], [0.0]])
     assert policy.values(raw)[0, 0] - free == pytest.approx((NUM_LATER + 1) * (policy.predictor.run(raw).cost[0, 0] - own_free), rel=1e-3)
+
+
+@pytest.fixture
+def _as_published(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Mask only the forbidden decisions."""
+    monkeypatch.setattr(Predictor, "find_sensible", lambda self, raw, timeline: self.find_allowed(raw, timeline).T)
+
+
+@pytest.mark.parametrize("name", ["neurosurgeon", "edgent", "dads", "offload-unless-full"])
+def test_a_baseline_leaves_a_full_uplink(name: str) -> None:
+    idle, full = (make_observation(uplink__rate_bytes_per_s=1e7, uplink__outstanding_bytes=num_bytes) for num_bytes in (0, 1e8))
+    assert _policy(name).decide(idle).cuts[0] == 0
+    decision = _policy(name).decide(full)
+    assert decision.cuts[0] == EXIT_ENDS[decision.exit]

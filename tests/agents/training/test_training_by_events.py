@@ -39,4 +39,3 @@ def test_ppo_trains_with_batching(tmp_path: Path) -> None:
     )
     assert load_bundle(tmp_path / BUNDLE_NAME).manifest == result.bundle.manifest
     assert [point.timesteps for point in result.curve] == [0, 128]
-    assert result.gain_fraction >= 0

@@ -133,7 +133,6 @@ def test_state_fields_by_hand() -> None:
         wan__outstanding_bytes=60_000.0,
         wan__delay_s=0.06,
         deadline_s=0.15,
-        waited_s=0.15,
         num_in_flight=6,
         arrival_rate_per_s=20.0,
         neighbours_load=0.9,
@@ -155,7 +154,7 @@ def test_state_fields_by_hand() -> None:
         "mean_edge_backlog": 0.2, "neighbours_load": 0.9, "mean_neighbours_load": 0.7, "radio_idle": 0.0,
         "latency_price": (1.2 / 8.4) ** 0.5, "error_price": (2 / 8.4) ** 0.5, "byte_price": 0.5, "joule_price": 1, "log_others": np.log(2),
     }  # fmt: skip
-    state = ENCODER.encode_one(observation).state[0]
+    state = ENCODER.encode_one(msgspec.structs.replace(observation, waited_s=0.15)).state[0]
     assert {*expected, "log_stakes"} == set(STATE)
     for name, value in expected.items():
         assert state[STATE[name]] == pytest.approx(value, abs=1e-5), name

@@ -32,7 +32,7 @@ def states(cost_model: CostModel) -> RawState:
     """States in which every field varies."""
     raw = RawState.empty(NUM_STATES)
     scales = {"bytes_per_s": 2e6, "_bytes": 2e4, "_per_s": 20.0, "deadline_s": 0.3, "_s": 0.03}
-    for row, name in enumerate(sorted(set(RAW_FIELDS) - {"waited_s"})):  # only the mask of graceful degradation reads it
+    for row, name in enumerate(sorted(RAW_FIELDS)):
         scale = next((scale for suffix, scale in scales.items() if name.endswith(suffix)), 1.0)
         setattr(raw, name, np.arange(NUM_STATES) % (3 + row % 2) > 0 if "reachable" in name else scale * spread(NUM_STATES, row))
     if cost_model.job is not None:
