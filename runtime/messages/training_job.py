@@ -205,6 +205,10 @@ class LocalSpec(Config, kw_only=True):
     seed: Count = 0
     """Seed of the order of examples and of dropout. Each client adds its own number."""
 
+    def count_steps(self, tau: int, num_examples: int) -> int:
+        """A client's local steps in a round: enough for `epochs` if they are set, else `tau`."""
+        return self.epochs * max(1, num_examples // self.batch_size) or tau
+
 
 class PrivacyConfig(Config, kw_only=True):
     """Client-level differential privacy (runtime/training/aggregation/differential_privacy.py)."""

@@ -123,7 +123,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             return None
         except (DrlctlError, OSError) as exc:
             result = TrainingResult(error=str(exc) or repr(exc))
-        except Exception as exc:  # noqa: BLE001  # torch and users' networks may raise anything: the round fails, not the node
+        except BaseException as exc:  # noqa: BLE001  # users' code may raise anything, even SystemExit: the round fails, not the node
             result = TrainingResult(error=f"{type(exc).__name__}: {exc}")
         finally:
             self._awaited.discard(task.number)

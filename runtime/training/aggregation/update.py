@@ -114,5 +114,5 @@ def pool_metrics(headers: Sequence[UpdateHeader], has_traffic: bool) -> dict[str
 
 def chain_metrics(steps: Sequence[Mapping[str, float]]) -> dict[str, float]:
     """The pooled metrics of consecutive steps as one: the last loss, the worst serving latency, and the sums of the others."""
-    sums = {name: sum(step[name] for step in steps) for name in steps[0]}
+    sums = {name: min(sum(step[name] for step in steps), MAX_MEASURED) for name in steps[0]}  # so the node above accepts them
     return sums | {"loss": steps[-1]["loss"], "serving_s": max(step["serving_s"] for step in steps)}

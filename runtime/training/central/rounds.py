@@ -5,10 +5,12 @@ Clients that finish their upload late are included from the next round on. The f
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import Round, Upload, Wanted
+from drlctl.runtime.training.aggregation.update import MAX_MEASURED
 from drlctl.runtime.training.central.tasks import CentralSteps, PackExamples, StoreExamples
 from drlctl.runtime.training.common.calls import Invocation, JobNode, Parcel
 from drlctl.runtime.training.common.coroutines import wait_until
@@ -40,6 +42,8 @@ class CentralServer(JobLoop):
         self._metrics = defaultdict[str, float](float)
         """Measurements since `_since_s`, the time of the last record or of the start."""
         self._since_s = node.now_s
+        self._begin_by_s = math.inf
+        """Limit of the join deadline once a quorum has uploaded, so that no client can postpone training for ever."""
         for name in node.clients:
             node.spawn(self._follow_client(name))
 
@@ -78,7 +82,7 @@ class CentralServer(JobLoop):
     async def _fetch_chunk(self, name: str, held: Held) -> None:
         node = self.node
         reply, payload = await node.call(name, lambda: Parcel(Wanted(first=held.num)), Upload, retry_s=self.job.step_deadline_s)
-        self._metrics["joules"] += reply.joules
+        self._metrics["joules"] += min(reply.joules, MAX_MEASURED)
         if held.num == held.total:
             return
         stored = await node.compute(StoreExamples(client=name, first=held.num, total=held.total, payload=payload))
@@ -86,4 +90,6 @@ class CentralServer(JobLoop):
         self._metrics["raw_bytes"] += stored.new_bytes
         if self.phase == "joining":  # the deadline moves on while uploads make progress
             self._metrics["transfer_s"] = node.now_s - self._since_s
-            self.join_by_s = max(self.join_by_s, node.now_s + self.job.round_deadline_s)
+            if len(self.joined) >= self.quorum:
+                self._begin_by_s = min(self._begin_by_s, node.now_s + self.job.join_deadline_s)
+            self.join_by_s = min(self._begin_by_s, max(self.join_by_s, node.now_s + self.job.round_deadline_s))

@@ -74,6 +74,7 @@ class JoinedClient:
     transfer_s: float = 0.0
     """Time that the last call and its reply spent on links."""
     timer: RetransmissionTimer = field(default_factory=lambda: RetransmissionTimer(RETRY_S))
+    """Only for calls with tensors, whose round trips are much longer than those of others."""
 
 
 class JobNode(Coroutines):
@@ -159,7 +160,8 @@ class JobNode(Coroutines):
         if not await wait_until(lambda: self.is_present(name), until_s):
             raise RoundFailed(SILENT)
         member = self.members[name]
-        timer = member.timer
+        body, payload = compose()
+        timer = member.timer if payload.frames else RetransmissionTimer(RETRY_S)
         call_id = member.awaited = self._instance, next(self._numbers)
         timer.send(self.now_s)
         try:
@@ -167,13 +169,13 @@ class JobNode(Coroutines):
                 sent_at_s = self.now_s
                 if sent_at_s >= until_s:
                     raise RoundFailed(SILENT)
-                body, payload = compose()
                 call = Call(job=self.job.name, client=name, id=call_id, within_s=until_s - sent_at_s, body=body)
                 self.down_bytes[name] += self.ports.down(member.peer, call, payload)
                 timer.wait_s = retry_s or min(timer.wait_s, MAX_RETRY_S)
                 await wait_until(lambda: member.reply or member.idle_at_s >= timer.due_at_s, until_s)
                 if member.idle_at_s >= timer.due_at_s:
                     timer.send_again(self.now_s)
+                    body, payload = compose()
             reply, payload = member.reply
         finally:
             member.awaited = member.reply = None

@@ -135,10 +135,6 @@ class LocalTrainer:
         """Examples to train on."""
         return len(self._labels)
 
-    def count_round_steps(self, tau: int) -> int:
-        """The number of local steps in a round: enough for the job's epochs if it sets them, else `tau`."""
-        return self._spec.epochs * max(1, self.num_examples // self._spec.batch_size) or tau
-
     def run(self, weights: np.ndarray, num_steps: int, after: Callable[[str], None] = _continue, *, compare: bool = False) -> LocalResult:
         """Take `num_steps` steps from the global weights float32 [n]. With `compare`, also measure `statistics`, at the cost of one
         gradient.

@@ -89,7 +89,7 @@ class Aggregation:
         Over the air, all clients send at once on a modelled radio channel, which adds up their signals.
         """
         if self._code is not None:
-            return [decode(task.updates, task.places, self._code)], None
+            return [decode(task.updates, task.code_rows, self._code)], None
         if self._job.air is None:
             return task.updates, None
         total, cost = receive(task.updates, self._job.air, self._air_rng, self._num_trained)

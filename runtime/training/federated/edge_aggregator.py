@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import Contribution, Round, UpdateHeader
-from drlctl.runtime.training.aggregation.update import chain_metrics, read_vectors
+from drlctl.runtime.training.aggregation.update import MAX_MEASURED, chain_metrics, read_vectors
 from drlctl.runtime.training.common.calls import HEARTBEAT_S, SILENT, Invocation, JobNode, Parcel
 from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.loop import shorten_reasons
@@ -63,10 +63,11 @@ async def _run_edge_rounds(cohort: Cohort, order: Round, call: Invocation) -> Pa
         else:
             measured.append(attempt.measure())
             left_out |= {name: SILENT for name in attempt.drawn if name not in attempt.updates} | attempt.left_out
+    num_examples = sum(update.header.num_examples for update in attempt.weigh_updates())
     header = UpdateHeader(
         client=call.client,
         round=order.round,
-        num_examples=sum(update.header.num_examples for update in attempt.weigh_updates()),
+        num_examples=min(num_examples, int(MAX_MEASURED)),
         num_local_steps=order.tau * job.edge_rounds,
         metrics=chain_metrics(measured) | {"uplink_up_bytes": node.up_bytes.total(), "uplink_down_bytes": node.down_bytes.total()},
     )

@@ -2,7 +2,10 @@
 
     1. `Cohort.sample`   draws the round's clients
     2. `collect`         sends each the weights; it takes tau local steps, and replies with its update, which is decoded and checked
-    3. `aggregate`       combines the updates into new weights, if they are a quorum; otherwise the round fails, and is repeated
+    3. `aggregate`       combines the updates into new weights, if they are a quorum; otherwise it raises RoundFailed
+
+`JobLoop` (common/loop.py), or the edge, repeats a failed round with a new `FederatedRound`.
+`node.clients` names all clients of the job here, and `node.members` has those that have joined.
 
 By default, `collect` waits for all clients or the deadline. With `stragglers`, it does without the s slowest of n clients:
 
@@ -88,11 +91,22 @@ class FederatedRound:
         """Client -> why it has no update, unless it was just silent."""
         self.scores = Scores()
         """How well the round's weights do on the clients' held-back examples, if the order asks for that."""
+        self._others: set[str] = set()
         self._cohort = cohort
         self._weights = weights
         self._sampled = len(self.drawn) / len(node.members)
         self._began_at_s = self._ended_at_s = node.now_s
         self._until_s = node.now_s + within_s
+
+    def narrow(self, clients: Sequence[str]) -> None:
+        """Call only these clients, as one step of a custom strategy. The others count towards the quorum while they are online."""
+        self._others = set(self.drawn).difference(clients)
+        self.drawn = clients
+
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether `collect` lasted until the deadline."""
+        return self._ended_at_s >= self._until_s
 
     async def collect(self) -> None:
         """Let the drawn clients train, and wait for enough updates."""
@@ -103,6 +117,7 @@ class FederatedRound:
         return await self.node.compute(self._plan_aggregation())
 
     async def _train(self, orders: Mapping[str, Round]) -> None:
+        """Call all clients concurrently. Errors go into `left_out`, and pending calls are cancelled once `_is_enough`."""
         calls = {name: self._train_client(name, order) for name, order in orders.items()}
         await self.node.gather(calls, self.left_out, self._is_enough)
         self._ended_at_s = self.node.now_s
@@ -112,8 +127,11 @@ class FederatedRound:
         job = self.node.job
         if job.stragglers and len(self.updates) >= job.stragglers.count_needed(len(self.node.clients)):
             return True
-        can_succeed = len(self.updates) >= self.quorum or not self.order.trains
-        return job.data.is_own and can_succeed and not any(map(self.node.is_present, pending))
+        if not job.data.is_own:  # only devices that bring their own data are expected to come and go
+            return False
+        num_possible = len(self.updates) + sum(map(self.node.is_present, self._others))
+        can_succeed = num_possible >= self.quorum or not self.order.trains
+        return can_succeed and not any(map(self.node.is_present, pending))
 
     async def _train_client(self, name: str, order: Round) -> None:
         """Fetch a client's own update, and then those for which it is a backup."""
@@ -131,14 +149,14 @@ class FederatedRound:
         member = node.members[name]
         base = self._cohort.base
 
-        def compose() -> Parcel:
+        def pack_order() -> Parcel:
             if order.copy:  # the client still has the weights
                 return Parcel(order)
             if base is None or member.joined.base == node.base_digest:
                 return Parcel(order, pack_weights([self._weights]))
             return Parcel(order, pack_weights([self._weights, base]))
 
-        reply, payload = await node.call(name, compose, Contribution, self._until_s)
+        reply, payload = await node.call(name, pack_order, Contribution, self._until_s)
         member.joined = replace(member.joined, base=node.base_digest)
         if self._cohort.has_edges:
             add_edge_scores(self.scores, reply.scores, node.job.data)
@@ -166,26 +184,32 @@ class FederatedRound:
         return update if self.order.compare else replace(update, estimate=None)
 
     def weigh_updates(self) -> tuple[Update, ...]:
-        """The updates, sorted by name. Their headers get the names that were called, and credible numbers of examples."""
+        """The updates, sorted by name. Their headers get the names that were called, and credible numbers of examples and steps."""
+        job = self.node.job
+        tau = self.order.tau
         claims = {name: update.header.num_examples for name, update in self.updates.items()}
-        counts = cap_claimed_examples(claims, self.node.job.max_claim)
-        return tuple(
-            replace(update, header=replace(update.header, client=name, num_examples=counts[name]))
-            for name, update in sorted(self.updates.items())
-        )
+        counts = cap_claimed_examples(claims, job.max_claim)
+        weighed = []
+        for name, update in sorted(self.updates.items()):
+            num_steps = tau * job.edge_rounds if self._cohort.has_edges else job.local.count_steps(tau, counts[name])
+            header = replace(update.header, client=name, num_examples=counts[name], num_local_steps=num_steps)
+            weighed.append(replace(update, header=header))
+        return tuple(weighed)
 
     def _plan_aggregation(self) -> Aggregate:
         require_quorum(len(self.updates), self.quorum, self.left_out)
-        places = tuple(map(self.node.clients.index, sorted(self.updates)))
-        return Aggregate(weights=self._weights, updates=self.weigh_updates(), sampled=self._sampled, places=places)
+        code_rows = tuple(map(self.node.clients.index, sorted(self.updates)))
+        return Aggregate(weights=self._weights, updates=self.weigh_updates(), sampled=self._sampled, code_rows=code_rows)
 
     def measure(self) -> dict[str, float]:
-        """The metrics of a round with updates. Compute and transfer times are those of the last client to reply."""
+        """The metrics of a round with updates. Compute and transfer times are those of the last client to reply, within the round's."""
         *_, slowest = self.updates.values()
         metrics = pool_metrics([update.header for update in self.weigh_updates()], self.node.job.architecture != "federated")
+        rest_s = metrics["lasted_s"] = self._ended_at_s - self._began_at_s
         for name in ("compute_s", "transfer_s"):
-            metrics[name] = slowest.header.metrics.get(name, 0.0)
-        return metrics | {"lasted_s": self._ended_at_s - self._began_at_s}
+            metrics[name] = min(slowest.header.metrics.get(name, 0.0), rest_s)
+            rest_s -= metrics[name]
+        return metrics
 
 
 def require_quorum(num_updates: int, quorum: int, left_out: Mapping[str, str]) -> None:

@@ -11,7 +11,6 @@ from statistics import fmean
 from drlctl.runtime.messages import Round
 from drlctl.runtime.training.aggregation.update import chain_metrics
 from drlctl.runtime.training.common.calls import JobNode
-from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.loop import RoundResult
 from drlctl.runtime.training.federated.rounds import FederatedRound, require_quorum
 from drlctl.runtime.training.federated.scores import pool_tallies
@@ -35,9 +34,10 @@ class StrategyServer(FederatedServer):
         sampled = self.cohort.sample(order)
         step = await self.node.compute(RunStrategy(start=(self.weights, sampled)))
         while step.clients:
-            await self._wait_for_clients(self.cohort.count_quorum(len(sampled)))
-            attempt = FederatedRound(self.cohort, self.make_order(), step.weights, self.job.round_deadline_s, step.clients)
-            attempt.quorum = 0  # so it waits for no absent client
+            attempt = FederatedRound(self.cohort, self.make_order(), step.weights, self.job.round_deadline_s, sampled)
+            attempt.narrow(step.clients)
+            if any(earlier.has_timed_out for earlier in attempts):
+                attempt.quorum = 0  # a round waits out an outage only once
             attempts.append(attempt)
             await attempt.collect()
             step = await self.node.compute(RunStrategy(updates=attempt.weigh_updates()))
@@ -48,8 +48,3 @@ class StrategyServer(FederatedServer):
         metrics = chain_metrics([attempt.measure() for attempt in attempts if attempt.updates])
         metrics["loss"] = fmean(update.header.metrics["loss"] for attempt in attempts for update in attempt.updates.values())
         return step.weights, self.make_record(clients, asked, metrics, left_out=left_out)
-
-    async def _wait_for_clients(self, quorum: int) -> None:
-        """Wait for at most a round's deadline until `quorum` clients are present, so that a short outage does not fail every step."""
-        node = self.node
-        await wait_until(lambda: sum(map(node.is_present, node.clients)) >= quorum, node.now_s + self.job.round_deadline_s)

@@ -67,8 +67,8 @@ class Aggregate(Computation["Aggregated"], frozen=True, kw_only=True):
     updates: tuple[Update, ...]
     sampled: float = 1.0
     """Share of the clients that were sampled, for privacy accounting."""
-    places: tuple[int, ...] = ()
-    """Numbers of the clients that sent the updates, for gradient codes."""
+    code_rows: tuple[int, ...] = ()
+    """Each sender's index, which is its row of a gradient code."""
 
 
 class Aggregated(TrainingResult, frozen=True, kw_only=True):

@@ -129,7 +129,7 @@ class ClientTrainer:
         return LocalDone(contribution=contribution, payload=written.payload, base_digest=self._base.digest, compute_s=compute_s)
 
     def _train(self, weights: np.ndarray, order: Round) -> LocalResult:
-        num_steps = self._local.count_round_steps(order.tau)
+        num_steps = self._job.local.count_steps(order.tau, self._local.num_examples)
         return self._local.run(weights, num_steps, self._after_step, compare=order.compare)
 
     def _write(self, update: np.ndarray, gradient: np.ndarray | None, task: LocalSteps) -> EncodedUpdate:

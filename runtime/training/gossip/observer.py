@@ -2,15 +2,23 @@
 
 The mean of the peers' last known weights is the job's result, and the start of a peer that joins late or restarts.
 In a `local` job each peer trains alone. Its first weights do not count as traffic, because a device has the model that it serves.
+
+Each peer has its own queue of reports, and a round's deadline starts when most peers have reached it. So a minority can neither end
+a round for the others nor hold it up.
 """
 
 from __future__ import annotations
+
+import math
+from collections import deque
+from statistics import median_high
+from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import RoundFailed
-from drlctl.runtime.messages import Gossip, PeerState, Reply, Round, RoundRecord, UpdateHeader
+from drlctl.runtime.messages import Gossip, Join, PeerState, Reply, Round, RoundRecord, UpdateHeader
 from drlctl.runtime.protocol.events import Received
 from drlctl.runtime.training.aggregation.update import has_sound_metrics, pool_metrics, read_vector
 from drlctl.runtime.training.common.calls import JobNode, Parcel
@@ -21,6 +29,15 @@ from drlctl.runtime.training.gossip.sum_weight import GossipState, compute_conse
 from drlctl.runtime.training.gossip.tasks import Assess
 from drlctl.runtime.transport.codecs.payload import Payload
 
+OUTAGE_S = 300.0
+"""Minimum time for which a silent peer counts as training, because it needs no observer for that."""
+
+
+class _PeerReport(NamedTuple):
+    at_s: float
+    header: UpdateHeader
+    state: GossipState
+
 
 class GossipObserver(JobLoop):
     """The observer of one job."""
@@ -29,8 +46,9 @@ class GossipObserver(JobLoop):
         super().__init__(node)
         self.waits_for_evaluation = True
         self._is_local = self.job.architecture == "local"
-        self._reports: dict[int, tuple[float, dict[str, tuple[UpdateHeader, GossipState]]]] = {}
-        """Round -> its deadline, and its valid reports by peer. Peers do not wait for each other, so several rounds can be open."""
+        self._queues = {name: deque[_PeerReport]() for name in sorted(node.clients)}
+        """Valid reports of the rounds without a record, in ascending order."""
+        self._busy_at_s: dict[str, float] = {}
         self._latest: dict[str, GossipState] = {}
         self._failed: dict[str, str] = {}
         """Peer -> why its last report is unusable. Rounds do not wait for these."""
@@ -44,23 +62,16 @@ class GossipObserver(JobLoop):
         return tuple(name for name in super().joined if name not in self._failed)
 
     async def run_round(self, order: Round) -> RoundResult:
-        """Evaluate the next round once all peers have reported it, or at its deadline. A round without any report is skipped."""
+        """Evaluate the earliest reported round. One without any report is skipped."""
         node = self.node
-        while not self._reports:
-            await wait_until(lambda: self._reports or not self.joined, node.now_s + self.job.round_deadline_s)
-            if not self._reports and not any(node.is_present(name) and node.members[name].joined.is_busy for name in self.joined):
-                raise RoundFailed("; ".join(["every peer is silent or has diverged", *map(": ".join, self._failed.items())]))
-        number = 0
-        while number != min(self._reports):
-            number = min(self._reports)
-            await self._wait_for_reports(number)
-        _, reports = self._reports[number]
-        self.num_rounds = number
-        self._reports = {later: each for later, each in self._reports.items() if later > number}
-        if last := self._reports.get(self.job.rounds):  # one peer's claim to have finished must not end the others' training
-            self._reports[self.job.rounds] = node.now_s + self.job.round_deadline_s, last[1]
-        names = sorted(reports)
-        headers, self._states = zip(*(reports[name] for name in names), strict=True)
+        while node.now_s < (until_s := self._find_deadline_s()):
+            await wait_until(lambda: self._find_deadline_s() != until_s, min(until_s, node.now_s + self.job.round_deadline_s))
+        reached = {name: queue[0].header.round for name, queue in self._queues.items() if queue}
+        if not reached:
+            raise RoundFailed("; ".join(["every peer is silent or has diverged", *map(": ".join, self._failed.items())]))
+        number = self.num_rounds = min(reached.values())
+        names = [name for name in reached if reached[name] == number]
+        _, headers, self._states = zip(*(self._queues[name].popleft() for name in names), strict=True)
         node.refused["dropped"] = round(sum(header.metrics.get("dropped", 0.0) for header in headers))
         node.refused["invalid"] = len(self._failed.keys() - names)
         if self._is_local:
@@ -73,10 +84,14 @@ class GossipObserver(JobLoop):
         done = await self.node.compute(Assess(states=self._states))
         return replace(record, accuracy=done.accuracy, test_loss=done.test_loss, consensus_distance=done.consensus_distance)
 
-    async def _wait_for_reports(self, number: int) -> None:
-        """Wait until all peers have reported a round, its deadline has passed, or an earlier round is reported."""
-        until_s, reports = self._reports[number]
-        await wait_until(lambda: min(self._reports) < number or {*reports, *self._failed}.issuperset(self.node.clients), until_s)
+    def _find_deadline_s(self) -> float:
+        """When the next round ends: -inf if there is nobody to wait for, and inf until most peers have reached it."""
+        job = self.job
+        since_s = self.node.now_s - max(OUTAGE_S, job.max_failed_rounds * job.round_deadline_s)
+        awaited = [name for name, queue in self._queues.items() if not queue and name not in self._failed]
+        arrivals_s = [queue[0].at_s for queue in self._queues.values() if queue]
+        arrivals_s += [math.inf for name in awaited if self._busy_at_s.get(name, -math.inf) > since_s]
+        return median_high(arrivals_s) + job.round_deadline_s if awaited and arrivals_s else -math.inf
 
     async def _run_peer(self, name: str) -> None:
         """Let a peer train to the end. One that fails starts again after a round's deadline."""
@@ -98,6 +113,8 @@ class GossipObserver(JobLoop):
     def _listen(self, event: Received) -> None:
         node = self.node
         match event.message:
+            case Join(client=name, is_busy=is_busy) if name in node.members and (is_busy or self.phase == "joining"):
+                self._busy_at_s[name] = node.now_s
             case Gossip(target=name) if name in node.members:
                 node.up_bytes[name] += event.num_bytes
                 node.down_bytes[name] += node.ports.down(node.members[name].peer, event.message, event.payload)
@@ -114,6 +131,8 @@ class GossipObserver(JobLoop):
             return
         self._failed.pop(name, None)
         self._latest[name] = GossipState(weight=report.weight, vector=vector)
-        if self.num_rounds < number <= self.job.rounds:
-            _, reports = self._reports.setdefault(number, (self.node.now_s + self.job.round_deadline_s, {}))
-            reports[name] = report.header, self._latest[name]
+        queue = self._queues[name]
+        previous = queue[-1].header.round if queue else self.num_rounds
+        is_due = number % self.job.evaluate_every == 0 or number == self.job.rounds
+        if is_due and previous < number <= self.job.rounds:
+            queue.append(_PeerReport(self.node.now_s, report.header, self._latest[name]))

@@ -20,6 +20,7 @@ from drlctl.runtime.training.aggregation.update import cap_claimed_examples
 from drlctl.runtime.training.common.calls import RETRY_S, Invocation, JobNode, Parcel
 from drlctl.runtime.training.federated.rounds import FederatedRound
 from drlctl.runtime.training.federated.tasks import Aggregated
+from drlctl.runtime.training.secure.masking.key_agreement import is_usable_key
 from drlctl.runtime.training.secure.tasks import AnswerMasking, Unmask
 
 T = TypeVar("T")
@@ -63,7 +64,7 @@ class SecureRound(FederatedRound):
             name: Masking(round=order.round, number=number, num_clients=len(numbers), threshold=self.quorum, weight=self._factors[name])
             for name, number in numbers.items()
         }
-        keys = await self._ask(places, MaskKeys, lambda *_: True)
+        keys = await self._ask(places, MaskKeys, lambda _, reply: is_usable_key(reply.keys.seal) and is_usable_key(reply.keys.mask))
         self._keys = {numbers[name]: reply.keys for name, reply in keys.items()}
         books = dict.fromkeys(keys, KeyBook(round=order.round, keys=self._keys))
         shares = await self._ask(books, KeyShares, lambda name, reply: set(reply.sealed) == set(self._keys) - {numbers[name]})
@@ -108,8 +109,9 @@ class SecureRound(FederatedRound):
 
         async def ask(name: str) -> None:
             reply, _ = await node.call(name, lambda: Parcel(calls[name]), kind, node.now_s + node.job.step_deadline_s, RETRY_S)
-            if is_valid(name, reply):
-                replies[name] = reply
+            if not is_valid(name, reply):
+                raise RoundFailed(f"its {kind.__name__} message is invalid")
+            replies[name] = reply
 
         errors = {} if kind is Revealed else self.left_out  # a survivor's update counts even if it reveals nothing
         await node.gather({name: ask(name) for name in calls}, errors, lambda _: kind is Revealed and len(replies) >= self.quorum)

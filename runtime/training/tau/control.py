@@ -22,6 +22,8 @@ MORE_BYTES = 4 * SKETCH_SIZE
 
 SEARCH_FACTOR = 10
 """Largest factor by which an adaptive tau grows between rounds."""
+MIN_COST = 1e-12
+"""Smaller costs count as zero, because dividing by them can overflow."""
 
 
 class RoundReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,9 +71,9 @@ def count_affordable_steps(remaining: float, step_cost: float, aggregation_cost:
 
     The result is negative if the budget does not cover the aggregation, and None if there is no limit.
     """
-    if math.isinf(remaining) or (step_cost == 0.0 and remaining >= aggregation_cost):
+    if math.isinf(remaining) or (step_cost < MIN_COST and remaining >= aggregation_cost):
         return None
-    if step_cost == 0.0:
+    if step_cost < MIN_COST:
         return -1
     return math.floor((remaining - aggregation_cost) / step_cost)
 
@@ -133,7 +135,7 @@ class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
         """argmin of G(t) over 1 .. min(SEARCH_FACTOR previous, max_tau); the smallest in case of a tie."""
         reserve = report.step_cost + report.aggregation_cost
         usable = self.budget - reserve
-        if usable <= 0.0 or reserve == 0.0:
+        if usable <= 0.0 or reserve < MIN_COST:
             return 1
 
         def compute_bound(num_steps: int) -> float:

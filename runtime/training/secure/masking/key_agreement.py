@@ -32,6 +32,15 @@ def agree(private: bytes, peer_public: bytes, purpose: bytes) -> bytes:
     return bytes(HKDF(algorithm=SHA256(), length=KEY_BYTES, salt=None, info=b"drlctl " + purpose).derive(shared))
 
 
+def is_usable_key(public: bytes) -> bool:
+    """Whether others can agree on a key with it. A point of low order, such as zero, fails with every private key."""
+    try:
+        agree(bytes(KEY_BYTES), public, b"check")
+    except MalformedMessage:
+        return False
+    return True
+
+
 def _make_nonce(sender: int, recipient: int) -> bytes:
     # Both directions use the same key and send one message each, so the direction makes the nonce unique.
     return sender.to_bytes(6, "big") + recipient.to_bytes(6, "big")

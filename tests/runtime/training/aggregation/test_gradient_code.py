@@ -69,7 +69,7 @@ def test_one_step_is_the_gradient_of_the_whole_batch(tolerated: int) -> None:
         sent.append(decoded.update)
     expected = weights[: server.num_trained] - rate * whole_gradient(job)
     for places in itertools.combinations(range(num_clients), num_clients - tolerated):
-        task = Aggregate(weights=weights, updates=tuple(sent[place] for place in places), places=places)
+        task = Aggregate(weights=weights, updates=tuple(sent[place] for place in places), code_rows=places)
         found = server.aggregate(task).weights
         assert found is not None
         np.testing.assert_allclose(found[: len(expected)], expected, rtol=0, atol=1e-6)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from pathlib import Path
 
 import msgspec
@@ -10,11 +11,12 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.messages import FitJob, Message, Upload, Wanted
+from drlctl.runtime.messages import FitJob, Join, Message, Reply, Upload, Wanted
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalTrainer
 from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.transport.frames import seal, unseal
 from tests.runtime.training.wires import Wires, make_job, wires
 
 pytestmark = pytest.mark.slow
@@ -101,3 +103,30 @@ def test_a_job_goes_on_where_it_was_left(tmp_path: Path) -> None:
         np.testing.assert_allclose(nodes.weights, alone(job), atol=1e-6)
     assert [record.round for record in report.records] == [1, 2]
     assert not uploads(nodes)
+
+
+def test_a_client_that_keeps_changing_its_examples_does_not_postpone_training() -> None:
+    def tamper(source: str, _: str, frames: list[bytes]) -> list[list[bytes]]:
+        message, payload = unseal(frames)
+        if source == "device-1" and isinstance(message, Join):
+            message = msgspec.structs.replace(message, num_examples=10_000 + int(nodes.at_s))
+        return [list(map(bytes, seal(message, payload)))]
+
+    with wires(make_job("centralised", 2, join_deadline_s=5.0, round_deadline_s=5.0, step_deadline_s=1.0)) as nodes:
+        nodes.tamper = tamper
+        report = nodes.run(lambda _: nodes.at_s > 20)
+    assert [record.clients for record in report.records] == 2 * [("device-0",)]
+
+
+def test_the_checkpoint_stays_readable_whatever_energy_a_client_reports(tmp_path: Path) -> None:
+    def tamper(_: str, __: str, frames: list[bytes]) -> list[list[bytes]]:
+        message, payload = unseal(frames)
+        if isinstance(message, Reply):
+            message = msgspec.structs.replace(message, body=Upload(joules=sys.float_info.max))
+        return [list(map(bytes, seal(message, payload)))]
+
+    with wires(make_job("centralised", folder=str(tmp_path))) as nodes:
+        nodes.tamper = tamper
+        nodes.run()
+        nodes.restart("cloud")
+        assert nodes.report().round == 2

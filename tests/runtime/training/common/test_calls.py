@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from drlctl.runtime.messages import Call, Message, Reply, TauSpec
+from drlctl.runtime.messages import Call, DataSpec, Message, Reply, StragglerSpec, TauSpec
 from drlctl.runtime.transport.frames import unseal
 from tests.runtime.training.world import LINK_S, World, flat_world, job
 
@@ -71,3 +71,24 @@ def test_a_client_that_trains_or_uploads_for_long_gets_no_copy() -> None:
     world.start()
     assert world.run().phase == "done"
     assert sent[Call] == sent[Reply] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [{"secure_aggregation": True}, {"stragglers": StragglerSpec(rule="backup")}])
+def test_quick_calls_between_the_weights_do_not_reset_their_backoff(changes: dict[str, object]) -> None:
+    """They carry keys, or ask for the update of device-1, which has gone."""
+    world = flat_world(job(data=DataSpec(num_clients=4), rounds=4, round_deadline_s=100.0, step_deadline_s=1.0, **changes))
+    copies = Counter[int]()
+
+    def link_s(source: str, target: str, frames: list[bytes | memoryview]) -> float:
+        message, payload = unseal(list(map(bytes, frames)))
+        if target != "device-0" or not payload.frames:
+            return LINK_S
+        copies[message.body.num_rounds] += 1
+        return WEIGHTS_S
+
+    world.link_s = link_s
+    world.lose = lambda _, target, __: target == "device-1" and world.now_s > 0.015
+    world.start()
+    assert world.run(until_s=40.0).phase == "done"
+    assert [copies[number] for number in (1, 2, 3)] == [1, 1, 1]

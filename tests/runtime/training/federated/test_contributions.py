@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Contribution, DataSpec, RoundRecord, Scores, Tally, UpdateHeader
+from drlctl.runtime.messages import Contribution, DataSpec, RoundRecord, Scores, Tally, TauSpec, UpdateHeader
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.federated.scores import add_device_scores, add_edge_scores
 from drlctl.runtime.training.federated.tasks import Decode, LocalDone
@@ -38,6 +38,25 @@ def test_an_update_that_measured_the_impossible_is_refused(name: str, value: flo
     """The round does not wait for that client, and its figures are those of the other."""
     record = run_with(lambda sent: replace(sent, header=replace(sent.header, metrics=sent.header.metrics | {name: value})))
     assert (record.clients, record.refused, record.compute_s) == (("device-0",), {"invalid": 1}, 0.1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["compute_s", "transfer_s", "joules"])
+@pytest.mark.parametrize("value", [1e-320, 1e15])
+@pytest.mark.parametrize("changes", [{"tau": TauSpec(rule="adaptive")}, {"architecture": "hierarchical", "edge_rounds": 2}])
+def test_an_extreme_measurement_of_the_slowest_client_does_not_end_the_job(name: str, value: float, changes: dict[str, object]) -> None:
+    world = flat_world(job(**changes))
+    world.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, metrics=sent.header.metrics | {name: value})))
+    world.start()
+    report = world.run(until_s=3.0)
+    assert (report.phase, report.round) == ("done", 3)
+
+
+def test_an_edge_can_report_any_number_of_examples_that_its_devices_claim() -> None:
+    world = flat_world(job(architecture="hierarchical", max_claim=0))
+    world.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, num_examples=2**64 - 1)))
+    world.start()
+    assert world.run(until_s=3.0).phase == "done"
 
 
 def test_an_update_counts_for_the_client_that_was_called_whatever_its_header_says() -> None:

@@ -11,14 +11,20 @@ from msgspec.structs import replace
 from drlctl.operate.joined_node import make_node_config
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.factory import identify_code
-from drlctl.runtime.messages import DataSpec, FitJob
+from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, TauSpec
+from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.access import make_access
+from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common.local import LocalTrainer, make_client_spec
 from drlctl.runtime.training.common.network import make_job_network
+from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
+from drlctl.runtime.training.federated.tasks import RunStrategy, StrategyStep
 from drlctl.site.machine import NodeOptions
 from tests.runtime.training.facts import draw_first_weights
 from tests.runtime.training.wires import CYCLIC, FEDNOVA, make_job, wires
+from tests.runtime.training.world import SIZE, Node, World, flat_world
+from tests.runtime.training.world import job as scripted_job
 from tests.security.test_members import make_machine
 
 pytestmark = pytest.mark.slow
@@ -53,6 +59,7 @@ def test_in_a_cycle_each_client_continues_from_the_one_before() -> None:
         ("yield weights, clients", "wrong_shape"),
         ("yield weights * float('nan'), clients", "not_finite"),
         ("yield 1 / 0", "ZeroDivisionError"),
+        ("yield __import__('sys').exit(3)", "SystemExit: 3"),
     ],
 )
 def test_a_mistake_fails_the_job_with_its_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str, reason: str) -> None:
@@ -77,3 +84,47 @@ def test_a_server_runs_only_the_file_that_its_operator_has_allowed(tmp_path: Pat
     for access in (device, make_access([job])):
         with pytest.raises(NotAllowed, match="--allow-policy"):
             access.resolve(job, "root")
+
+
+def script_strategy(monkeypatch: pytest.MonkeyPatch, steps: list[list[int]], **changes: object) -> tuple[World, list[Update]]:
+    """A started job on own data whose strategy calls these of five devices in each round, and the updates that it gets."""
+    compute = Node.compute
+    remaining: list[list[int]] = []
+    updates: list[Update] = []
+
+    def run(node: Node, task: TrainingTask) -> TrainingResult | None:
+        if isinstance(task, Prepare):
+            task = replace(task, job=replace(task.job, aggregator="fedavg"))
+        if not isinstance(task, RunStrategy):
+            return compute(node, task)
+        if task.start:
+            remaining[:] = [*steps, []]
+        updates.extend(task.updates or ())
+        return StrategyStep(weights=np.zeros(SIZE, np.float32), clients=tuple(f"device-{index}" for index in remaining.pop(0)))
+
+    monkeypatch.setattr(Node, "compute", run)
+    world = flat_world(scripted_job(data=DataSpec(num_clients=5, source="stock", partition="own"), aggregator="mine:Mine", **changes))
+    world.start()
+    return world, updates
+
+
+@pytest.mark.parametrize("claimed", [0, 10**12])
+@pytest.mark.parametrize(("epochs", "expected"), [(0, [7, 7]), (2, [4, 12])])
+def test_a_strategy_gets_credible_steps(monkeypatch: pytest.MonkeyPatch, claimed: int, epochs: int, expected: list[int]) -> None:
+    """device-0 has 10 examples, so the liar counts for 30."""
+    world, updates = script_strategy(monkeypatch, [[0, 1]], rounds=1, tau=TauSpec(tau=7), local=LocalSpec(epochs=epochs, batch_size=5))
+    world.spoil("device-1", lambda sent: replace(sent, header=replace(sent.header, num_local_steps=claimed, num_examples=10**12)))
+    world.run(until_s=3.0)
+    assert [update.header.num_local_steps for update in updates] == expected
+
+
+@pytest.mark.parametrize(
+    ("num_offline", "back_at_s", "phase", "by_s"), [(5, 25.0, "done", 30.0), (2, 999.0, "done", 25.0), (3, 999.0, "failed", 95.0)]
+)
+def test_a_round_waits_for_offline_clients_once_and_only_without_a_quorum(
+    monkeypatch: pytest.MonkeyPatch, num_offline: int, back_at_s: float, phase: str, by_s: float
+) -> None:
+    world, _ = script_strategy(monkeypatch, [[0], [1], [2], [3], [4]], round_deadline_s=30.0)
+    offline = {f"device-{index}" for index in range(num_offline)}
+    world.lose = lambda source, *_: source in offline and 0.2 < world.now_s < back_at_s
+    assert world.run(until_s=by_s).phase == phase

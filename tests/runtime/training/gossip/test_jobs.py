@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Call, FitJob, Gossip, LocalSpec, Message, PeerState, Round
-from drlctl.runtime.transport.frames import count_frame_bytes, seal, unseal
+from drlctl.runtime.messages import Call, FitJob, Gossip, LocalSpec, Message, PeerState, Round, TauSpec
+from drlctl.runtime.transport.frames import count_frame_bytes, unseal
 from tests.runtime.training.world import LINK_S, World, flat_world, job, optimum
 
 
@@ -172,16 +172,49 @@ def test_a_job_fails_when_the_training_of_its_last_peer_has_failed() -> None:
     assert "diverged" in report.message
 
 
-def test_a_peer_that_claims_to_have_finished_does_not_end_the_job(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = flat_world(gossip_job(rounds=100))
-    deliver = world.deliver
+def claim_round(world: World, number: int) -> None:
+    """Let device-0 put this round into all its intermediate reports."""
+    send = world.nodes["device-0"].up
 
-    def forge(source: str, target: str, side: Any, frames: Any) -> None:
-        message, payload = unseal([bytes(frame) for frame in frames])
-        if source == "device-0" and isinstance(message, PeerState):
-            frames = seal(msgspec.structs.replace(message, header=msgspec.structs.replace(message.header, round=100)), payload)
-        deliver(source, target, side, frames)
+    def forge(message: Message, *rest: Any) -> Any:
+        if isinstance(message, PeerState):
+            message = msgspec.structs.replace(message, header=msgspec.structs.replace(message.header, round=number))
+        return send(message, *rest)
 
-    monkeypatch.setattr(world, "deliver", forge)
+    world.nodes["device-0"].up = forge
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_peers", [2, 4])
+@pytest.mark.parametrize("claimed", [5, 6, 8])
+def test_a_false_round_costs_the_other_peers_nothing(num_peers: int, claimed: int) -> None:
+    """Their rounds take longer than the deadline."""
+    world = flat_world(gossip_job(num_peers, rounds=8, evaluate_every=2, tau=TauSpec(tau=20), round_deadline_s=1.0))
+    claim_round(world, claimed)
     world.start()
-    assert [record.round for record in world.run(until_s=300.0).records] == list(range(1, 101))
+    records = world.run(until_s=20.0).records
+    assert [record.round for record in records] == [2, 4, 6, 8]
+    assert {name for record in records for name in record.missing} == {"device-0"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_liar", [False, True])
+@pytest.mark.parametrize("rounds", [10, 30])
+def test_a_job_outlasts_an_outage_of_its_observer(rounds: int, has_liar: bool) -> None:
+    """The peers finish during the outage, or after it."""
+    world = flat_world(gossip_job(3, rounds=rounds, tau=TauSpec(tau=20)))
+    if has_liar:
+        claim_round(world, rounds)
+    world.lose = lambda source, target, _: 3 < world.now_s < 50 and "cloud" in (source, target)
+    world.start()
+    report = world.run(until_s=70.0)
+    assert (report.phase, report.round, report.records[-1].missing) == ("done", rounds, ())
+
+
+def test_a_peer_that_stays_busy_does_not_hold_up_the_majority() -> None:
+    world = flat_world(gossip_job(3, rounds=3))
+    world.start()
+    world.run(until_s=0.05)
+    world.nodes["device-0"].compute = lambda _: None
+    report = world.run(until_s=6.0)
+    assert (report.phase, [record.missing for record in report.records]) == ("done", 3 * [("device-0",)])

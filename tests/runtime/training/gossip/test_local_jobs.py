@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidInput
-from drlctl.runtime.messages import Ack, FitJob, FitReport, Gossip, Join, Message, PeerState, Round
+from drlctl.runtime.messages import Ack, DataSpec, FitJob, FitReport, Gossip, Join, Message, PeerState, Round
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import TRAINED_NAME, keep_trained, read_trained
 from drlctl.runtime.training.common.local import LocalTrainer
@@ -42,7 +42,7 @@ def test_clients_on_their_own_descend_on_their_own() -> None:
 
 def test_a_client_that_comes_back_alone_begins_anew() -> None:
     """It restarts from the beginning, and the records list it as missing until then."""
-    world = flat_world(job(architecture="local", rounds=30, round_deadline_s=1.0))
+    world = flat_world(job(architecture="local", data=DataSpec(num_clients=3), rounds=30, round_deadline_s=1.0))
     handed: list[int] = []
 
     def watch(source: str, target: str, message: Message) -> bool:

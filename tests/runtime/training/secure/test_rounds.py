@@ -173,6 +173,20 @@ def test_a_client_killed_in_a_round_and_started_again_takes_part_in_the_next(at_
     np.testing.assert_allclose(world.trajectory[-1][1], by_hand(report), atol=1e-4)
 
 
+@pytest.mark.parametrize("field", ["seal", "mask"])
+@pytest.mark.parametrize("point", [0, 1, 2**255 - 20])
+def test_a_client_with_a_key_of_low_order_is_left_out(field: str, point: int) -> None:
+    def forge(sent: Any) -> Any:
+        if isinstance(sent, MaskKeys):
+            return MaskKeys(keys=msgspec.structs.replace(sent.keys, **{field: point.to_bytes(32, "little")}))
+        return sent
+
+    world = flat_world(masked_job(rounds=1))
+    world.spoil("device-3", forge)
+    world.start()
+    assert [record.left_out for record in world.run(until_s=2.0).records] == [{"device-3": "its MaskKeys message is invalid"}]
+
+
 def test_a_forged_share_loses_the_round_and_nothing_else() -> None:
     """A survivor reveals wrong values once. The sum is discarded, and the repeated round is correct."""
     world = flat_world(masked_job())

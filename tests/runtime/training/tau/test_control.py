@@ -126,3 +126,8 @@ def test_affordable_steps_at_the_edges() -> None:
     assert count_affordable_steps(1.0, 0.0, 1.0) is None
     assert count_affordable_steps(0.5, 0.0, 1.0) == -1
     assert count_affordable_steps(math.inf, 1.0, 1.0) is None
+
+
+def test_costs_next_to_zero_do_not_overflow() -> None:
+    rule = AdaptiveTau(learning_rate=0.1, budget=100.0)
+    assert rule.next(rule.start(), report_of(step=1e-200, aggregation=0.0)).tau == 1
