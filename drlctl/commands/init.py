@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from drlctl.commands.options import (
+    AllowPolicyOption,
     BackendCaOption,
     BackendOption,
     BackendTokenOption,
@@ -20,6 +21,7 @@ from drlctl.commands.options import (
     ServiceOption,
     SiteOption,
     read_backend,
+    read_policies,
 )
 from drlctl.commands.token import VALID_HOURS, print_join_line
 from drlctl.console.completion import complete_model
@@ -68,6 +70,7 @@ def command(
     backend: BackendOption = None,
     backend_token: BackendTokenOption = None,
     backend_ca: BackendCaOption = None,
+    policies: AllowPolicyOption = None,
     site: SiteOption = None,
 ) -> None:
     """Start a site: the controller and a node on this machine.
@@ -84,6 +87,7 @@ def command(
     require_posix()
     configure()
     servers = read_backend(backend, backend_token, backend_ca)
+    allowed = read_policies(policies)
     folder = (site or get_lasting_site_dir()).absolute()
     if service:
         services.check_systemd()
@@ -101,7 +105,14 @@ def command(
         founding.prepare_site(folder, listen, http, address or ())
         if release is not None:
             release()
-        options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None, backend=servers)
+        options = NodeOptions(
+            listen=node_listen,
+            http=node_http,
+            providers=tuple(provider) if provider else None,
+            backend=servers,
+            allowed_policies=allowed,
+            code_dir=str(Path.cwd()) if allowed else None,
+        )
         units.append(services.make_controller_unit(folder))
         if founding.prepare_node(folder, own_name, tier, options) is not None:
             units.append(node)
@@ -109,7 +120,9 @@ def command(
 
     # A node that has run before, and whose options stay the same, starts before `prepare`, because requests wait for it.
     is_node_unchanged = (
-        (node.folder / "files").is_dir() and not (settings or listen or provider or backend) and node_listen is node_http is None
+        (node.folder / "files").is_dir()
+        and not (settings or listen or provider or backend or policies)
+        and node_listen is node_http is None
     )
     try:
         if service:

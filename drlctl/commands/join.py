@@ -11,6 +11,7 @@ import typer
 
 from drlctl.commands.options import (
     AllowNetworkOption,
+    AllowPolicyOption,
     BackendCaOption,
     BackendOption,
     BackendTokenOption,
@@ -21,6 +22,7 @@ from drlctl.commands.options import (
     TrainOnOption,
     parse_named_paths,
     read_backend,
+    read_policies,
 )
 from drlctl.console.output import note
 from drlctl.runtime.host.imports import import_for_good
@@ -70,14 +72,7 @@ def command(
     backend_ca: BackendCaOption = None,
     data: NodeDataOption = None,
     allow_network: AllowNetworkOption = None,
-    policies: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--allow-policy",
-            help="A module:Class, FILE.py:Class or AGENT.zip on this machine that releases may name as a device's policy, or training"
-            " jobs as a server's strategy. Its code then runs here. May be repeated; '' allows none [default: none].",
-        ),
-    ] = None,
+    policies: AllowPolicyOption = None,
     train_on: TrainOnOption = None,
     folder: Annotated[
         Path | None,
@@ -126,13 +121,10 @@ def command(
         backend=servers,
         data=parse_named_paths(filter(None, data)) if data else None,
         train_on=train_on,
+        allowed_policies=read_policies(policies),
     )
     if allow_network:
         given = replace(given, networks=tuple(filter(None, allow_network)))
-    if policies:
-        from drlctl.policy.choosers import allow_policy
-
-        given = replace(given, allowed_policies=tuple(allow_policy(target) for target in policies if target))
     if given.names_code:  # the node will import that code from the present folder
         given = replace(given, code_dir=str(Path.cwd()))
     if image:
@@ -181,8 +173,6 @@ def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:
             f"{folder} has joined as {name}, but --name is {given.name}; on a copy of a card, delete that folder and join with a new token"
         )
     options = known.options.override(kept.options).override(given.options)
-    if not options.names_code:
-        options = replace(options, code_dir=None)
     machine = replace(known, options=options, controller_host=given.controller or known.controller_host)
     if needs_node or not machine.is_person:
         make_node_config(folder, machine)  # only a check: invalid options raise before they are saved

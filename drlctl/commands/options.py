@@ -50,6 +50,14 @@ MachineNameOption = Annotated[
 ServiceOption = Annotated[
     bool, typer.Option("--service", help="Install systemd units, with sudo, that run it now and after each boot, and then return.")
 ]
+AllowPolicyOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--allow-policy",
+        help="A module:Class, FILE.py:Class or AGENT.zip on this machine that releases may name as a device's policy, or training"
+        " jobs as a server's strategy. Its code then runs here. May be repeated; '' allows none [default: none].",
+    ),
+]
 AllowNetworkOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -195,6 +203,15 @@ def parse_named_paths(options: Iterable[str]) -> dict[str, str]:
             raise typer.BadParameter(f"give NAME=PATH, like cifar=/data/cifar-10, got {option!r}", param_hint="--data")
         pairs[name] = str(Path(path).absolute()) if Path(path).exists() else path
     return pairs
+
+
+def read_policies(targets: list[str] | None) -> tuple[str, ...] | None:
+    """The values of --allow-policy, with absolute paths."""
+    if not targets:
+        return None
+    from drlctl.policy.choosers import allow_policy
+
+    return tuple(allow_policy(target) for target in targets if target)
 
 
 def read_backend(urls: list[str] | None, token: Path | None, ca: Path | None) -> BackendConfig | None:

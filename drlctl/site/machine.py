@@ -78,7 +78,8 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     def override(self, given: NodeOptions) -> NodeOptions:
         """A copy of these options, in which each option of `given` that is not None replaces the present one."""
-        return replace(self, **{name: value for name, value in msgspec.structs.asdict(given).items() if value is not None})
+        merged = replace(self, **{name: value for name, value in msgspec.structs.asdict(given).items() if value is not None})
+        return merged if merged.names_code else replace(merged, code_dir=None)
 
 
 class Machine(msgspec.Struct, frozen=True, kw_only=True):

@@ -93,7 +93,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         if (target := find_allowed_code(name, self.strategies)) is None:
             raise NotAllowed(
                 f"the strategy {name} is not allowed here, or its file differs: name it with `drlctl fit --strategy`; on a site, also copy"
-                " it to this machine, and run `drlctl join --allow-policy` there"
+                " it to this machine, and give `drlctl init` or `drlctl join` its name with --allow-policy"
             )
         return target
 

@@ -7,7 +7,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from msgspec.structs import replace
+from typer.testing import CliRunner
 
+from drlctl.cli import app
 from drlctl.operate.joined_node import make_node_config
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.factory import identify_code
@@ -20,7 +22,8 @@ from drlctl.runtime.training.common.network import make_job_network
 from drlctl.runtime.training.common.tasks import Prepare
 from drlctl.runtime.training.data.job import load_job_data
 from drlctl.runtime.training.federated.tasks import RunStrategy, StrategyStep
-from drlctl.site.machine import NodeOptions
+from drlctl.site.folder import NODE_NAME
+from drlctl.site.machine import NodeOptions, read_machine
 from tests.runtime.training.facts import draw_first_weights
 from tests.runtime.training.wires import CYCLIC, FEDNOVA, make_job, wires
 from tests.runtime.training.world import SIZE, Node, World, flat_world
@@ -84,6 +87,16 @@ def test_a_server_runs_only_the_file_that_its_operator_has_allowed(tmp_path: Pat
     for access in (device, make_access([job])):
         with pytest.raises(NotAllowed, match="--allow-policy"):
             access.resolve(job, "root")
+
+
+def test_the_first_machine_keeps_its_consent_until_it_is_withdrawn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.operate.services.run_units", lambda prepare, *_: prepare())
+    monkeypatch.setattr("drlctl.operate.founding.plan_release", lambda *_: None)
+    monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
+    for arguments, allowed in [(["--allow-policy", CYCLIC], (CYCLIC,)), ([], (CYCLIC,)), (["--allow-policy", ""], ())]:
+        CliRunner().invoke(app, ["init", "--site", str(tmp_path), *arguments], catch_exceptions=False)
+        options = read_machine(tmp_path / NODE_NAME).options
+        assert (options.allowed_policies, bool(options.code_dir)) == (allowed, bool(allowed))
 
 
 def script_strategy(monkeypatch: pytest.MonkeyPatch, steps: list[list[int]], **changes: object) -> tuple[World, list[Update]]:
