@@ -73,7 +73,7 @@ def test_systemd_accepts_the_units(units: list[Unit], tmp_path: Path) -> None:
     [
         (NodeOptions(data={"net": "/home/shop/photos"}), "/home/shop/photos", True),
         (NodeOptions(data={"net": "/root/photos"}, train_on="cpu:2"), "/root/photos", False),
-        (NodeOptions(code_dir="/home/shop/code", providers=("cuda",)), "/home/shop/code", True),
+        (NodeOptions(networks=("mine:Net",), code_dir="/home/shop/code", providers=("cuda",)), "/home/shop/code", True),
         (NodeOptions(allowed_policies=("/home/shop/own.py:Rule",)), "/home/shop/own.py", False),
         (NodeOptions(backend=BackendConfig(token_file="/home/shop/token")), "/home/shop/token", False),
     ],
