@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from drlctl.commands.join import read_policies
 from drlctl.commands.options import (
     AllowPolicyOption,
     BackendCaOption,
@@ -21,7 +22,6 @@ from drlctl.commands.options import (
     ServiceOption,
     SiteOption,
     read_backend,
-    read_policies,
 )
 from drlctl.commands.token import VALID_HOURS, print_join_line
 from drlctl.console.completion import complete_model

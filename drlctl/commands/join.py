@@ -22,7 +22,6 @@ from drlctl.commands.options import (
     TrainOnOption,
     parse_named_paths,
     read_backend,
-    read_policies,
 )
 from drlctl.console.output import note
 from drlctl.runtime.host.imports import import_for_good
@@ -140,6 +139,15 @@ def command(
     if service:
         install([services.make_node_unit(folder)], starts=not image)
         note("drlctl-node.service runs it at each boot")
+
+
+def read_policies(targets: list[str] | None) -> tuple[str, ...] | None:
+    """The values of --allow-policy, with absolute paths."""
+    if not targets:
+        return None
+    from drlctl.policy.choosers import allow_policy
+
+    return tuple(allow_policy(target) for target in targets if target)
 
 
 def _enrol(folder: Path, given: FirstBoot, *, needs_node: bool) -> Machine:

@@ -205,15 +205,6 @@ def parse_named_paths(options: Iterable[str]) -> dict[str, str]:
     return pairs
 
 
-def read_policies(targets: list[str] | None) -> tuple[str, ...] | None:
-    """The values of --allow-policy, with absolute paths."""
-    if not targets:
-        return None
-    from drlctl.policy.choosers import allow_policy
-
-    return tuple(allow_policy(target) for target in targets if target)
-
-
 def read_backend(urls: list[str] | None, token: Path | None, ca: Path | None) -> BackendConfig | None:
     """The configuration from --backend, --backend-token and --backend-ca; None if none of them is given."""
     from drlctl.runtime.inference.providers import BackendConfig
