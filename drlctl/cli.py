@@ -24,6 +24,7 @@ from drlctl.commands import (
     frigate,
     infer,
     init,
+    install,
     join,
     models,
     move,
@@ -46,7 +47,7 @@ from drlctl.runtime.host.signals import Terminated, raise_on_signal
 EPILOG = "\b\nExit codes:\n" + "\n".join(f"  {code:>3}  {meaning}" for code, meaning in EXIT_CODES.items())
 
 GROUPS = {
-    "Start here": (demo, doctor),
+    "Start here": (demo, doctor, install),
     "Train": (profile, train, fit),
     "Deploy": (up, init, serve, join, token, remove, release, rollback, move, status, infer, frigate),
     "Evaluate": (evaluate, report, study),

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec
 
-from drlctl.runtime.errors import MissingExtra
+from drlctl.runtime.errors import InvalidInput, MissingExtra
 
 EXTRAS = {
     "site": ("onnx", "scipy"),
@@ -50,24 +50,28 @@ def require(*extras: str) -> None:
 
 def make_extra_error(what: str, *extras: str) -> MissingExtra:
     """Make the error that says that `what`, such as "building a model", needs these extras."""
-    return MissingExtra(f"{what} needs the extra {' and '.join(extras)}: {format_install_command(*extras)}")
+    return MissingExtra(f"{what} needs the extra {' and '.join(extras)}: drlctl install {' '.join(extras)}")
 
 
-def format_install_command(*extras: str) -> str:
-    """The shell command that adds these extras to the running Python; "" stands for the packages that drlctl always needs.
+def make_install_command(*extras: str) -> list[str]:
+    """The command that adds these extras to the running Python; "" stands for the packages that drlctl always needs.
 
     The command names the extras' packages instead of drlctl, because drlctl is not on PyPI and its source may be gone.
+    Raises InvalidInput for an unknown extra.
     """
-    python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
     if find_spec("pip"):
-        installer = f"{python} -m pip install"
+        command = [sys.executable, "-m", "pip", "install"]
     else:
-        installer = f"uv pip install --python {python}"
-    return " ".join([installer, *(f'"{each}"' for extra in extras for each in list_requirements(extra).values())])
+        command = ["uv", "pip", "install", "--python", sys.executable]
+    for extra in extras:
+        if not (requirements := list_requirements(extra)):
+            raise InvalidInput(f"unknown extra {extra!r}; docs/start/install.md lists them")
+        command += requirements.values()
+    return command
 
 
 def list_requirements(extra: str) -> dict[str, str]:
-    """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as in `format_install_command`."""
+    """Package -> its requirement, such as "torch>=2.7", for an extra of the installed drlctl; "" as in `make_install_command`."""
     from importlib.metadata import requires  # nodes do not need it to start
 
     # A line is like `torch>=2.7; extra == "train"`. The marker follows the semicolon.

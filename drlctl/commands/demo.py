@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, NameOption, OutOption, SeedOption, SetOption
+from drlctl.commands.options import JsonOption, ModelOption, NameOption, OutOption, SeedOption, SetOption
 from drlctl.console.completion import complete_scenario
 from drlctl.console.output import note, print_json
 
@@ -17,6 +17,7 @@ def command(
     scenario: Annotated[
         str, typer.Option(help="A shipped scenario, or the path of a .toml file.", autocompletion=complete_scenario)
     ] = "outages",
+    model: ModelOption = "",
     settings: SetOption = None,
     quick: Annotated[bool, typer.Option("--quick", help="Train little and run few short episodes, to see it work.")] = False,
     seed: SeedOption = 0,
@@ -42,7 +43,7 @@ def command(
     require("train", "report")
     from drlctl.workflows.demo import run_demo
 
-    result = run_demo(chosen, out, quick=quick, seed=seed, name=name)
+    result = run_demo(chosen, out, quick=quick, seed=seed, name=name, model=model)
     options = [f"--set={setting}" for setting in settings or ()]
     up = shlex.join(["drlctl", "up", scenario, *options, "--bundle", result.bundle])
     lines = [f"report: {result.report}", f"next:   {up}"]

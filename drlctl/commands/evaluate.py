@@ -63,7 +63,7 @@ def command(
         bool,
         typer.Option("--site", help="Evaluate a site's policy in its recorded world and on its machines; run it on the controller's host."),
     ] = False,
-    simulated: Annotated[bool, typer.Option("--simulated", help="Only simulate, with hundreds of episodes, and start no nodes.")] = False,
+    simulated: Annotated[bool, typer.Option("--simulated", help="Only simulate, with hundreds of episodes.")] = False,
     episodes: Annotated[
         int | None,
         typer.Option(
@@ -99,8 +99,8 @@ def command(
 ) -> None:
     """Compare policies live or in the simulator.
 
-    summary.json, tables/, report.html and plots/ go into the run's folder, and a live run adds its records.  Before a live run, a model
-    without a profile is measured.  Exit code 1 if an episode failed.
+    summary.json, tables/, report.html and plots/ go into the run's folder, and a live run adds its records.  A model
+    without a profile is measured first.  Exit code 1 if an episode failed.
     With --simulated, all policies run in the same simulator: the compiled one if it can run them all, else the slower event-driven one.
 
     With --site, the released policy or --bundle meets the heuristics in the site's recorded world.  Unless you give --simulated, it then
@@ -123,7 +123,7 @@ def command(
     from drlctl.runtime.extras import require
     from drlctl.workflows.comparison.evaluation import evaluate_live, override_evaluation
     from drlctl.workflows.comparison.policies import read_bundled_model
-    from drlctl.workflows.comparison.simulation import evaluate_simulated, require_pair
+    from drlctl.workflows.comparison.simulation import evaluate_simulated
     from drlctl.workflows.profiles.profiling import ensure_pair
 
     if ray:
@@ -163,7 +163,7 @@ def command(
 
     shared = out / name if name is not None and len(chosen) > 1 else None
     summaries = []
-    for pair in [require_pair(each, model, profile) for each in chosen]:
+    for pair in [ensure_pair(each, model, profile) for each in chosen]:
         with ProgressLine() as progress:
             folder, summary = evaluate_simulated(
                 *pair,

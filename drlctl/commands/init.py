@@ -38,7 +38,7 @@ def command(
         list[str] | None,
         typer.Argument(
             metavar="[MODEL]... [SCENARIO]",
-            help="Models of the first release, as `drlctl models list` names them, and a scenario that describes the site: a .toml"
+            help="Models of the first release: ONNX files, hf://OWNER/NAME or names; and a scenario that describes the site: a .toml"
             " file or a shipped one [default: the scenario's models; local].",
             show_default=False,
             autocompletion=complete_model,
@@ -94,10 +94,13 @@ def command(
         """Write the site's folder, and fill `units` with the processes to run."""
         from drlctl.operate import founding
         from drlctl.site.machine import NodeOptions, choose_machine_name
+        from drlctl.workflows.modelling.building import resolve_models
 
         own_name = choose_machine_name(name)
+        change = founding.read_change(models or (), settings or ())
+        change = change._replace(models=resolve_models(change.models))
         with ProgressLine() as progress:
-            release = founding.plan_release(folder, founding.read_change(models or (), settings or ()), bundle, progress, note)
+            release = founding.plan_release(folder, change, bundle, progress, note)
         founding.prepare_site(folder, listen, http, address or ())
         if release is not None:
             release()

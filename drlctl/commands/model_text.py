@@ -54,10 +54,10 @@ def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     _print_lossy_choices(built, wide, has_labels=not is_unlabelled)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
-    if is_installed("train") and any(variant.accuracy for variant in built.variants.values()):
+    if is_installed("train"):
         print_text(f"next: drlctl train --model {built.name}")
     else:
-        print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train, and a model with examples")
+        print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train")
 
 
 def _print_description(built: Built, wide: bool) -> None:

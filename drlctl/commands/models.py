@@ -20,7 +20,7 @@ app.command("compress")(modelling.compress_command)
 
 @app.command("list")
 def list_command(wide: WideOption = False, as_json: JsonOption = False) -> None:
-    """List the models of the zoo and your own."""
+    """List the trained models of the zoo and your own."""
     from drlctl.commands import model_text
     from drlctl.workflows.modelling.models import list_models
 

@@ -15,6 +15,16 @@ from drlctl.runtime.errors import InvalidConfig
 if TYPE_CHECKING:
     from drlctl.runtime.inference.providers import BackendConfig
 
+
+def _resolve_model(context: typer.Context, target: str) -> str:
+    """Turn the value of --model into a model's name, except during shell completion."""
+    if not target or context.resilient_parsing:
+        return target
+    from drlctl.workflows.modelling.building import resolve_model
+
+    return resolve_model(target)
+
+
 ScenarioArgument = Annotated[
     str, typer.Argument(help="A shipped scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
 ]
@@ -123,8 +133,9 @@ ModelOption = Annotated[
     str,
     typer.Option(
         "--model",
-        help="Model that the requests use. For a slower model, the scenario's times are stretched [default: that of the profile or"
-        " bundle, or else the scenario's].",
+        help="Model that the requests use: an ONNX file, hf://OWNER/NAME or a name. For a slower model, the scenario's times are stretched"
+        " [default: that of the profile or bundle, or else the scenario's].",
+        callback=_resolve_model,
         autocompletion=complete_model,
     ),
 ]

@@ -17,8 +17,8 @@ def command(
     models: Annotated[
         list[str] | None,
         typer.Argument(
-            help="Names of built models, or their folders. Each replaces the site's model of that name, or is added. A scenario"
-            " file replaces the site's description.",
+            help="ONNX files, hf://OWNER/NAME, or the names or folders of built models. Each replaces the site's model of that name, or is"
+            " added. A scenario file replaces the site's description.",
             metavar="[MODEL]... [SITE.toml]",
             autocompletion=complete_model,
         ),
@@ -72,6 +72,7 @@ def command(
     from drlctl.site.description import read_description
     from drlctl.site.folder import find_site_dir
     from drlctl.site.releases import read_site_key
+    from drlctl.workflows.modelling.building import resolve_models
 
     change = read_change(models or (), settings or ())
     has_change = models or bundle or policy or remove or settings
@@ -89,7 +90,9 @@ def command(
     if not has_change:
         print_releases(site, as_json)
         return
-    folders = [Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in change.models]
+    folders = [
+        Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in resolve_models(change.models)
+    ]
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     choosers = assign_chooser(policy, site, folders)
     if policy in TUNED_NAMES:

@@ -15,7 +15,7 @@ from drlctl.commands.fit_options import (
     load_job_scenario,
     refuse_beside,
 )
-from drlctl.commands.options import JsonOption, NameOption, OutOption, ScenarioArgument, SetOption, WideOption
+from drlctl.commands.options import JsonOption, ModelOption, NameOption, OutOption, ScenarioArgument, SetOption, WideOption
 from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_model
 from drlctl.console.output import ProgressLine
@@ -34,7 +34,7 @@ app = typer.Typer(
 @app.command()
 def techniques(
     scenario: ScenarioArgument = "calm",
-    model: Annotated[str, typer.Option(help="Model to measure [default: the scenario's].", autocompletion=complete_model)] = "",
+    model: ModelOption = "",
     technique: TechniqueOption = None,
     seeds: Annotated[str, typer.Option(help="Seeds, separated by commas; each has a block of requests [default: 6 seeds].")] = "",
     requests: Annotated[
@@ -158,12 +158,14 @@ def video(
     from drlctl.experiments.studies.video.frames import encode_frames
     from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
     from drlctl.runtime.models.build import ensure_models
+    from drlctl.workflows.modelling.building import resolve_models
     from drlctl.workflows.profiles.profiling import adapt_to_model
 
     chosen = load_scenario(scenario, settings=settings)
     chosen.check_usual_nodes("the study of a video")
+    model = resolve_models(model)
     with ProgressLine() as progress:
-        model_dirs = ensure_models(list(dict.fromkeys(model)), progress)
+        model_dirs = ensure_models(model, progress)
         chosen = adapt_to_model(chosen, model[0], progress)
         answers = analyse_frames(encode_frames(source, count), model_dirs, chosen, tier, progress)
     show_run(compare_settings(answers, chosen, target, cost, root=out, run_name=name), wide=wide, as_json=as_json)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,10 +11,9 @@ import typer
 
 from drlctl.commands.options import BundleOption, OutOption, OwnPolicyOption, SetOption
 from drlctl.console.completion import complete_model, complete_scenario
-from drlctl.console.output import ProgressLine, note, print_line, print_text
+from drlctl.console.output import note, print_line, print_text
 
 if TYPE_CHECKING:
-    from drlctl.agents.learned.bundle import Bundle
     from drlctl.envs.scenario import Scenario
     from drlctl.runtime.node.launch import RunningNodes
 
@@ -35,8 +32,8 @@ def command(
     model: Annotated[
         list[str] | None,
         typer.Option(
-            help="Model to serve; may be repeated. If the first is slower than the scenario's, its times are stretched [default: that of"
-            " the bundle, or else the scenario's].",
+            help="Model to serve: an ONNX file, hf://OWNER/NAME or a name; may be repeated. If the first is slower than the scenario's, its"
+            " times are stretched [default: that of the bundle, or else the scenario's].",
             autocompletion=complete_model,
         ),
     ] = None,
@@ -71,14 +68,15 @@ def command(
     from drlctl.runtime.files import get_log_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
-    from drlctl.site.folder import find_site_dir, get_temporary_site_dir, occupy
+    from drlctl.site.folder import find_site_dir
     from drlctl.workflows.comparison.policies import make_learned_rule
     from drlctl.workflows.jobs.beside_requests import attend_job
+    from drlctl.workflows.serving import choose_scenario, occupy_temporary_site
 
     require_posix()
     configure()
     trained = load_bundle(bundle) if bundle is not None else None
-    chosen = _choose_scenario(scenario, settings, model or [], trained)
+    chosen = choose_scenario(scenario, settings, model or [], trained)
     policies = []
     tau = None
     if trained is not None:
@@ -89,11 +87,8 @@ def command(
     if not parse_host_port(http)[1]:
         http = f"{http.rpartition(':')[0]}:{find_free_port()}"
     logs = (logs or get_log_dir()).absolute()
-    folder = get_temporary_site_dir().absolute()
     with contextlib.ExitStack() as stack:
-        stack.enter_context(occupy(folder.parent, "`drlctl up` runs already; stop it, or give this one another folder in $DRLCTL_SITE"))
-        shutil.rmtree(folder, ignore_errors=True)  # a killed `up` leaves its site behind
-        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        folder = stack.enter_context(occupy_temporary_site())
         note(f"decisions by {bundle or policy or 'the generalist, which comes with drlctl'}; logs in {logs}")
         nodes = stack.enter_context(launch_site(chosen, policies, chooser=policy, http=http, folder=folder, logs=logs))
         note(*chosen.topology.describe_emulation())
@@ -104,38 +99,16 @@ def command(
         note("stopping")
 
 
-def _choose_scenario(name: str, settings: Sequence[str] | None, models: list[str], trained: Bundle | None) -> Scenario:
-    """The scenario with all its models, which are built if needed.  The model of the bundle is the first.
-
-    By default, a policy runs in the scenario that it was trained for, and an application's model at the speed of this host.
-    """
-    from msgspec.structs import replace
-
-    from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
-    from drlctl.runtime.models.build import ensure_models
-    from drlctl.workflows.profiles.profiling import adapt_to_model
-
-    default = "local" if models and trained is None else "congested"
-    if trained is not None:
-        models = [trained.manifest.cost_model.model, *models]
-        if trained.manifest.provenance.scenario in list_shipped_scenarios():
-            default = trained.manifest.provenance.scenario
-    scenario = load_scenario(name or default, settings=settings)
-    first, *others = dict.fromkeys([*(models or [scenario.model]), *scenario.other_models])
-    with ProgressLine() as progress:
-        ensure_models([first, *others], progress)
-        return replace(adapt_to_model(scenario, first, progress), other_models=tuple(others))
-
-
 def _print_ready(scenario: Scenario, nodes: RunningNodes, folder: Path, logs: Path) -> None:
-    """Print the next command on a terminal, or else one JSON line with the addresses."""
+    """Print the dashboard's address and a request on a terminal, or else one JSON line with these and the addresses."""
+    from drlctl.workflows.serving import write_example_request
+
     page = str(nodes.processes[scenario.topology.list_names("device")[0]].ready["http"])
-    if page.startswith("https:"):
-        note(f"{page} has the certificate http.crt, and needs the token http.token, both in {folder}/node/keys")
+    curl = write_example_request(scenario.model, page, folder)
     if sys.stdout.isatty():
-        print_text(f"live page: {page}")
-        print_text(f"requests:  curl --data-binary @FILE {page}/v2/models/{scenario.model}/infer")
-        print_text("ready, until Ctrl-C; next, in a second terminal: drlctl infer FILE")
+        print_text("ready, until Ctrl-C")
+        print_text(f"dashboard: {page}")
+        print(curl)  # not wrapped, so that it can be copied
         return
     print_line(
         {
@@ -143,6 +116,7 @@ def _print_ready(scenario: Scenario, nodes: RunningNodes, folder: Path, logs: Pa
             "scenario": scenario.name,
             "addresses": nodes.addresses,
             "page": page,
+            "curl": curl,
             "pids": nodes.pids,
             "site": str(folder),
             "logs": str(logs),

@@ -85,6 +85,8 @@ def plan_release(
             raise InvalidInput(
                 f"the site in {folder} exists, with {', '.join(released)}; `drlctl release` changes its models and its policy"
             )
+        if change.models:
+            tell("the site exists, and keeps its versions of the models; `drlctl release MODEL` rolls out a new one")
         if change.scenario is not None:
             given = name_models(change_description("", change.scenario, change.settings), released)
             if differing := list_values(given).items() - list_values(before).items():
@@ -99,7 +101,7 @@ def plan_release(
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     models = change.models or (change.scenario and change.scenario.models) or [policy.cost_model.model for policy in policies]
     if not models:
-        raise InvalidInput("a new site needs a model: give one of `drlctl models list`, such as `drlctl init digits-cnn`")
+        raise InvalidInput("a new site needs a model: give an ONNX file, hf://OWNER/NAME, or one of `drlctl models list`")
     model_dirs = [ensure_trained_model(name, progress) for name in models]
     return partial(publish, folder, model_dirs, policies, description=change.scenario, settings=change.settings, tell=tell)
 

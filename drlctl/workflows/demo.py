@@ -108,12 +108,12 @@ def make_quick(scenario: Scenario) -> Scenario:
     return replace(scenario, training=training, evaluation=evaluation, job=job)
 
 
-def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: str | None) -> DemoResult:
+def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: str | None, model: str = "") -> DemoResult:
     """Run all steps.  `quick`: train little, and run short episodes.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
     scenario = make_quick(scenario) if quick else shorten_training(scenario)
     note(*scenario.topology.describe_emulation(), *describe_training_gaps(scenario))
-    scenario, profile = ensure_pair(scenario)
+    scenario, profile = ensure_pair(scenario, model)
     seeds = range(
         FIRST_SEED, FIRST_SEED + (QUICK_EPISODES if quick else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())]))
     )

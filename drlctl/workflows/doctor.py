@@ -16,7 +16,7 @@ import psutil
 from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.extras import format_install_command, list_requirements
+from drlctl.runtime.extras import list_requirements
 from drlctl.runtime.files import get_cache_dir, get_models_dir
 from drlctl.runtime.host.limits import count_usable_processors, read_free_memory_bytes
 from drlctl.runtime.host.software import find_version
@@ -79,7 +79,7 @@ def _check_packages(extra: str) -> Check:
     name = f"extra {extra}" if extra else "packages"
     if all(found.values()):
         return Check(name=name, verdict="ok", detail=detail)
-    return Check(name=name, verdict="warn" if extra else "fail", detail=detail, fix=format_install_command(extra))
+    return Check(name=name, verdict="warn" if extra else "fail", detail=detail, fix=f"drlctl install {extra}")
 
 
 def _check_inference() -> Check:
@@ -87,7 +87,7 @@ def _check_inference() -> Check:
     try:
         import onnxruntime as ort
     except ImportError as exc:
-        return Check(name="inference", verdict="fail", detail=f"cannot import onnxruntime: {exc}", fix=format_install_command(""))
+        return Check(name="inference", verdict="fail", detail=f"cannot import onnxruntime: {exc}", fix="drlctl install")
     available = ort.get_available_providers()
     names = [name for name, provider in PROVIDERS.items() if provider.full_name in available]
     return Check(name="inference", verdict="ok", detail=f"ONNX Runtime {ort.__version__} with the execution providers {', '.join(names)}")

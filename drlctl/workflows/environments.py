@@ -24,6 +24,7 @@ from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.messages import Decision
 from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import find_site_dir
+from drlctl.workflows.modelling.building import resolve_model
 from drlctl.workflows.profiles.profiling import ensure_pair
 from drlctl.workflows.training.measured_site import fit_site_world
 
@@ -46,7 +47,7 @@ def make_sim(
     | argument | meaning |
     |---|---|
     | `scenario` | the name of a shipped scenario, the path of a TOML file, or a Scenario |
-    | `model` | an added model in place of the scenario's.  As by `drlctl train`, it is profiled once, into the folder `profiles` |
+    | `model` | an ONNX file, hf://OWNER/NAME or a name, in place of the scenario's.  It is profiled once, into the folder `profiles` |
     | `profile` | the path of a profile, or a Profile.  It determines the model |
     | `split` | the part of the data set that the inputs are drawn from, "validation" or "test" |
     | `decisions` | the actions, in place of the default selection |
@@ -152,7 +153,7 @@ def make_live_devices(
 def _attach_to_site(
     site: str | Path | Literal[True], device: str, *, model: str = "", expected_error: bool = False, waits: bool = True, **options: Any
 ) -> OffloadEnv:
-    measured = fit_site_world(find_site_dir() if site is True else Path(site), model, only_connected=True)
+    measured = fit_site_world(find_site_dir() if site is True else Path(site), resolve_model(model), only_connected=True)
     names = [one.name for one in measured.devices]
     if device and device not in names:
         raise InvalidInput(describe_unknown_name("connected device with requests", device, names))
@@ -170,6 +171,7 @@ def _load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Pair:
     """A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host."""
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
+    model = resolve_model(str(model))
     if not (profile or scenario.profile):
         name = model or scenario.model
         profile = load_shipped_profile(name) if name in list_shipped_profiles() else ensure_pair(scenario, name).profile

@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 from numpy.lib.npyio import NpzFile
 
+from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec
@@ -177,12 +178,14 @@ def load_sample(directory: Path, split: str) -> Examples:
 
 
 def load_sample_results(directory: Path, split: str, variant: str) -> ExitResults:
-    """The results of the variant's exits on the sample. Raises UnknownModel like `load_examples`, and for a model without labels."""
+    """The results of the variant's exits on the sample. Raises UnknownModel like `load_examples`.
+
+    Without data, the last exit counts as always right, and the others as always wrong.
+    """
     if not has_labels(directory, split):
-        raise UnknownModel(
-            f"the model in {directory.name} was built without data, so the accuracy of its answers is unknown:"
-            " add it with `drlctl models add --unlabelled FOLDER`, or train it with `drlctl models build ARCHITECTURE --data FOLDER`"
-        )
+        correct = np.zeros((len(load_manifest(directory).exit_ends), len(load_sample(directory, split).labels)), np.uint8)
+        correct[-1] = 1
+        return ExitResults(correct=correct, entropies=1.0 - correct)
     every = load_exit_results(directory, split, variant)
     chosen = sample_indices(every.correct.shape[1])
     return ExitResults(correct=every.correct[:, chosen], entropies=every.entropies[:, chosen])

@@ -24,6 +24,14 @@ from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 _SUFFIX = ".model.json"
 
 
+class ModelSource(msgspec.Struct, frozen=True):
+    """The ONNX file or hub repository from which a model was added."""
+
+    fingerprint: str
+    has_options: bool
+    """Whether the user gave options or data, which preparing the file again would lose."""
+
+
 class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
     """The content of NAME.model.json, which links a model's name to its folder and its specification."""
 
@@ -31,6 +39,7 @@ class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
     """Name of the model's folder; empty if it is not built yet."""
     spec: object = None
     """The specification, decoded only when needed, so that the model stays usable if a later drlctl changes the format."""
+    source: ModelSource | None = None
 
 
 def find_folder(name: str, cache: Path | None = None) -> Path | None:
@@ -51,7 +60,8 @@ def find_spec(name: str, cache: Path | None = None) -> ModelSpec:
     if spec is not None:
         return spec
     if name not in list_names(cache):
-        raise UnknownModel(describe_unknown_name("model", name, list_names(cache)))
+        unknown = describe_unknown_name("model", name, list_trained_names(cache))
+        raise UnknownModel(f"{unknown}; a command also takes the path of an ONNX file, or hf://OWNER/NAME")
     raise UnknownModel(
         f"{name!r} cannot be built or changed here, because it was added as a folder or by another drlctl;"
         " add it again with `drlctl models add`, or do this on the host that built it"
@@ -77,13 +87,24 @@ def list_names(cache: Path | None = None) -> list[str]:
     return [*sorted(ZOO), *sorted(own - set(ZOO))]
 
 
-def register(spec: ModelSpec, cache: Path | None = None, folder: Path | None = None) -> None:
+def list_trained_names(cache: Path | None = None) -> list[str]:
+    """`list_names` without the zoo's untrained architectures."""
+    return [name for name in list_names(cache) if name not in ZOO or ZOO[name].is_trained_here]
+
+
+def read_source(name: str) -> ModelSource | None:
+    """The source of a model; None if it has none, or has been changed since.  Raises UnknownModel for a damaged entry."""
+    entry = _read_entry(name, None)
+    return entry.source if entry else None
+
+
+def register(spec: ModelSpec, cache: Path | None = None, folder: Path | None = None, source: ModelSource | None = None) -> None:
     """Store a specification under its name, and replace an earlier one.  `folder`: its built model in `get_models_dir()`, if any.
 
     Raises InvalidConfig for a name of the zoo.
     """
     check_name(spec.name)
-    write_json(_get_path(spec.name, cache), _NameFile(folder=folder.name if folder is not None else "", spec=spec))
+    write_json(_get_path(spec.name, cache), _NameFile(folder=folder.name if folder is not None else "", spec=spec, source=source))
 
 
 def add_folder(source: Path, cache: Path | None = None) -> Path:

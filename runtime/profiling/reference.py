@@ -102,25 +102,28 @@ def _build_variant_profile(manifest: Manifest, variant: str) -> VariantProfile:
 
 
 def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_for_experiments: bool = False) -> Profile:
-    """The reference profile of a built model, with those of the codecs that apply to it.  A model without data gets none.
+    """The reference profile of a built model, with those of the codecs that apply to it.  On a site, a model without data gets none.
 
     This takes only seconds, because each lossy codec's loss of right answers is estimated, and not tested on every example.
     `is_for_experiments`: nodes on this host will get the model's own examples.  Then every example passes every codec at every cut, so
-    that the simulators know which answers are right.  That can take minutes.
-    Raises UnknownModel if the folder is damaged, and for experiments with a model without data.
+    that the simulators know which answers are right.  That can take minutes.  Without data, lossy codecs count as always wrong.
+    Raises UnknownModel if the folder is damaged.
     """
     engine = Engine(model_dir)
     manifest = engine.manifest
     profile = build_manifest_profile(manifest)
-    if not is_for_experiments and not all(has_labels(model_dir, split) for split in SPLITS):
+    has_data = all(has_labels(model_dir, split) for split in SPLITS)
+    if not (is_for_experiments or has_data):
         return profile
     variants = {name: _add_results(info, manifest, model_dir, name) for name, info in profile.variants.items()}
     examples = {split: load_sample(model_dir, split) for split in SPLITS}
     codecs = [codec for codec in codecs if codec != IDENTITY and (profile.takes_pictures or not is_for_pictures(codec))]
-    # Both stay empty for experiments: `profile_codecs` then tests every example, and the times stay those of this host.
+    # Both stay empty for experiments with data: `profile_codecs` then tests every example, and the times stay those of this host.
     spoiled_shares = {}  # lossy codec -> the estimated share of right answers that it makes wrong
     to_reference = {}
-    if codecs and not is_for_experiments:
+    if not has_data:
+        spoiled_shares = {codec: 1.0 for codec in codecs if not is_lossless(codec)}
+    elif codecs and not is_for_experiments:
         spoiled_shares = {codec: estimate_changed_share(engine, examples[SPLITS[0]], codec) for codec in codecs if not is_lossless(codec)}
         to_reference = _compare_with_builder(engine, examples[SPLITS[0]].inputs(0))
     of_input: dict[str, tuple[int, np.ndarray]] = {}

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 
 import pytest
 
 from drlctl.runtime import extras
+from drlctl.runtime.errors import InvalidInput
 
 
 def test_the_command_names_this_python_and_the_packages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", "/my env/python")
     monkeypatch.setattr(extras, "find_spec", lambda name: name)
-    words = shlex.split(extras.format_install_command("report", "video"))
+    words = extras.make_install_command("ray", "video")
     assert words[:4] == ["/my env/python", "-m", "pip", "install"]
-    assert [word.partition(">=")[0] for word in words[4:]] == ["matplotlib", "numba", "onnx", "scipy", "av"]
+    assert [word.partition(">=")[0] for word in words[4:]] == ["ray", "av"]
+    with pytest.raises(InvalidInput, match="unknown extra 'hubb'"):
+        extras.make_install_command("hubb")
 
 
 def test_an_environment_without_pip_is_one_of_uv(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(extras, "find_spec", lambda name: None)
-    assert extras.format_install_command("report").startswith("uv pip install --python ")
+    assert extras.make_install_command("report")[:5] == ["uv", "pip", "install", "--python", sys.executable]
 
 
 def test_an_extra_includes_those_that_it_builds_on() -> None:

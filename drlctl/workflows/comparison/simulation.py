@@ -26,7 +26,6 @@ from drlctl.agents.own_policies import CheckedPolicy
 from drlctl.console.output import note
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.columns import Results, join_episodes
 from drlctl.experiments.results.runs import RunFolder, create_run
@@ -37,7 +36,6 @@ from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyan
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
 from drlctl.policy.generalist import keep_learned
-from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, ignore_progress
@@ -51,7 +49,6 @@ from drlctl.workflows.comparison.policies import (
     make_learned_rule,
     make_tau_rules,
 )
-from drlctl.workflows.profiles.files import find_pair
 from drlctl.workflows.spread import Part, spread
 
 REFERENCES = ("queue-price-tuned", "greedy", BESIDE_A_JOB[0])
@@ -74,15 +71,6 @@ class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
     seeds: range
     event_driven: bool = False
     """Whether to use the event-driven simulator even if the compiled one could run the episodes."""
-
-
-def require_pair(scenario: Scenario, model: str, path: Path | None) -> Pair:
-    """Find a scenario's profile with `find_pair`, without measuring one.  Raises InvalidInput if there is no profile."""
-    found = find_pair(scenario, model, path)
-    if found is None:
-        option = f" --model {model}" if model else ""
-        raise InvalidInput(f"{scenario.name} has no profile to simulate; measure one with `drlctl profile SCENARIO{option}`")
-    return found
 
 
 def evaluate_simulated(

@@ -1,13 +1,18 @@
-"""Build models for the user's own data, add and compress them, and report the results: for `drlctl models`."""
+"""Build models for the user's own data, add and compress them, and report the results: for `drlctl models`.
+
+All other commands, and the Python API, turn an ONNX file or an hf:// name into a model with `resolve_model`.
+"""
 
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
 import numpy as np
 
+from drlctl.console.output import ProgressLine, note
 from drlctl.runtime.artifacts.examples import load_examples, load_exit_results
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
@@ -18,10 +23,11 @@ from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.added.description import Setting, describe
+from drlctl.runtime.models.added.description import Setting, describe, describe_assumptions
+from drlctl.runtime.models.added.sources import fingerprint_source, is_source, name_source
 from drlctl.runtime.models.build import build_own, build_spec, ensure_model
 from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
-from drlctl.runtime.models.registry import add_folder, check_name, find_spec, list_names, register
+from drlctl.runtime.models.registry import ModelSource, add_folder, check_name, find_folder, find_spec, list_names, read_source, register
 from drlctl.runtime.models.spec.options import ModelOptions, add_variant
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.progress import Progress
@@ -116,7 +122,44 @@ def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
         if name in others:
             raise InvalidConfig(f"--variant has the name {name!r} twice; give each variant its own")
         others[name] = describe_built(ensure_model(model)) if model in list_names() else describe_file(model, options)
-    return report(build_own(msgspec.structs.replace(add_spec(target, options), other_models=others), progress=progress))
+    spec = msgspec.structs.replace(add_spec(target, options), other_models=others)
+    source = ModelSource(fingerprint_source(target), options != ModelOptions()) if is_source(target) else None
+    return report(build_own(spec, progress=progress, source=source))
+
+
+def resolve_model(target: str) -> str:
+    """The name of the model that a user means.  An ONNX file or hub model is prepared at its first use, and again if the file changes.
+
+    A model that `drlctl models add` has made from the same file is used with its options.  Assumed settings are printed every time.
+    Raises InvalidConfig in place of overwriting a model with options, and like `add_model`.
+    """
+    if not is_source(target):
+        return target
+    name = name_source(target)
+    folder = find_folder(name)
+    source = read_source(name)
+    if not (folder and source and source.fingerprint == fingerprint_source(target)):
+        if folder and (source is None or source.has_options):
+            if target == name:  # such as resnet.onnx, which is also that model's name
+                return name
+            raise InvalidConfig(
+                f"preparing {target} would replace your model {name!r} and lose its settings; give {name} to use that model,"
+                f" or run `drlctl models add {target}` with your options or another --name"
+            )
+        note(f"preparing {target} as the model {name}; later commands reuse it")
+        with ProgressLine() as progress:
+            add_model(target, ModelOptions(), progress)
+    manifest = load_manifest(ensure_model(name))
+    note(*manifest.warnings, *describe_assumptions(manifest))
+    return name
+
+
+def resolve_models(targets: Iterable[str]) -> list[str]:
+    """`resolve_model` for each.  It also raises InvalidConfig if two would get the same name."""
+    names = list(map(resolve_model, dict.fromkeys(targets)))
+    if len(set(names)) < len(names):
+        raise InvalidConfig(f"each model needs a name of its own, got {names}; give one with `drlctl models add FILE --name NAME`")
+    return names
 
 
 def compress_model(name: str, variant: str, flops_share: float | None, new_name: str, progress: Progress) -> tuple[Built, Built]:

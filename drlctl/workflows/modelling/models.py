@@ -9,7 +9,7 @@ import msgspec
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.models.build import find_model
-from drlctl.runtime.models.registry import find_spec, list_names, read_known_spec
+from drlctl.runtime.models.registry import find_spec, list_trained_names, read_known_spec
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
 log = logging.getLogger(__name__)
@@ -29,9 +29,9 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def list_models() -> list[Entry]:
-    """All models of the zoo by name, then the user's own.  A damaged one is left out with a warning."""
+    """The trained models of the zoo by name, then the user's own.  A damaged one is left out with a warning."""
     entries = []
-    for name in list_names():
+    for name in list_trained_names():
         try:
             entries.append(show_model(name))
         except UnknownModel as exc:

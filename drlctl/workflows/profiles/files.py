@@ -14,7 +14,7 @@ from drlctl.console.output import ProgressLine, note
 from drlctl.envs.make import PROFILE_DIR, list_shipped_profiles
 from drlctl.envs.pairing import Pair, describe_stretch, pair
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.artifacts.examples import has_labels, load_sample_results
+from drlctl.runtime.artifacts.examples import load_sample_results
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
 from drlctl.runtime.models.build import ensure_model, find_model
@@ -124,7 +124,7 @@ def _check_model(profile: Profile) -> None:
 def _has_results_of(profile: Profile, directory: Path) -> bool:
     """Whether the same examples are right in the profile and in the model's folder.  The examples are no part of the version."""
     return all(
-        has_labels(directory, split) and correct == write_bits(load_sample_results(directory, split, variant).correct)
+        correct == write_bits(load_sample_results(directory, split, variant).correct)
         for variant, info in profile.variants.items()
         for split, correct in info.correct.items()
     )

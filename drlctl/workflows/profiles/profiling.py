@@ -72,7 +72,7 @@ def adapt_to_model(scenario: Scenario, model: str, progress: Progress) -> Scenar
 def profile_live(scenario: Scenario, progress: Progress) -> tuple[Profile, Residuals]:
     """Start the scenario's nodes, measure its model and its training job on them, calibrate the simulator, and stop them.
 
-    Raises MissingExtra if the model is not built and cannot be, UnknownModel for a model without data, SystemFailure if a node does not
+    Raises MissingExtra if the model is not built and cannot be, SystemFailure if a node does not
     start, PeerLost if it does not answer, and what `profile_job_live` raises.
     """
     ensure_model(scenario.model, progress=progress)

@@ -38,6 +38,13 @@ def describe(manifest: Manifest) -> list[Setting]:
     return [Setting(option, value, manifest.origins.get(name, ASSUMED)) for name, option, value in rows]
 
 
+def describe_assumptions(manifest: Manifest) -> Iterator[str]:
+    """Lines with the settings that neither the user nor the model's maker gave, and how to correct them."""
+    if assumed := [f"  {setting.option:16} {setting.value}" for setting in describe(manifest) if setting.origin == ASSUMED]:
+        yield f"ASSUMED for {manifest.model}; if it was trained otherwise, give these options to `drlctl models add`:"
+        yield from assumed
+
+
 Row = tuple[str, str, str]
 """The name of a setting, its option, and its value."""
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, describe_unknown_name
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.models.added.published import CONFIG, MODULES, POOLING, PREPROCESSOR, find_config_folder, read_config
+from drlctl.runtime.models.spec.formats import IS_GENERATIVE, check_formats
 
 log = logging.getLogger(__name__)
 
@@ -25,10 +26,11 @@ WEIGHTS = "model.safetensors"
 TOKENS = "last_hidden_state"
 """The output of an encoder of transformers, with a vector for each token."""
 
-_TARGET = re.compile(rf"{SCHEME}(?P<repository>[\w.-]+/[\w.-]+)(@(?P<revision>refs/pr/\d+|[\w.-]+))?(/(?P<path>.+\.onnx))?")
+_TARGET = re.compile(rf"{SCHEME}(?P<repository>[\w.-]+/(?P<name>[\w.-]+))(@(?P<revision>refs/pr/\d+|[\w.-]+))?(/(?P<path>.+\.onnx))?")
 _ALL_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 """The names that transformers gives to its weights, also if they are in several files."""
-_CONFIGURATIONS = (CONFIG, PREPROCESSOR, MODULES, POOLING)
+CONFIGURATIONS = (CONFIG, PREPROCESSOR, MODULES, POOLING)
+_GENERATIVE_ARCHITECTURE = re.compile("ForCausalLM|LMHeadModel|ForConditionalGeneration|EncoderDecoderModel|MarianMTModel")
 _CACHES = ("past_key_values", "cache_params")
 """Outputs of transformers that only speed up a further call."""
 _FOR_TRAINING = "masked_spec_embed"
@@ -38,11 +40,17 @@ _FOR_TRAINING = "masked_spec_embed"
 class Fetched(NamedTuple):
     """A model on this host."""
 
-    name: str
-    """The repository's name, without its owner."""
     folder: Path
     """The folder with the configuration, and with the weights for `network`."""
     onnx_file: Path | None
+
+
+def parse_target(target: str) -> re.Match[str]:
+    """The `repository`, its `name`, the `revision` and the `path` in a target.  Raises UnknownModel."""
+    parts = _TARGET.fullmatch(target)
+    if parts is None:
+        raise UnknownModel(f"expected {SCHEME}OWNER/NAME[@REVISION][/PATH.onnx], like {SCHEME}microsoft/resnet-50; got {target!r}")
+    return parts
 
 
 def fetch(target: str) -> Fetched:
@@ -50,31 +58,33 @@ def fetch(target: str) -> Fetched:
 
     Raises UnknownModel, InvalidModel if there is nothing that drlctl can load, and like `download`.
     """
-    parts = _TARGET.fullmatch(target)
-    if parts is None:
-        raise UnknownModel(f"expected {SCHEME}OWNER/NAME[@REVISION][/PATH.onnx], like {SCHEME}microsoft/resnet-50; got {target!r}")
+    parts = parse_target(target)
     repository = parts["repository"]
     files, revision = _list_files(repository, parts["revision"], target)
-    name = repository.partition("/")[2]
 
     def get(*wanted: str) -> list[Path]:
         return [download(repository, file, revision) for file in wanted if file in files]
 
     weights = sorted(filter(_ALL_WEIGHTS.fullmatch, files))
     if weights and CONFIG in files and not parts["path"]:
-        folder = get(*_CONFIGURATIONS)[0].parent
-        _read_safe_config(folder, target)  # refuses a model before its weights are downloaded
+        folder = get(*CONFIGURATIONS)[0].parent
+        config = _read_safe_config(folder, target)  # refuses a model before its weights are downloaded
+        if _GENERATIVE_ARCHITECTURE.search(str(config.get("architectures"))):
+            raise InvalidModel(f"{target} {IS_GENERATIVE}")
         get(*weights)
-        return Fetched(name, folder, None)
-    path = _choose_graph(target, parts["path"], sorted(file for file in files if file.endswith(".onnx")))
+        return Fetched(folder, None)
+    graphs = sorted(file for file in files if file.endswith(".onnx"))
+    if not graphs:
+        check_formats(target, *files)
+    path = _choose_graph(target, parts["path"], graphs)
     from drlctl.runtime.models.graph.onnx_file import external_files  # here, because every command imports this module
 
     place = posixpath.dirname(path)
     [onnx_file] = get(path)
     get(*(posixpath.normpath(posixpath.join(place, file)) for file in external_files(onnx_file)))
     # The configuration is beside the ONNX file, or one folder above it.
-    get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in _CONFIGURATIONS))
-    return Fetched(name, find_config_folder(onnx_file), onnx_file)
+    get(*(posixpath.join(folder, file) for folder in (place, posixpath.dirname(place)) for file in CONFIGURATIONS))
+    return Fetched(find_config_folder(onnx_file), onnx_file)
 
 
 def download(repository: str, file: str, revision: str | None = None) -> Path:
@@ -184,7 +194,7 @@ def _import_package(name: str, extra: str) -> Any:
 @contextmanager
 def _use_hub(what: str) -> Iterator[Any]:
     """The package huggingface_hub, with drlctl's errors in place of its own."""
-    hub = _import_package("huggingface_hub", "hub")
+    hub = _import_package("huggingface_hub", "site")
     try:
         yield hub
     except Exception as exc:  # the classes for failed connections depend on its version

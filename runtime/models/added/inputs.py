@@ -105,6 +105,11 @@ def can_take_pictures(types: Sequence[TensorType]) -> bool:
     return not further and is_numeric and len(shape) == 4 and shape[0] in (1, None) and (shape[1] in (1, 3, None) or shape[3] in (1, 3))
 
 
+def has_three_channels(own: TensorType) -> bool:
+    """Whether an input is declared like [N, 3, H, W] or [N, H, W, 3], which suggests colour images."""
+    return 3 in (own.shape or ())[1::2]
+
+
 def infer_pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
     """The specification of a network's picture, uint8 [1, C, H, W], and whether its size is fixed.
 

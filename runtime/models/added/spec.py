@@ -14,7 +14,6 @@ A network's own inputs are the tensors that it takes itself.  A request may diff
 
 from __future__ import annotations
 
-import re
 import reprlib
 from collections.abc import Sequence
 from pathlib import Path
@@ -42,6 +41,7 @@ from drlctl.runtime.models.added.inputs import (
     assume_preprocessing,
     can_take_pictures,
     can_take_sounds,
+    has_three_channels,
     infer_module_inputs,
     infer_pixels_input,
     infer_typical_inputs,
@@ -50,6 +50,7 @@ from drlctl.runtime.models.added.inputs import (
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
 from drlctl.runtime.models.added.published import find_config_folder, read_pooling, read_published_settings, select_metadata
+from drlctl.runtime.models.added.sources import make_valid_name, name_source
 from drlctl.runtime.models.datasets import check_exists, check_labelled
 from drlctl.runtime.models.datasets.arrays import Arrays, is_array_file, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
@@ -58,6 +59,7 @@ from drlctl.runtime.models.datasets.sounds import find_sounds, read_rate_hz
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.pooling import EMBEDDING, STEPS, append_pooling
 from drlctl.runtime.models.graph.untouched import wrap_onnx_model
+from drlctl.runtime.models.spec.formats import IS_GENERATIVE
 from drlctl.runtime.models.spec.options import ModelOptions, make_default_name
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
 from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, ZOO, ModelSpec
@@ -70,6 +72,8 @@ FINE_TUNING_RATE = 1e-3
 RESOLUTIONS, SIDE_STEP = (5 / 7, 4 / 7, 3 / 7), 32
 """The sides of lower resolutions relative to the model's, and the multiple to which they are rounded, which is most networks' stride."""
 HUB_FACTORY = f"{hub.__name__}:network"
+TOKEN_INPUTS = ("input_ids", "attention_mask")
+"""The inputs that are assumed for a text model without examples."""
 _OPTIONS = {"colours": "--bgr or --rgb", "sampling_rate_hz": "--sampling-rate"}
 """The options whose names are not those of their settings."""
 _MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
@@ -115,7 +119,7 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
         raise InvalidConfig("--data, --unlabelled and --example exclude each other; give one of them")
     network = _find_network(target, options)
     if network.model is None:
-        _import_torch()  # fails early without torch
+        _import_torch("hub" if network.factory == HUB_FACTORY else "train")  # fails early without torch
     if target in ZOO and not options.shape:
         options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
     if options.settings.resize and not options.settings.fit:
@@ -169,15 +173,16 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
 
 
 def _find_network(target: str, options: ModelOptions) -> _Network:
-    name = Path(target).stem
     path = Path(target)
     folder = find_config_folder(path)
     if target.startswith(hub.SCHEME):
-        name, folder, file = hub.fetch(target)
+        folder, file = hub.fetch(target)
         if file is None:
             pooling = _find_pooling(folder, options)
             arguments = {"folder": str(folder), "is_pooled": bool(pooling)}
-            return _Network(name, read_published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling)
+            return _Network(
+                name_source(target), read_published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling
+            )
         path = file
     if path.is_file():
         if options.weights:
@@ -192,8 +197,7 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         metadata = {entry.key: entry.value for entry in model.metadata_props}
         published = read_published_settings(folder, metadata)
         labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
-        # A user's model cannot have a name of the zoo, so such a file keeps its suffix: resnet.onnx.
-        return _Network(path.name if name in ZOO else name, [labels, *published], model=model, metadata=select_metadata(metadata))
+        return _Network(name_source(target), [labels, *published], model=model, metadata=select_metadata(metadata))
     if target in ZOO:
         name = make_default_name(target, options.data or options.unlabelled or "added")
         return _Network(name, [], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
@@ -241,12 +245,12 @@ def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
         has_exits=options.has_exits,
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )
-    return apply_options(base, options, re.sub(r"[^A-Za-z0-9._@+-]+", "-", network.name).strip("-._@+")[:64] or "model")
+    return apply_options(base, options, make_valid_name(network.name))
 
 
-def _import_torch() -> ModuleType:
+def _import_torch(extra: str = "train") -> ModuleType:
     """The module `torch_network`.  Raises MissingExtra."""
-    with needs_extra("train", "a PyTorch network, unlike an ONNX file,"):
+    with needs_extra(extra, "a PyTorch network, unlike an ONNX file,"):
         from drlctl.runtime.models.added import torch_network
     return torch_network
 
@@ -267,6 +271,10 @@ def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelO
     spec = replace(spec, own_inputs=tuple(_find_own_inputs(spec, network, data, options, picture)))
     if data.arrays is not None:
         return _adapt_to_arrays(spec, data.arrays, Path(data.source), options)
+    if any(own.name.startswith("past_key_values") for own in spec.own_inputs):
+        raise InvalidModel(f"{spec.name} {IS_GENERATIVE}")
+    if spec.graph and not data.source and options.shape[:1] in ((), (1,)):
+        may_take_pictures |= has_three_channels(spec.own_inputs[0])
     if wants_pictures or (may_take_pictures and can_take_pictures(spec.own_inputs)):
         return _adapt_to_pictures(spec, known, options)
     return _adapt_to_sounds_or_tensors(spec, known, data.sounds, options)
@@ -276,8 +284,7 @@ def _adapt_to_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: Model
     example = [np.asarray(column[0]) for column in split_by_example(arrays, spec.own_inputs, file)]
     if options.example:
         spec = replace(spec, example=import_file(file.read_bytes(), file.suffix))
-    # A single input with the name "input" is passed to a module by position, and all others by name.
-    if len(example) > 1 or spec.own_inputs[0].name != "input":
+    if len(example) > 1:
         spec = replace(spec, input_name=spec.own_inputs[0].name)
     return _add_typical(spec, [make_tensor_spec(tensor) for tensor in example], [])._replace(example=example)
 
@@ -314,10 +321,11 @@ def _adapt_to_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[P
 
 def _add_typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source]) -> _Inputs:
     """The specification with the input shapes of a typical request, and a random request of these shapes."""
+    first_name = spec.own_inputs[0].name
     spec = replace(
         spec,
         input=inputs[0],
-        input_name=spec.input_name if spec.graph is None else spec.own_inputs[0].name,
+        input_name=first_name if spec.graph or first_name != "input" else spec.input_name,  # a module gets "input" by position
         further_inputs={own.name: each for own, each in zip(spec.own_inputs[1:], inputs[1:], strict=True)},
     )
     return _Inputs(spec, sources, draw_examples(inputs, 1, np.random.default_rng(0)).inputs(0))
@@ -340,6 +348,8 @@ def _find_own_inputs(
                 f"{data.source} has the arrays {', '.join(unknown)}, but the arguments of the network are {', '.join(arguments)}"
             )
         arrays = {name: arrays[name] for name in arguments if name in arrays}
+    elif not (options.shape or picture) and set(TOKEN_INPUTS) <= set(_import_torch().list_argument_names(spec)):
+        arrays = dict.fromkeys(TOKEN_INPUTS, np.ones((1, OTHER_LENGTH), np.int64))
     return infer_module_inputs(arrays, options, picture)
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, draw_examples
 from drlctl.runtime.errors import InvalidDataset
@@ -25,6 +26,7 @@ from drlctl.runtime.models.datasets.dataset import PARTS
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec, find_all_pictures, find_pictures, read_pictures
+from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.codecs.raw import count_raw_bytes
 
 if TYPE_CHECKING:
@@ -92,7 +94,7 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
 
 
 def _make_examples(spec: ModelSpec) -> dict[str, Examples]:
-    """The inputs in the specification's example file, or else random ones."""
+    """The inputs in the specification's example file, or else random ones.  Random images are JPEG files, like those of real requests."""
     if spec.example is not None:
         arrays = read_arrays(Path(spec.example), [own.name for own in spec.own_inputs])
         first, *further = split_by_example(arrays, spec.own_inputs, spec.example)
@@ -100,7 +102,12 @@ def _make_examples(spec: ModelSpec) -> dict[str, Examples]:
     rng = np.random.default_rng(spec.fit.seed)
     example_bytes = sum(map(count_raw_bytes, spec.inputs.values()))
     num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, example_bytes)))
-    return {part: draw_examples(spec.inputs.values(), num, rng) for part in PARTS}
+    drawn = draw_examples(spec.inputs.values(), num, rng)
+    if spec.pictures is not None:
+        _, channels, height, width = spec.input.shape
+        files = [bytes(pack([image], "jpeg75").frames[0]) for image in drawn.array]
+        drawn = replace(drawn, images=PictureFiles(files, channels, Frame(height, width, spec.pictures)))
+    return dict.fromkeys(PARTS, drawn)
 
 
 def _sample_arrays(spec: ModelSpec, path: Path, sizes: dict[str, int]) -> tuple[tuple[str, ...], dict[str, Examples]]:

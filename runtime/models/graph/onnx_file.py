@@ -29,6 +29,7 @@ from drlctl.runtime.messages import DType
 from drlctl.runtime.models.graph.basics import collect_shapes, list_reads
 from drlctl.runtime.models.graph.cut_points import count_node_flops
 from drlctl.runtime.models.graph.trial import FATAL, open_trial_session
+from drlctl.runtime.models.spec.formats import check_formats
 
 MIN_OPSET = 13
 """Older graphs are converted.  Since opset 13, quantised weights can have a scale for each channel."""
@@ -45,8 +46,7 @@ _KEEPS_VALUES = frozenset({"Cast", "DequantizeLinear", "Flatten", "Identity", "Q
 
 def read_graph(path: Path) -> onnx.ModelProto:
     """Read an ONNX file, with its external weights inside.  Raises InvalidModel unless ONNX Runtime loads it too."""
-    if path.suffix == ".ort":
-        raise InvalidModel(f"{path} has ONNX Runtime's own format, which drlctl cannot read; give the ONNX file from which it was made")
+    check_formats(path, path.name)
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
         for tensor in filter(external_data_helper.uses_external_data, _walk_tensors(model.graph)):
@@ -73,6 +73,7 @@ def fix_size_input(model: onnx.ModelProto) -> None:
 
 def external_files(path: Path) -> set[str]:
     """Names of the files in which an ONNX file has its weights.  Raises InvalidModel."""
+    check_formats(path, path.name)
     try:
         model = onnx.load(path, format="protobuf", load_external_data=False)
     except Exception as exc:  # exceptions of the file system and of protobuf have no common base

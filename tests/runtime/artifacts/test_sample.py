@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,14 +12,11 @@ from drlctl.runtime.artifacts.examples import (
     MAX_SAMPLE,
     Examples,
     ExitResults,
-    draw_examples,
     load_sample,
     load_sample_results,
     sample_indices,
     save_examples,
 )
-from drlctl.runtime.errors import UnknownModel
-from drlctl.runtime.messages import TensorSpec
 
 
 @given(st.integers(1, 70_000))
@@ -45,11 +41,3 @@ def test_pictures_and_results_belong_together(tmp_path: Path) -> None:
     assert loaded.images[:, 0, 0].tolist() == loaded.labels.tolist()
     assert results.correct[0].tolist() == (loaded.labels % 2).tolist()
     assert (results.entropies[0] * count).round().astype(int).tolist() == loaded.labels.tolist()
-
-
-def test_answers_to_random_inputs_have_no_accuracy(tmp_path: Path) -> None:
-    """The error for a model without labelled examples says how to build it with data."""
-    drawn = draw_examples([TensorSpec(shape=(1, 4), dtype="float32")], 5, np.random.default_rng(0))
-    save_examples(tmp_path, {"test": drawn}, {"test": {}})
-    with pytest.raises(UnknownModel, match=r"models build .* --data"):
-        load_sample_results(tmp_path, "test", "fp32")

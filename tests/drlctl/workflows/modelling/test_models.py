@@ -17,11 +17,7 @@ from tests.drlctl.conftest import RunHere
 
 pytestmark = pytest.mark.slow
 
-MODELS = (
-    "digits-cnn", "digits-compact", "digits-mlp", "digits-pretrained",
-    "efficientnet-lite0", "efficientnet-lite1", "efficientnet-lite2", "generator", "lstm",
-    "mobilenet-v2", "resnet",
-)  # fmt: skip
+MODELS = ("digits-cnn", "digits-pretrained")
 
 NETWORK = """
 import torch
@@ -61,7 +57,7 @@ def own(tmp_path: Path) -> Path:
 
 
 def test_list_names_the_zoo(tmp_path: Path, run_here: RunHere) -> None:
-    """`list` prints all built-in models as text and as JSON."""
+    """`list` prints the trained built-in models as text and as JSON."""
     elsewhere = {"DRLCTL_CACHE": str(tmp_path)}
     listed = json.loads(run_here("models", "list", "--json", cwd=tmp_path, env=elsewhere).stdout)
     assert [entry["spec"]["name"] for entry in listed] == list(MODELS)

@@ -69,14 +69,14 @@ def graph(location: str) -> bytes:
 def test_only_safetensors_and_configurations_are_downloaded(hub: FakeHub) -> None:
     needed = {"config.json", "preprocessor_config.json", "model.safetensors.index.json", "model-00001-of-00002.safetensors"}
     hub.files = dict.fromkeys([*needed, "pytorch_model.bin", "modeling.py", "onnx/model.onnx", "old/model.safetensors"], BERT)
-    assert fetch("hf://me/net@v2") == Fetched("net", hub.folder / "sha-of-v2", None)
+    assert fetch("hf://me/net@v2") == Fetched(hub.folder / "sha-of-v2", None)
     assert hub.downloaded == needed
 
 
 def test_an_onnx_file_comes_with_its_weights_and_configuration(hub: FakeHub) -> None:
     hub.files = {"config.json": BERT, "onnx/a.onnx": graph("a.data"), "onnx/a.data": b"", "onnx/b.onnx": b"", "model.safetensors": b""}
     snapshot = hub.folder / "sha-of-refs-pr-1"
-    assert fetch("hf://me/net@refs/pr/1/onnx/a.onnx") == Fetched("net", snapshot, snapshot / "onnx/a.onnx")
+    assert fetch("hf://me/net@refs/pr/1/onnx/a.onnx") == Fetched(snapshot, snapshot / "onnx/a.onnx")
     assert hub.downloaded == {"config.json", "onnx/a.onnx", "onnx/a.data"}
 
 
@@ -85,6 +85,8 @@ def test_an_onnx_file_comes_with_its_weights_and_configuration(hub: FakeHub) -> 
     [
         ("hf://net", {}, "expected hf://OWNER/NAME"),
         ("hf://me/net", {"a.onnx": b"", "b.onnx": b""}, "several ONNX files: a.onnx, b.onnx; name one, like hf://me/net/a.onnx"),
+        ("hf://me/net", {"config.json": b'{"architectures": ["LlamaForCausalLM"]}', "model.safetensors": b""}, "is a generative model"),
+        ("hf://me/net", {"net.tflite": b""}, "tf2onnx"),
         ("hf://me/net/model.onnx", {"onnx/model.onnx": b""}, "did you mean 'onnx/model.onnx'"),
         ("hf://me/net", {"a.onnx": b"text"}, "not an ONNX file"),
         ("hf://me/net", {"config.json": BERT, "pytorch_model.bin": b""}, "can contain code"),
@@ -117,7 +119,7 @@ def test_failures_of_the_hub(hub: FakeHub, monkeypatch: pytest.MonkeyPatch) -> N
     with pytest.raises(UnknownModel, match="does not offer hf://me/net"):
         fetch("hf://me/net")
     monkeypatch.setitem(sys.modules, "huggingface_hub", None)
-    with pytest.raises(MissingExtra, match="needs the extra hub"):
+    with pytest.raises(MissingExtra, match="needs the extra site"):
         fetch("hf://me/net")
 
 

@@ -93,13 +93,14 @@ class Encoder(nn.Module):
 
 
 @pytest.mark.slow
-def test_a_module_of_the_hub_is_pooled_at_any_length(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("has_data", [True, False])
+def test_a_module_of_the_hub_is_pooled_at_any_length(has_data: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     declare(tmp_path, {"pooling_mode_mean_tokens": True}, "Normalize")
     (tmp_path / "config.json").write_text('{"architectures": ["BertModel"]}')
-    monkeypatch.setattr(hub, "fetch", lambda _: hub.Fetched("net", tmp_path, None))
+    monkeypatch.setattr(hub, "fetch", lambda _: hub.Fetched(tmp_path, None))
     monkeypatch.setattr(hub, "_load_transformers", lambda *_: Encoder())
     options = ModelOptions(unlabelled=arrays(tmp_path, input_ids=IDS, attention_mask=np.sign(IDS)))
-    engine = Engine(build_spec(add_spec("hf://me/net", options), tmp_path))
+    engine = Engine(build_spec(add_spec("hf://me/net", options if has_data else ModelOptions()), tmp_path))
     assert engine.manifest.output_names == ("last_hidden_state", "sentence_embedding")
     for ids in (np.array([[2]]), np.arange(31)[None] % 4):
         assert engine.manifest.own_inputs[0].allows(ids.shape)

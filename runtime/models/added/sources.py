@@ -1,0 +1,43 @@
+"""The name and the fingerprint of an ONNX file or a hub model, by which a command finds the model that was prepared from it."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from drlctl.runtime.models.added import hub
+from drlctl.runtime.models.added.published import find_config_folder
+from drlctl.runtime.models.spec.fingerprints import hash_data
+from drlctl.runtime.models.spec.zoo import ZOO
+
+
+def is_source(target: str) -> bool:
+    """Whether the target is a file or a hub model, as opposed to the name of a model or a factory."""
+    return target.startswith(hub.SCHEME) or ("." in target and os.path.isfile(target))
+
+
+def name_source(target: str) -> str:
+    """The default name of its model: the file's stem, or the repository's name.  A name of the zoo gets a suffix: resnet.onnx."""
+    name = hub.parse_target(target)["name"] if target.startswith(hub.SCHEME) else Path(target).stem
+    return make_valid_name(f"{name}.onnx" if name in ZOO else name)
+
+
+def make_valid_name(name: str) -> str:
+    """The text without the characters that a model's name cannot have."""
+    return re.sub(r"[^A-Za-z0-9._@+-]+", "-", name).strip("-._@+")[:64] or "model"
+
+
+def fingerprint_source(target: str) -> str:
+    """The hashes of an ONNX file, its external weights and its configuration.  Raises InvalidModel.
+
+    A hub model counts by its name, so that it starts without a connection.  `drlctl models add` fetches a newer revision.
+    """
+    if target.startswith(hub.SCHEME):
+        return target
+    from drlctl.runtime.models.graph.onnx_file import external_files  # a model's name needs no onnx
+
+    path = Path(target)
+    weights = map(path.parent.joinpath, sorted(external_files(path)))
+    configurations = map(find_config_folder(path).joinpath, hub.CONFIGURATIONS)
+    return " ".join(hash_data(file) for file in (path, *weights, *configurations) if file.is_file())

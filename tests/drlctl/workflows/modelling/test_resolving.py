@@ -1,0 +1,99 @@
+"""An ONNX file in place of a model's name, without sample data."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import gymnasium
+import onnx
+import pytest
+
+import drlctl
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.errors import InvalidConfig, InvalidModel
+from drlctl.runtime.models.build import ensure_model
+from drlctl.workflows.modelling.building import resolve_model, resolve_models
+from tests.drlctl.conftest import RunHere
+from tests.drlctl.processes import ENVIRONMENT, up
+from tests.runtime.models.onnx_files import COLOURS, EYE, write
+
+pytestmark = pytest.mark.slow
+
+IMAGES = f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, order) }}"
+NUMBERS = "(float[1,3] x) => (float[1,3] y) { y = MatMul(x, order) }"
+
+
+@pytest.fixture(autouse=True)
+def _own_folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
+    monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
+    monkeypatch.chdir(tmp_path)
+
+
+def prepare() -> Path:
+    return ensure_model(resolve_model("net.onnx"))
+
+
+def test_a_file_is_prepared_once_and_again_when_any_part_changes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    write(tmp_path, IMAGES, order=EYE)
+    folders = [prepare()]
+    assert prepare() == folders[0]
+    assert capsys.readouterr().err.count("0.485,0.456,0.406") == 2, "the assumed mean is stated every time"
+    assert list(load_manifest(folders[0]).variants) == ["fp32"]
+    for order in (EYE, EYE[::-1]):
+        Path("weights").unlink(missing_ok=True)
+        model = onnx.load(write(tmp_path, IMAGES, order=order))
+        onnx.save(model, "net.onnx", save_as_external_data=True, location="weights", size_threshold=0)
+        folders.append(prepare())
+    assert len(set(folders)) == 3
+    Path("config.json").write_text('{"id2label": {"0": "a", "1": "b", "2": "c"}}')
+    assert load_manifest(prepare()).classes == ("a", "b", "c")
+
+
+def test_the_options_of_an_added_file_are_used_and_never_lost(tmp_path: Path, run_here: RunHere) -> None:
+    write(tmp_path, IMAGES, order=EYE)
+    run_here("models", "add", "net.onnx", "--bgr", cwd=tmp_path)
+    assert load_manifest(prepare()).pictures.colours == "bgr"
+    write(tmp_path, IMAGES, order=EYE[::-1])
+    with pytest.raises(InvalidConfig, match="lose its settings"):
+        prepare()
+
+
+def test_two_files_do_not_share_a_name(tmp_path: Path) -> None:
+    Path("other").mkdir()
+    with pytest.raises(InvalidConfig, match="a name of its own"):
+        resolve_models([str(write(tmp_path, NUMBERS, order=EYE)), str(write(Path("other"), NUMBERS, order=-EYE))])
+
+
+@pytest.mark.parametrize("command", ["up --model", "init", "train --model", "evaluate --model", "demo --model", "profile --model"])
+def test_each_command_refuses_tflite_with_the_way_forward(command: str, tmp_path: Path, run_here: RunHere) -> None:
+    Path("net.tflite").write_bytes(b"\x1c\0\0\0TFL3")
+    assert "tf2onnx" in run_here(*command.split(), "net.tflite", cwd=tmp_path).stderr
+
+
+def test_a_decoder_is_refused(tmp_path: Path) -> None:
+    write(tmp_path, NUMBERS.replace("x", "past_key_values_0"), order=EYE)
+    with pytest.raises(InvalidModel, match="is a generative model"):
+        prepare()
+
+
+@pytest.mark.long
+@pytest.mark.live
+@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+@pytest.mark.parametrize(
+    ("graph", "host", "field"), [(IMAGES, "127.0.0.1", "answer"), (NUMBERS, "0.0.0.0", "outputs")], ids=["jpeg", "json"]
+)
+def test_the_curl_line_of_up_works(graph: str, host: str, field: str, tmp_path: Path) -> None:
+    with up(tmp_path, "--model", write(tmp_path, graph, order=EYE), "--http", f"{host}:0") as running:
+        assert json.loads(subprocess.check_output(f"{running.ready['curl']} --noproxy '*'", shell=True))[field]
+
+
+@pytest.mark.long
+@pytest.mark.timed
+def test_an_environment_takes_a_file_and_counts_its_responses_as_correct(tmp_path: Path) -> None:
+    env = gymnasium.make("drlctl/OffloadSim-v1", scenario="calm", model=write(tmp_path, IMAGES, order=EYE))
+    env.reset(seed=0)
+    assert {record.correct for record in drlctl.simulate("calm", "greedy", profile="profiles/net.json") if record.status == "ok"} == {True}
