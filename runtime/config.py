@@ -12,6 +12,7 @@ import re
 import sys
 import tomllib
 from collections.abc import Callable, Iterator
+from fractions import Fraction
 from functools import lru_cache
 from pathlib import Path
 from types import UnionType
@@ -28,6 +29,13 @@ FilePath = Annotated[str, msgspec.Meta(extra={"file": "path"})]
 """Type of a field with the path of a file or folder."""
 NameOrPath = Annotated[str, msgspec.Meta(extra={"file": "name or path"})]
 """Type of a field with a path, or with a name that a node resolves."""
+UNITS: dict[str, dict[str, Fraction | int]] = {
+    "s": {"ms": Fraction(1, 1000), "s": 1, "min": 60, "h": 3600, "d": 86_400},
+    "bytes": {"B": 1, "kB": 1000, "MB": 1_000_000, "GB": 1_000_000_000, "MiB": 1 << 20, "GiB": 1 << 30},
+    "joules": {"J": 1, "kJ": 1000, "Wh": 3600, "kWh": 3_600_000},
+}
+"""The last word of a key -> the units of its values, with their factors."""
+PERCENT = {"%": Fraction(1, 100)}
 
 
 @dataclass_transform(frozen_default=True)
@@ -92,18 +100,32 @@ def load_toml(path: Path) -> dict[str, Any]:
 
 
 def parse_setting(setting: str) -> dict[str, Any]:
-    """`a.b=1` as the tables `{"a": {"b": 1}}`. The value is TOML, or else text without quotes. Raises InvalidConfig."""
+    """`a.b=1` as the tables `{"a": {"b": 1}}`. The value is TOML, a number with a unit, or else text. Raises InvalidConfig."""
     key, equals, text = setting.partition("=")
     if not equals:
         raise InvalidConfig(f"a setting has the form KEY=VALUE, like workload.rate_per_s=20, got {setting!r}")
     try:
         value = tomllib.loads(f"value = {text}", parse_float=_parse_finite)["value"]
     except ValueError:
-        value = text
+        value = _parse_quantity(key.strip(), text)
     first, *inner = key.strip().split(".")
     for name in reversed(inner):
         value = {name: value}
     return {first: value}
+
+
+def _parse_quantity(key: str, text: str) -> float | str:
+    """`300ms` as 0.3 for a key in seconds, and `99%` as 0.99. Other texts stay. Raises InvalidConfig for a unit of another kind."""
+    quantity = re.fullmatch(r"(\d{1,18}(?:\.\d+)?) ?(\D+)", text)
+    if quantity is None:
+        return text
+    units = UNITS.get(key.rpartition("_")[2] if "_per_" not in key else "", PERCENT)
+    if quantity[2] in units:
+        value = Fraction(quantity[1]) * units[quantity[2]]
+        return int(value) if value.denominator == 1 else float(value)  # some sizes must be integers
+    if units is PERCENT:
+        return text
+    raise InvalidConfig(f"the unit of {key} must be one of {', '.join(units)}, got {text!r}")
 
 
 def locate_files(config: S, folder: Path) -> S:
@@ -192,6 +214,7 @@ def _describe_allowed(message: str, kind: Any) -> str:
     """For an error about an unknown or missing key or an invalid value, a hint that lists the allowed keys or values; else empty."""
     if not any(words in message for words in ("unknown field", "missing required field", "Invalid enum value", "Invalid value")):
         return ""
+    paths = {name: f"{table}.{name}" for table, inner in reversed(_map_fields(kind).items()) for name in _map_fields(inner)}
     # msgspec ends a message with the place, as in "- at `$.topology.edge`". The loop follows it to the type of that field.
     place = message.rsplit("- at `$", 1)[1].rstrip("`") if "- at `$" in message else ""
     parent = None
@@ -208,6 +231,8 @@ def _describe_allowed(message: str, kind: Any) -> str:
     wrong = re.search(r"`(.*?)`|'(.*?)'", message)
     if wrong is not None and "missing" not in message:
         similar = find_similar_name(wrong[1] or wrong[2] or "", names)
+        if wrong[1] and (elsewhere := find_similar_name(wrong[1], [*names, *paths])) not in names:  # a key of another table is closer
+            similar = paths.get(elsewhere, "")
     else:
         similar = ""
     return f"{f'; did you mean {similar!r}?' if similar else ''} (allowed: {', '.join(names)})"

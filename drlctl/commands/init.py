@@ -14,11 +14,17 @@ from drlctl.commands.options import (
     BundleOption,
     ControllerHttpOption,
     ControllerListenOption,
+    DegradeOption,
+    EnergyOption,
     HostsOption,
     MachineNameOption,
+    OnTimeOption,
     ProviderOption,
     ServiceOption,
     SiteOption,
+    SloOption,
+    TrafficOption,
+    list_goal_settings,
     read_backend,
 )
 from drlctl.commands.token import VALID_HOURS, print_join_line
@@ -51,6 +57,11 @@ def command(
     name: MachineNameOption = "",
     bundle: BundleOption = None,
     address: HostsOption = None,
+    slo: SloOption = "",
+    on_time: OnTimeOption = "",
+    traffic: TrafficOption = "",
+    energy: EnergyOption = "",
+    degrade: DegradeOption = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -83,6 +94,7 @@ def command(
 
     require_posix()
     configure()
+    settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]
     servers = read_backend(backend, backend_token, backend_ca)
     folder = (site or get_lasting_site_dir()).absolute()
     if service:
@@ -97,7 +109,7 @@ def command(
         from drlctl.workflows.modelling.building import resolve_models
 
         own_name = choose_machine_name(name)
-        change = founding.read_change(models or (), settings or ())
+        change = founding.read_change(models or (), settings)
         change = change._replace(models=resolve_models(change.models))
         with ProgressLine() as progress:
             release = founding.plan_release(folder, change, bundle, progress, note)

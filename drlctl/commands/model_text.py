@@ -108,8 +108,8 @@ def _print_lossy_choices(built: Built, wide: bool, *, has_labels: bool = True) -
         if each.flaw:
             print_text(f"note: graceful degradation does not use {name}, because {each.flaw}")
     print_text()
-    print_text("Responses are exact unless you allow losses, with an option of release, init, up, train or evaluate.")
-    print_text("To degrade only the responses that would be late:  --set goals.degrade=true")
+    print_text("Responses are exact unless you allow losses, with an option of up, init or release.")
+    print_text("To degrade only the responses that would be late:  --degrade")
     example = next(iter(built.lossy_choices.values())).techniques[0]
     print_text(f"To allow a technique at any time:  --set 'workload.allow_lossy=[\"{example}\"]'")
     print_text()

@@ -152,6 +152,15 @@ SetOption = Annotated[
         " [default: none].",
     ),
 ]
+SloOption = Annotated[str, typer.Option(help="Latency SLO, such as 300ms [default: workload.deadline_s].")]
+OnTimeOption = Annotated[str, typer.Option(help="Share of the requests that must meet the SLO, such as 99% [default: goals.in_time].")]
+TrafficOption = Annotated[
+    str, typer.Option(help="Traffic budget of each device for 30 days or goals.period_s, such as 2GB [default: goals.traffic_bytes].")
+]
+EnergyOption = Annotated[str, typer.Option(help="Energy budget for the same period, such as 500Wh [default: goals.energy_joules].")]
+DegradeOption = Annotated[
+    bool | None, typer.Option(help="Serve a lossy variant where the full model would miss the SLO or a budget [default: goals.degrade].")
+]
 TimestepsOption = Annotated[
     int | None, typer.Option("--n-timesteps", "-n", min=1, help="Number of decisions to learn from [default: the scenario's].")
 ]
@@ -179,6 +188,17 @@ def split_names(text: str) -> tuple[str, ...]:
     if text:
         return tuple(part.strip() for part in text.split(","))
     return ()
+
+
+def list_goal_settings(slo: str, on_time: str, traffic: str, energy: str, degrade: bool | None) -> list[str]:
+    """The values of --set for which these options stand.  A bare number is refused, because `--slo 300` would be five minutes."""
+    given = {"workload.deadline_s": slo, "goals.in_time": on_time, "goals.traffic_bytes": traffic, "goals.energy_joules": energy}
+    for value in (slo, traffic, energy):
+        if value[-1:].isdigit():
+            raise typer.BadParameter(f"{value} needs a unit, as in --slo 300ms, --traffic 2GB or --energy 500Wh")
+    if degrade is not None:
+        given["goals.degrade"] = str(degrade).lower()
+    return [f"{key}={value}" for key, value in given.items() if value]
 
 
 def as_options(settings: Sequence[str] | None) -> str:

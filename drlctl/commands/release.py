@@ -7,7 +7,16 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, SiteOption
+from drlctl.commands.options import (
+    DegradeOption,
+    EnergyOption,
+    JsonOption,
+    OnTimeOption,
+    SiteOption,
+    SloOption,
+    TrafficOption,
+    list_goal_settings,
+)
 from drlctl.commands.rollout_text import WaitOption, follow_order, print_releases
 from drlctl.console.completion import complete_bundle, complete_model, complete_policy
 from drlctl.console.output import note
@@ -41,6 +50,11 @@ def command(
     remove: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="A model that the site no longer serves; may be repeated [default: none].")
     ] = None,
+    slo: SloOption = "",
+    on_time: OnTimeOption = "",
+    traffic: TrafficOption = "",
+    energy: EnergyOption = "",
+    degrade: DegradeOption = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -74,7 +88,8 @@ def command(
     from drlctl.site.releases import read_site_key
     from drlctl.workflows.modelling.building import resolve_models
 
-    change = read_change(models or (), settings or ())
+    settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]
+    change = read_change(models or (), settings)
     has_change = models or bundle or policy or remove or settings
     if describe and (has_change or as_json):
         raise typer.BadParameter("it prints TOML and changes nothing, so give it alone", param_hint="--describe")

@@ -9,7 +9,18 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from drlctl.commands.options import BundleOption, OutOption, OwnPolicyOption, SetOption
+from drlctl.commands.options import (
+    BundleOption,
+    DegradeOption,
+    EnergyOption,
+    OnTimeOption,
+    OutOption,
+    OwnPolicyOption,
+    SetOption,
+    SloOption,
+    TrafficOption,
+    list_goal_settings,
+)
 from drlctl.console.completion import complete_model, complete_scenario
 from drlctl.console.output import note, print_line, print_text
 
@@ -28,6 +39,11 @@ def command(
             autocompletion=complete_scenario,
         ),
     ] = "",
+    slo: SloOption = "",
+    on_time: OnTimeOption = "",
+    traffic: TrafficOption = "",
+    energy: EnergyOption = "",
+    degrade: DegradeOption = None,
     settings: SetOption = None,
     model: Annotated[
         list[str] | None,
@@ -61,6 +77,7 @@ def command(
     each better version is released while requests go on.
     """
     from drlctl.agents.learned.bundle import load_bundle
+    from drlctl.envs.scenario import override_settings
     from drlctl.monitoring.http_server import parse_host_port
     from drlctl.operate.local_site import find_free_port, launch_site
     from drlctl.operate.restarts import keep_running
@@ -76,7 +93,9 @@ def command(
     require_posix()
     configure()
     trained = load_bundle(bundle) if bundle is not None else None
-    chosen = choose_scenario(scenario, settings, model or [], trained)
+    goals = list_goal_settings(slo, on_time, traffic, energy, degrade)
+    chosen = choose_scenario(scenario, [*(settings or ()), *goals], model or [], trained)
+    chosen = override_settings(chosen, goals)  # the SLO is not stretched for a slow model
     policies = []
     tau = None
     if trained is not None:

@@ -62,6 +62,8 @@ POLICY_KEYS = (
 """Patterns of the description's keys from which policies are made.  If one changes, the released policies are adapted."""
 TRIED_KEYS = ("queue_factors", "fleet_factors*", "model", "other_models")
 """Patterns of the keys that a trial can judge.  All other keys are the owner's requirements, which apply whatever they cost."""
+IDLE_BYTES_PER_S = 90
+"""The traffic of a device that no budget stops, about 8 MB a day."""
 HOW_TO_CHANGE_MODELS = "`drlctl release MODEL` adds one, and --remove takes one away"
 
 
@@ -136,6 +138,13 @@ def change_description(before: str, description: Scenario | None, settings: Sequ
     given = before if description is None else format_description(description)
     after = apply_settings(given, settings)
     check_change(before or given, after)
+    goals = parse_description(after).goals
+    least_bytes = IDLE_BYTES_PER_S * goals.period_s
+    if goals != parse_description(before).goals and (goals.traffic_bytes or least_bytes) < least_bytes:
+        raise InvalidConfig(
+            f"a traffic budget of {goals.traffic_bytes:,.0f} bytes cannot be kept, because heartbeats and reports alone take about"
+            f" {least_bytes:,.0f} bytes in its period; give a larger one, such as --traffic 2GB"
+        )
     return after
 
 

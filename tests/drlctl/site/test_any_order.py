@@ -41,7 +41,7 @@ DESCRIPTIONS = (
     "",
     "workload.max_similarity = 0.0",
     "workload.max_similarity = 0.5\ngoals.traffic_bytes = 1e9",
-    "goals.degrade = true\ngoals.max_degraded = 0.01\ngoals.traffic_bytes = 1e8",
+    "goals.degrade = true\ngoals.max_degraded = 0.01\ngoals.traffic_bytes = 5e8",
     "goals.degrade = false\nfit.data.private = true",
 )
 

@@ -1,0 +1,37 @@
+"""The SLO and the budgets as plain options, with units."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from drlctl.commands.options import list_goal_settings
+from drlctl.operate.publishing import change_description
+from drlctl.runtime.messages.goals import Goals
+from drlctl.site.description import parse_description
+from tests.drlctl.conftest import RunHere
+
+
+def test_values_take_units() -> None:
+    settings = [*list_goal_settings("300ms", "99.9%", "1.5 GB", "2Wh", False), "goals.period_s=7d", "name=5g"]
+    scenario = parse_description(change_description("", None, settings))
+    assert (scenario.workload.deadline_s, scenario.name) == (0.3, "5g")
+    assert scenario.goals == Goals(in_time=0.999, traffic_bytes=1.5e9, energy_joules=7200, degrade=False, period_s=604_800)
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("--slo 300", "300 needs a unit"),
+        ("--slo 2GB", "must be one of ms, s, "),
+        ("--traffic 2Gb", "must be one of B, kB, "),
+        ("--traffic 100MB", "cannot be kept"),
+        ("--set goals.traffic_bytes=2", "cannot be kept"),
+        ("--set workload.rate_per_s=5ms", "Expected `float`"),
+        ("--set goals.deadline=1", "did you mean 'workload.deadline_s'"),
+        ("--set degrade=true", "did you mean 'goals.degrade'"),
+    ],
+)
+def test_a_value_that_cannot_work_is_refused(options: str, said: str, tmp_path: Path, run_here: RunHere) -> None:
+    assert said in run_here("init", "--site", "site", *options.split(), cwd=tmp_path).stderr
