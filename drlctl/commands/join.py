@@ -55,7 +55,7 @@ def command(
         typer.Option(metavar="HOST", help="Server only: name or address under which the tier below reaches it [default: found out]."),
     ] = None,
     listen: Annotated[
-        str | None, typer.Option(help="Address of the node [default: tcp://0.0.0.0:7000; on a device tcp://127.0.0.1:7001].")
+        str | None, typer.Option(help="Address of the node [default: tcp://0.0.0.0:7002; on a device tcp://127.0.0.1:7001].")
     ] = None,
     http: Annotated[
         str | None,

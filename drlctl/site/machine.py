@@ -39,7 +39,8 @@ from drlctl.site.members import HOW_TO_INVITE
 from drlctl.site.tokens import Token, to_sign
 
 MACHINE_NAME = "machine.json"
-SERVER_PORT = 7000
+SERVER_PORT = 7002
+"""Not 7000, on which AirPlay listens on a Mac."""
 DEVICE_LISTEN = "tcp://127.0.0.1:7001"
 ANSWER_S = 20.0
 """Longest wait for the controller while a machine joins.  A handshake takes 12 s behind the full buffer of a modem."""
