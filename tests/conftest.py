@@ -26,6 +26,8 @@ SCRATCH = tempfile.TemporaryDirectory(prefix="drlctl-tests-")
 os.environ["XDG_DATA_HOME"] = SCRATCH.name  # so that tests neither see nor change the user's own models
 os.environ["SB3_LOGDIR"] = SCRATCH.name  # an agent without a logger would leave a temporary folder behind
 os.environ.pop("DRLCTL_MODELS", None)
+# An installation exposes only drlctl, but child processes import the networks and policies of tests too.
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[1])]))
 settings.register_profile("any host", deadline=None)
 settings.register_profile("quick", deadline=None, max_examples=10)
 settings.load_profile("any host")  # no time limit per example, because other load on the host can slow it down

@@ -92,6 +92,14 @@ def test_an_unpacked_zip_runs_and_its_links_can_be_restored(unzipped: Path) -> N
     assert all((unzipped / "drlctl" / name).samefile(unzipped / name) for name in install.LINKS)
 
 
+@pytest.mark.slow
+def test_an_editable_installation_exposes_only_drlctl(clone: Path, tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", f"import hatchling.build as b; b.build_editable({str(tmp_path)!r})"], cwd=clone, check=True)
+    shutil.unpack_archive(next(tmp_path.glob("*.whl")), tmp_path, "zip")
+    code = f"import site, importlib.util as u; site.addsitedir('.'); print(*filter(u.find_spec, {FOLDERS})); import drlctl.runtime.errors"
+    assert subprocess.check_output([sys.executable, "-I", "-S", "-c", code], cwd=tmp_path, text=True) == "drlctl\n"
+
+
 def test_changelog_and_citation_follow_the_version() -> None:
     """Between releases the changelog begins with the next version, and the citation names the last release."""
     version = Version(drlctl.__version__)
