@@ -45,6 +45,8 @@ TRIAL_S, RECORDED_S, TRIAL_BYTES = 1.0, 20.0, 64 << 20
 _FILE_FORMATS = "asf,avi,dhav,dv,flv,h264,hevc,matroska,mjpeg,mov,mpeg,mpegts,ogg"
 """FFmpeg's names of the allowed file formats.  Playlists are left out, because they can name any other file."""
 _NETWORK_PROTOCOLS = "crypto,http,https,rtmp,rtmps,rtp,rtsp,rtsps,srt,tcp,tls,udp"
+_HDR_TRANSFERS = (16, 18)
+"""The transfer characteristics PQ and HLG.  Source: ITU-T H.273."""
 _PLACE = re.compile(r"([\w.-]+|\[[\w:]+\])(:\d+)?")
 """HOST or HOST:PORT."""
 
@@ -98,6 +100,8 @@ def read_frames(source: str) -> Generator[VideoFrame]:
             if track.codec_context is None:
                 raise InvalidDataset(f"{name} has a video track of an unknown codec")
             track.codec_context.options = {"max_pixels": str(MAX_PIXELS)}
+            if track.codec_context.color_trc in _HDR_TRANSFERS:
+                log_state("the video is HDR, so the model gets washed-out colours; convert it to SDR", {"source": name}, "warning")
             is_live, packets = _read_packets(source, container, track)
             first_s = None
             for packet in packets:

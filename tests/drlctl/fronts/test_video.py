@@ -34,12 +34,13 @@ from tests.runtime.protocol_helpers import tiny_manifest
 av = pytest.importorskip("av", reason="needs the extra `video`")
 
 
-def write_video(path: Path, frames: Sequence[np.ndarray], frames_per_s: Fraction = Fraction(10)) -> Path:
-    """Without loss."""
+def write_video(path: Path, frames: Sequence[np.ndarray], frames_per_s: Fraction = Fraction(10), transfer: int = 2) -> Path:
+    """Without loss.  `transfer`: the characteristics of ITU-T H.273; 2 is unspecified."""
     is_mov = path.suffix == ".mov"
     with av.open(str(path), "w") as container:
         track = container.add_stream("png" if is_mov else "ffv1", rate=frames_per_s)
         track.height, track.width = frames[0].shape[:2]
+        track.codec_context.color_trc = transfer
         track.pix_fmt = "rgb24" if is_mov else "bgr0"
         for pixels in frames:
             container.mux(track.encode(av.VideoFrame.from_ndarray(pixels, "rgb24")))
@@ -89,6 +90,12 @@ def test_the_filter_ages_by_the_time_of_the_file(device: str, tmp_path: Path) ->
         for _ in range(2):
             lines = answer_frames(client, str(path), {"deadline_s": LIMIT_S})
             assert [line["reused"] == "no" for line in lines] == [True, False, False, True, False]
+
+
+@pytest.mark.parametrize(("transfer", "is_hdr"), [(1, False), (16, True), (18, True)])
+def test_an_hdr_video_gets_a_warning(tmp_path: Path, transfer: int, is_hdr: bool, caplog: pytest.LogCaptureFixture) -> None:
+    list(read_frames(str(write_video(tmp_path / "phone.mkv", [tomato()], transfer=transfer))))
+    assert ("is HDR" in caplog.text) == is_hdr
 
 
 def test_a_model_without_classes_or_boxes_has_its_outputs_in_the_line() -> None:
