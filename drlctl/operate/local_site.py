@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import socket
 import time
 from collections.abc import Sequence
@@ -98,6 +99,7 @@ def launch_site(
                 home = folder / NODE_NAME
                 own = replace(own, http=http, live_page=f"http://{members.http}")
             prepare_node(folder, planned.name, planned.tier, own, home.name)
+            shutil.copytree(folder / "files", home / "files")  # an encrypted download takes seconds of CPU time
             process = start_unit(make_node_unit(home)._replace(name=planned.name), logs or folder)
             nodes.add(planned, process, planned.upstream)
         _wait_for_links(nodes)

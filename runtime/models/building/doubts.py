@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import numpy as np
-from scipy.optimize import linear_sum_assignment
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import LOGITS
@@ -31,6 +30,8 @@ def list_doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | Non
 
 def find_reordered_accuracy(predictions: np.ndarray, labels: np.ndarray) -> float:
     """The accuracy of predictions [N] with the order of the classes that is best for them."""
+    from scipy.optimize import linear_sum_assignment  # takes a second, which a build without data saves
+
     rows, columns = (np.unique(values, return_inverse=True)[1] for values in (predictions, labels))
     counts = np.zeros((rows.max() + 1, columns.max() + 1))
     np.add.at(counts, (rows, columns), 1)

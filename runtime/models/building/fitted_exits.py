@@ -17,8 +17,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import onnx
 from onnx import TensorProto, helper
-from scipy.optimize import minimize
-from scipy.special import log_softmax
 
 from drlctl.runtime.artifacts.examples import Examples, sample_indices
 from drlctl.runtime.artifacts.reading import PROBABILITIES, Reading
@@ -146,6 +144,9 @@ class ExitFitter:
 
 def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
     """A classifier of features [N, F] that imitates the best class of the scores [N, classes]."""
+    from scipy.optimize import minimize  # takes a second, which a build without data saves
+    from scipy.special import log_softmax
+
     # Only the K classes that occur are fitted.  The parameters are [F + 1, K], with the bias in the last row.
     seen, labels = np.unique(scores.argmax(axis=1), return_inverse=True)
     targets = np.eye(len(seen), dtype=np.float32)[labels]

@@ -33,8 +33,8 @@ from drlctl.runtime.transport.codecs.payload import pack
 
 NUM_ROUNDS = 60
 MIN_ROUNDS = 3
-MAX_S = 3.0
-"""Large networks get fewer rounds, so that the measurement takes about this long."""
+MAX_S = 1.0
+"""Large networks get fewer rounds, so that the measurement takes about this long for each variant."""
 NUM_REPEATS = 4
 """Consecutive runs of a segment.  The first one is not measured, because it fills the caches."""
 NUM_DECODED = 40
@@ -106,7 +106,7 @@ def _measure_reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dic
     inputs = {variant: engine.run_to_cuts(variant, given) for variant in manifest.variants}  # [variant][cut] -> tensors
     rounds = list[list[float]]()
     start_s = time.perf_counter()
-    while len(rounds) < MIN_ROUNDS or (len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S):
+    while len(rounds) < MIN_ROUNDS or (len(rounds) < NUM_ROUNDS and time.perf_counter() - start_s < MAX_S * len(inputs)):
         rounds.append([_time_fastest_s(partial(engine.run, *segment, inputs[segment[0]][segment[1]])) for segment in segments])
     seconds = dict(zip(segments, np.median(np.array(rounds), axis=0).tolist(), strict=True))
     return {
