@@ -229,12 +229,11 @@ def _describe_allowed(message: str, kind: Any) -> str:
         return ""
     # The first quoted word of the message is the wrong key or value.
     wrong = re.search(r"`(.*?)`|'(.*?)'", message)
+    similar = ""
     if wrong is not None and "missing" not in message:
-        similar = find_similar_name(wrong[1] or wrong[2] or "", names)
-        if wrong[1] and (elsewhere := find_similar_name(wrong[1], [*names, *paths])) not in names:  # a key of another table is closer
-            similar = paths.get(elsewhere, "")
-    else:
-        similar = ""
+        similar = find_similar_name(wrong[1], [*names, *paths]) if wrong[1] else find_similar_name(wrong[2] or "", names)
+        if similar not in names:  # a key of another table
+            similar = paths.get(similar, "")
     return f"{f'; did you mean {similar!r}?' if similar else ''} (allowed: {', '.join(names)})"
 
 
