@@ -68,7 +68,7 @@ def test_a_configuration_of_another_network_is_not_believed(tmp_path: Path) -> N
     """The file is served, with a warning."""
     (tmp_path / "config.json").write_text(json.dumps({"architectures": ["ViTForImageClassification"], "id2label": {"0": "a", "1": "b"}}))
     manifest = add(classifier(tmp_path)).manifest
-    assert (manifest.answer, manifest.classes) == ("tensors", ())
+    assert (manifest.answer, manifest.classes) == ("class", ("0", "1", "2"))
     assert "what config.json says about the outputs is not used" in manifest.warnings[0]
 
 
@@ -160,6 +160,7 @@ def test_several_labels_have_a_probability_each(tmp_path: Path) -> None:
 )
 def test_an_uncertain_output_stays_a_tensor(ending: str, name: str, options: dict[str, Any], tmp_path: Path) -> None:
     """It has the shape of logits."""
+    options = options or {"example": arrays(tmp_path, x=np.float32(RED))}
     manifest = add(classifier(tmp_path, ending, name=name), **options).manifest
     assert (manifest.answer, manifest.classes, manifest.origins["answer"]) == ("tensors", (), "not known")
 
