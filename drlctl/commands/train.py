@@ -100,8 +100,9 @@ def command(
     decisions = None  # the policy's candidates; None: the usual catalogue
     if measured_site is None:
         chosen, chosen_profile = ensure_pair(chosen, model, profile)
-        verb = f"evaluate --simulated{f' --profile {profile}' if profile else ''}" if chosen_profile.table else "up"
-        next_command = f"{verb} {scenario or 'congested'}{as_options(settings)}"
+        # A table has no network to serve, and may lack the tier of a default baseline.
+        simulation = f"evaluate --simulated --policy queue-price-tuned{f' --profile {profile}' if profile else ''}"
+        next_command = f"{simulation if chosen_profile.table else 'up'} {scenario or 'congested'}{as_options(settings)}"
     else:
         chosen, chosen_profile = keep_world(measured_site.pair, folder)
         # On a site, the candidates are those of the pretrained agent (the generalist) that the site's limits allow.
