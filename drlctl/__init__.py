@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from drlctl.agents.policy import NoDecision, Policy
-    from drlctl.api import evaluate, fit, load_policy, load_summary, simulate, train
+    from drlctl.api import add_model, evaluate, fit, load_policy, load_summary, simulate, train, up
     from drlctl.client.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
     from drlctl.client.client import AsyncClient, Client
     from drlctl.envs.cost.model import CostModel
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 __version__ = "0.3.0.dev0"
 
 __all__ = [
-    "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
+    "add_model", "up", "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
     "make_sb3_vec", "make_live_devices", "make_pettingzoo",
     "Client", "AsyncClient", "Answer", "RequestFailed", "DeadlineMissed", "Overloaded",
     "Policy", "Observation", "Decision", "Outcome", "NoDecision", "CostModel", "Predictor", "Encoder",
@@ -47,7 +47,7 @@ __all__ = [
 
 _MODULES = {
     "drlctl.agents.policy": ("NoDecision", "Policy"),
-    "drlctl.api": ("evaluate", "fit", "load_policy", "load_summary", "simulate", "train"),
+    "drlctl.api": ("add_model", "evaluate", "fit", "load_policy", "load_summary", "simulate", "train", "up"),
     "drlctl.envs.cost.model": ("CostModel",),
     "drlctl.envs.cost.predictor": ("Predictor",),
     "drlctl.envs.features.encoder": ("Encoder",),

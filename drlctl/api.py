@@ -6,9 +6,13 @@ of a profile; by default the one that the scenario names, or else the shipped on
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+import msgspec
 
 from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -17,6 +21,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.configs import Algorithm
 from drlctl.agents.tuning.queue_factors import add_queue_factors
+from drlctl.client.client import Client
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.scenario import Scenario, load_scenario
@@ -29,19 +34,58 @@ from drlctl.experiments.studies.fit.run import FitRun
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.operate.local_site import launch_site
+from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.config import decode_config
 from drlctl.runtime.extras import require
+from drlctl.runtime.host.platforms import require_posix
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.progress import ignore_progress
 from drlctl.workflows.comparison.policies import LEARNED
 from drlctl.workflows.comparison.simulation import SimulatedPart, check_bundles, evaluate_simulated, make_part_policies
+from drlctl.workflows.environments import load_pair
 from drlctl.workflows.jobs import fitting
+from drlctl.workflows.modelling import building
+from drlctl.workflows.serving import choose_scenario, occupy_temporary_site
 
 if TYPE_CHECKING:
     from drlctl.agents.training.train import TrainResult
 
 
+def add_model(target: str | Path, **options: Any) -> str:
+    """Add an ONNX file, hf://OWNER/NAME or package.module:factory, as `drlctl models add` does, and return the model's name.
+
+    `options`: `name`, `data`, `unlabelled`, `example`, `weights`, `shape`, `variants`, and settings such as `fit`, `mean`, `std`,
+    `colours`, `answer` or `classes` (a list).  Raises InvalidConfig for these, InvalidDataset, InvalidModel and MissingExtra.
+    """
+    settings = {name: options.pop(name) for name in Settings.__struct_fields__ if name in options}
+    plain = msgspec.to_builtins(options | {"settings": settings}, enc_hook=os.fspath)
+    return building.add_model(str(target), decode_config(plain, ModelOptions, "add_model"), ignore_progress).name
+
+
+@contextmanager
+def up(*models: str | Path, scenario: str = "", settings: Sequence[str] = (), bundle: str | Path = "", http: str = "") -> Iterator[Client]:
+    """Run a site on this host during a `with` block, as `drlctl up` does, and yield its client.  A node that crashes is not restarted.
+
+    `models`: ONNX files, hf://OWNER/NAME or names.  `settings`: as for `--set`, like `workload.deadline_s=300ms`.
+    `http`: HOST:PORT for HTTP requests and the dashboard.  Raises like `add_model`, and SystemFailure if a node does not start.
+    """
+    require_posix()
+    trained = load_bundle(Path(bundle)) if bundle else None
+    chosen = choose_scenario(scenario, settings, list(map(str, models)), trained)
+    with (
+        occupy_temporary_site() as folder,
+        launch_site(chosen, [ModelPolicy(trained)] if trained else [], http=http, folder=folder) as nodes,
+        Client(nodes.device_address) as client,
+    ):
+        yield client
+
+
 def train(
     scenario: AnyScenario = "congested",
     *,
+    model: str = "",
     profile: AnyProfile = None,
     algo: Algorithm = "ppo",
     timesteps: int | None = None,
@@ -50,6 +94,7 @@ def train(
 ) -> TrainResult:
     """Train an offloading policy in the simulator with "ppo" or "dqn", as `drlctl train` does.  Needs the extra `train`.
 
+    `model`: an ONNX file, hf://OWNER/NAME or a name, in place of the scenario's.  It is profiled once, into the folder `profiles`.
     `timesteps`: number of decisions, by default the scenario's.  The result replaces an earlier one in the folder `out`.
     The result has the policy's `bundle_path`, its saving against the tuned queue price as `gain_fraction`, and the learning `curve`.
     Raises InvalidConfig for the scenario, InvalidProfile for a profile that does not fit it, and MissingExtra.
@@ -57,7 +102,7 @@ def train(
     require("train")
     from drlctl.agents.training import train as training  # it imports torch
 
-    chosen, measured = resolve(scenario, profile)
+    chosen, measured = load_pair(scenario, profile, model)
     return training.train(add_queue_factors(chosen, measured), measured, algo=algo, timesteps=timesteps, seed=seed, out_dir=Path(out))
 
 
@@ -65,6 +110,7 @@ def evaluate(
     scenario: AnyScenario = "congested",
     policies: Sequence[str] = (),
     *,
+    model: str = "",
     own: Mapping[str, HeuristicFactory] | None = None,
     bundle: str | Path | None = None,
     reference: str | None = None,
@@ -75,12 +121,12 @@ def evaluate(
     """Compare policies on the same simulated episodes, as `drlctl evaluate --simulated` does.
 
     `policies`: names of heuristics, by default all fast ones.  `own`: name -> a class of your own, as `Policy` describes it.
-    `bundle`: the folder of a trained policy, which takes part as `learned`.
+    `bundle`: the folder of a trained policy, which takes part as `learned`.  `model`: as for `train`.
     `reference`: the policy with which the others are compared; by default the tuned queue price, else greedy, else the first.
     The run gets a folder in `out`, for `drlctl report`.  Raises InvalidInput for an unknown name, InvalidBundle, and what `train` raises.
     """
     _, summary = evaluate_simulated(
-        *resolve(scenario, profile),
+        *load_pair(scenario, profile, model),
         names=policies,
         own=own or {},
         bundles=[] if bundle is None else [Path(bundle)],

@@ -74,6 +74,9 @@ class TrainResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     """Training time, without evaluations."""
 
+    def __repr__(self) -> str:
+        return f"<TrainResult bundle_path={self.bundle_path}, gain_fraction={self.gain_fraction:.3f}>"
+
     @property
     def gain_fraction(self) -> float:
         """The policy's saving on the held-out episodes, as a fraction of the queue price's cost."""

@@ -38,6 +38,18 @@ calls. The modules below `drlctl` may change with any version."""
 
 SECTIONS = (
     Section(
+        "Serve a model",
+        """\
+```python
+import drlctl
+
+with drlctl.up("classifier.onnx", settings=["workload.deadline_s=300ms"]) as client:
+    print(client.infer("photo.jpg"))
+```""",
+        "",
+        (drlctl.up, drlctl.add_model),
+    ),
+    Section(
         "Train and compare",
         "These functions do what the commands do. A scenario is the name of a shipped one, the path of a TOML file, or a `Scenario`.",
         """\

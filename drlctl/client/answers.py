@@ -73,6 +73,11 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
     outcome: Outcome
     """Status, decision, latency, energy and bytes of the request.  The status is `late` if the response has missed the site's SLO."""
 
+    def __repr__(self) -> str:
+        found = ", ".join(f"{one.name} {one.probability:.0%}" for one in (self.classes or self.objects)[:NUM_CLASSES])
+        shapes = {name: tensor.shape for name, tensor in self.tensors.items()}
+        return f"<Answer {found or shapes}; {self.outcome.status} after {self.outcome.latency_s * 1e3:.1f} ms, exact={self.exact}>"
+
 
 class RequestFailed(DrlctlError):
     """The device has ended a request without an answer.  `answer.outcome` has the status, the decision and the times.

@@ -29,6 +29,7 @@ from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Outcome
+from drlctl.runtime.pictures import find_all_pictures
 from drlctl.runtime.transport.multiplexer import Reply
 
 BATCH_IN_FLIGHT = 4
@@ -70,8 +71,10 @@ class Client:
         with ExitStack() as scope:
             return self._begin(data, check_options(options), scope)()
 
-    def infer_batch(self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]) -> list[Answer]:
-        """Send a request for each item of a list, or each row of an array, and return the answers in their order.
+    def infer_batch(
+        self, batch: Iterable[Data] | Path, *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
+    ) -> list[Answer]:
+        """Send a request for each item of a list, row of an array or image of a folder (sorted), and return the answers in order.
 
         `in_flight`: number of requests that are under way at once.  Each deadline counts from the time when its request begins.
         An item is read only when its turn comes.  Raises the first error of `infer`, and then cancels the other requests.
@@ -187,7 +190,7 @@ class AsyncClient:
             return await wait()
 
     async def infer_batch(
-        self, batch: Iterable[Data], *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
+        self, batch: Iterable[Data] | Path, *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
     ) -> list[Answer]:
         """Send a request for each item, and return the answers in order.  Arguments and errors are those of `Client.infer_batch`."""
         options = check_options(options)
@@ -247,8 +250,10 @@ def _is_refused(reply: Reply) -> bool:
     return reply[0].status == "bad_input"
 
 
-def _iterate_items(batch: Iterable[Data], in_flight: int) -> Iterator[Data]:
+def _iterate_items(batch: Iterable[Data] | Path, in_flight: int) -> Iterator[Data]:
     """The items of a batch.  Arrays are copied, because a camera may reuse its buffer before a request is prepared a second time."""
+    if isinstance(batch, str | Path) and os.path.isdir(batch):
+        batch = find_all_pictures(Path(batch))
     is_single = isinstance(batch, str | bytes | bytearray | os.PathLike | Mapping)
     if isinstance(batch, np.ndarray):
         # uint8 [height, width, channels] is one frame of a camera.

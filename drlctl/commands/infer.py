@@ -38,7 +38,7 @@ def command(
         typer.Argument(
             metavar="INPUT",
             help="A picture, a WAV file, a file of numpy.savez with an array for each input, a video file, a stream like rtsp://HOST/PATH,"
-            " or a camera like /dev/video0.",
+            " a camera like /dev/video0, or a folder of images, which gives one JSON line for each.",
         ),
     ],
     address: DeviceOption = "",
@@ -116,9 +116,9 @@ def command(
     options["tensors"] = output is not None
     with Client(address) as client:
         # `_print_frames` and `_summarise` end the command.
-        if is_video(data) or is_live is not None:
+        if is_video(data) or Path(data).is_dir() or is_live is not None:
             if rate is not None or output is not None:
-                raise typer.BadParameter("--rate and --output are for a single input, not for a video")
+                raise typer.BadParameter("--rate and --output are for a single input, not for a video or folder")
             _print_frames(client, data, options, count, is_live)
         if rate is not None:
             _summarise(client.repeat(Path(data), rate, count or DEFAULT_COUNT, **options), count or DEFAULT_COUNT, as_json)

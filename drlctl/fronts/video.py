@@ -1,35 +1,46 @@
-"""The answers to the frames of a video file, a stream or a camera."""
+"""The answers to the frames of a video file, a stream or a camera, and to the images of a folder."""
 
 from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import closing
+from pathlib import Path
 
 from drlctl.client.answers import RequestFailed
 from drlctl.client.client import Client
+from drlctl.client.request_inputs import Data
 from drlctl.client.submitter import RequestOptions
 from drlctl.fronts.summary import report_computation, report_findings
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
-from drlctl.runtime.video import VideoFrame, follow_frames
+from drlctl.runtime.pictures import find_all_pictures
+from drlctl.runtime.video import follow_frames
 
 
 def answer_frames(client: Client, source: str, options: RequestOptions, is_live: bool | None = None) -> Generator[dict[str, object]]:
     """Send the frames one after another, through the frame filter, and yield plain values for each.
 
+    The images of a folder bypass the filter.
     Only the newest frames of a live source are sent.  A frame without an answer has a `status` other than ok or late.
     Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
     """
     manifest = client.describe(options.get("model", ""))
+    if Path(source).is_dir():
+        for file in find_all_pictures(Path(source)):
+            yield {"file": str(file), **_answer(client, manifest, file, options)}
+        return
     with closing(follow_frames(source, is_live)) as frames:
         for frame in frames:
-            yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, manifest, frame, options)}
+            timed = options | {"stream": "video", "frame_at_s": max(0.0, frame.at_s)}
+            yield {"frame": frame.number, "at_s": frame.at_s, **_answer(client, manifest, frame.pixels, timed)}
 
 
-def _answer(client: Client, manifest: Manifest, frame: VideoFrame, options: RequestOptions) -> dict[str, object]:
+def _answer(client: Client, manifest: Manifest, data: Data, options: RequestOptions) -> dict[str, object]:
     try:
-        answer = client.infer(frame.pixels, **options | {"stream": "video", "frame_at_s": max(0.0, frame.at_s)})
-    except InvalidInput:
+        answer = client.infer(data, **options)
+    except InvalidInput as exc:
+        if isinstance(data, Path):
+            return {"status": "bad_input", "error": str(exc)}
         raise  # it would be the same for every frame
     except RequestFailed as exc:
         return {"status": exc.answer.outcome.status, "error": exc.answer.outcome.message}

@@ -57,7 +57,7 @@ def make_sim(
 
     Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does not fit.
     """
-    scenario, profile = _load_pair(scenario, profile, model)
+    scenario, profile = load_pair(scenario, profile, model)
     return OffloadEnv(EventSystem(scenario, profile, split=split), build_catalogue_costs(scenario, profile, split, decisions), **options)
 
 
@@ -65,7 +65,7 @@ def make_sim_vec(
     num_envs: int = 1, scenario: AnyScenario = "congested", profile: AnyProfile = None, *, model: str = "", **options: Any
 ) -> OffloadVectorEnv:
     """Make the vector form of `drlctl/OffloadSim-v1`.  Arguments and errors as for `make_sim` and OffloadVectorEnv."""
-    return OffloadVectorEnv(*_load_pair(scenario, profile, model), num_envs, **options)
+    return OffloadVectorEnv(*load_pair(scenario, profile, model), num_envs, **options)
 
 
 def make_sb3_vec(
@@ -100,7 +100,7 @@ def make_pettingzoo(scenario: AnyScenario = "congested", profile: AnyProfile = N
     with needs_extra("pettingzoo", "a PettingZoo environment"):
         from drlctl.envs.multi_agent import FleetEnv
 
-    scenario, profile = _load_pair(scenario, profile, model)
+    scenario, profile = load_pair(scenario, profile, model)
     return FleetEnv(make_sim(scenario, profile, **options), scenario)
 
 
@@ -140,7 +140,7 @@ def make_live_devices(
     `waits`: if the agent is too late for the device, the workload waits for it, and `info["waited_s"]` says how long.  With False,
     requests keep arriving, and the device's fallback decides them.
     """
-    scenario, profile = _load_pair(scenario, profile, model)
+    scenario, profile = load_pair(scenario, profile, model)
     cost_model = build_catalogue_costs(scenario, profile, "validation", decisions)
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     try:
@@ -167,8 +167,11 @@ def _attach_to_site(
     return OffloadEnv(system, cost_model, expected_error=expected_error, **options)
 
 
-def _load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Pair:
-    """A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host."""
+def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Pair:
+    """The scenario and profile for the arguments of `make_sim`.
+
+    A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host.
+    """
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
     model = resolve_model(str(model))

@@ -138,6 +138,10 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     goals: tuple[GoalRow, ...] = ()
     """The results of the check of goals.  Only a simulated run with goals has them."""
 
+    def __repr__(self) -> str:
+        costs = ", ".join(f"{name} {policy.cost_mean:.3f}" for name, policy in self.policies.items())
+        return f"<Summary of {self.scenario}, mean costs: {costs}>"
+
 
 def select_heuristics(names: Iterable[str], learned: str | None) -> list[str]:
     """Select the heuristics: all names except the clairvoyant bound, the learned policy, and its variants like `learned, tau 5`."""

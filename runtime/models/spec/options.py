@@ -14,7 +14,7 @@ from drlctl.runtime.models.spec.variant_names import parse_variant
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
 
-class ModelOptions(msgspec.Struct, frozen=True, kw_only=True):
+class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Options for a user's model.  Empty values use the defaults of the network."""
 
     name: str = ""

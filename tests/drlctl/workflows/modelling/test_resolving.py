@@ -17,8 +17,8 @@ from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.models.build import ensure_model
 from drlctl.workflows.modelling.building import resolve_model, resolve_models
 from tests.drlctl.conftest import RunHere
-from tests.drlctl.processes import ENVIRONMENT, up
-from tests.runtime.models.onnx_files import COLOURS, EYE, write
+from tests.drlctl.processes import ENVIRONMENT, up, use_home
+from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
 
 pytestmark = pytest.mark.slow
 
@@ -97,3 +97,25 @@ def test_an_environment_takes_a_file_and_counts_its_responses_as_correct(tmp_pat
     env = gymnasium.make("drlctl/OffloadSim-v1", scenario="calm", model=write(tmp_path, IMAGES, order=EYE))
     env.reset(seed=0)
     assert {record.correct for record in drlctl.simulate("calm", "greedy", profile="profiles/net.json") if record.status == "ok"} == {True}
+
+
+@pytest.mark.long
+@pytest.mark.live
+def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(tmp_path: Path, run_here: RunHere) -> None:
+    file = write(tmp_path, IMAGES, order=EYE)
+    folder = paint(tmp_path, blue="blue", red="red")
+    with pytest.raises(InvalidConfig, match="did you mean 'unlabelled'"):
+        drlctl.add_model(file, unlabeled=Path(folder))
+    assert drlctl.add_model(file, classes=["red", "green", "blue"]) == "net"
+    with use_home(tmp_path), drlctl.up(file, settings=["workload.deadline_s=20s"]) as client:
+        answers = client.infer_batch(folder)
+        Path(folder, "0.png").write_text("damaged")
+        lines = run_here("infer", folder, cwd=tmp_path).stdout.splitlines()
+        shutil.copy(file, "second.onnx")
+        released = run_here("release", "second.onnx", "--slo", "25s", "--no-trial", cwd=tmp_path)
+        assert "workload.deadline_s: 20.0 -> 25.0" in released.stderr
+        assert client.describe("second").model == "second"
+    assert [answer.answer for answer in answers] == ["blue"] * 4 + ["red"] * 4
+    assert [json.loads(line).get("answer") for line in lines] == [None] + ["blue"] * 4 + ["red"] * 4
+    assert repr(answers[0]).startswith("<Answer blue 9")
+    assert not (tmp_path / "site/up/site").exists()
