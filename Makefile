@@ -16,7 +16,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test long quick pages soak providers servers arm lowest lock kept check bench docs clean install
+.PHONY: help demo test long quick pages soak providers servers mac arm lowest lock kept check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -56,6 +56,10 @@ providers: $(OPENVINO)/.installed  ## the tests of execution providers, with Ope
 servers: $(STAMP)  ## install Triton, without which its tests are skipped; DRLCTL_TEST_SERVERS names another folder than .venv/servers
 	@echo "== installing Triton"
 	@scripts/servers.sh $(BIN)
+
+mac: $(STAMP)  ## the tests of sites in an imitation of macOS, which hides what only Linux has
+	@echo "== pytest without the facilities of Linux $(ARGS)"
+	@PYTHONPATH=$(CURDIR)/tests/without_linux $(BIN)/python -m pytest tests/drlctl/site tests/drlctl/operate $(ARGS)
 
 arm: $(STAMP)  ## join an emulated aarch64 device to an edge on this host, and compare the answers; needs Debian 12 and QEMU
 	@echo "== installing the emulated device"

@@ -31,10 +31,16 @@ SCENARIO = f'name = "my"\nmodel = "{MODEL}"\ntopology.peer_timeout_s = 1.0\nsite
 
 @pytest.mark.long
 @pytest.mark.timed
-@pytest.mark.parametrize(("story", "ip_version"), [("deep_buffer", 6), ("far_controller", 4)])
-def test_a_real_link(digits_model: Path, tmp_path: Path, story: str, ip_version: int) -> None:
+@pytest.mark.parametrize(
+    ("story", "ip_version", "is_mac"), [("deep_buffer", 6, False), ("deep_buffer", 4, True), ("far_controller", 4, False)]
+)
+def test_a_real_link(
+    digits_model: Path, tmp_path: Path, story: str, ip_version: int, is_mac: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     if reason := why_impossible():
         pytest.skip(reason)
+    if is_mac:
+        monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("without_linux")), prepend=":")
     command = [sys.executable, "-m", __name__, story, str(ip_version), str(tmp_path), str(digits_model)]
     done = subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[1], check=False)
     assert not done.returncode, done.stderr + "".join(path.read_text() for path in tmp_path.glob("*.log"))

@@ -408,8 +408,9 @@ class Dealer:
         """The frames of the next message; None if no message waits, or if the socket was closed while a Poller waited for it."""
         frames = None if self._socket.closed else _recv(self._socket)
         if frames is not None:
-            self._progress.record_received()
-            self._count(estimate_traffic(sum(map(len, frames))))
+            size = sum(map(len, frames))
+            self._progress.record_received(size)
+            self._count(estimate_traffic(size))
         return frames
 
     def send(self, frames: Sequence[Frame]) -> bool:

@@ -1,6 +1,6 @@
 """The kernel's statistics of TCP connections, and time limits that depend on them.
 
-They tell a slow transfer from a silent peer. Only Linux has them, so on other systems only whole messages show that a peer is alive.
+They tell a slow transfer from a silent peer. Only Linux has them, so other systems wait as long as a slow transfer could take.
 
 `traffic` reads the counters of one connection. `Dealer.look` (sockets.py) passes them to `ConnectionProgress.look`, and each such call
 is a "look". A "question" is a sent message after which no message has arrived yet.
@@ -32,6 +32,8 @@ PAUSE_S = 4.0
 """Time without a message after which a radio may be asleep."""
 ROUND_TRIPS = 4
 """Round trips by which time limits are longer, so that TCP can notice a lost packet and repeat it, twice."""
+SLOWEST_BYTES_PER_S, LONGEST_TRANSFER_S = 16_000, 30.0
+"""Without the counters, a message is assumed to be under way for as long as it takes at this rate, up to this time."""
 _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
 """Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
 
@@ -87,14 +89,18 @@ class ConnectionProgress:
         self._waiting_since_s = math.inf
         """Time since which a question has had neither an answer nor progress; infinite without a question."""
         self._heard_at_s = -math.inf
+        self._largest_bytes = 0
+        """The largest message so far, in either direction. A heartbeat may have to wait behind such a one."""
 
     def record_sent(self, num_bytes: int) -> None:
         """A message was given to libzmq."""
         self._has_question = True
         self._new_bytes += num_bytes
+        self._largest_bytes = max(self._largest_bytes, num_bytes)
 
-    def record_received(self) -> None:
+    def record_received(self, num_bytes: int) -> None:
         """A whole message has arrived."""
+        self._largest_bytes = max(self._largest_bytes, num_bytes)
         self._has_message = True
         self._has_question = False
         self._question_end = 0
@@ -122,7 +128,12 @@ class ConnectionProgress:
         is_moving = answer_is_arriving or question_is_leaving or is_recovering
         if self._has_question:
             self._waiting_since_s = at_s if is_moving else min(self._waiting_since_s, at_s)
-        return is_moving
+        return is_moving or 0 <= at_s - self._waiting_since_s < self._unseen_transfer_s
+
+    @property
+    def _unseen_transfer_s(self) -> float:
+        """How long a message may be under way without a sign of it."""
+        return 0.0 if sys.platform == "linux" else min(self._largest_bytes / SLOWEST_BYTES_PER_S, LONGEST_TRANSFER_S)
 
     def find_unacknowledged_s(self, at_s: float) -> float:
         """How long the other host's system may now take to acknowledge data."""
@@ -130,7 +141,7 @@ class ConnectionProgress:
 
     def is_silent(self, limit_s: float, at_s: float) -> bool:
         """Whether a sent message has had neither an answer nor progress for `limit_s` plus a few round trips."""
-        return at_s - self._waiting_since_s > limit_s + self._traffic.allowance_s
+        return at_s - self._waiting_since_s > limit_s + self._traffic.allowance_s + self._unseen_transfer_s
 
 
 def traffic(fd: int) -> Traffic:

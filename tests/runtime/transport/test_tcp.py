@@ -17,8 +17,9 @@ def counts(sent_bytes: int, acknowledged_bytes: int) -> Traffic:
     return Traffic(sent_bytes=sent_bytes, acknowledged_bytes=acknowledged_bytes, round_trip_us=500_000)
 
 
-def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not() -> None:
+def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel gets the photograph only after the first look.  The peer hangs, and its system goes on acknowledging."""
+    monkeypatch.setattr(sys, "platform", "linux")
     progress = ConnectionProgress()
     progress.record_sent(300_000)
     assert not progress.look(counts(0, 0), 0.0)
@@ -26,12 +27,23 @@ def test_a_question_in_a_deep_buffer_is_progress_and_later_ones_are_not() -> Non
     progress.record_sent(300_000)
     assert [progress.look(counts(600_000, done), 2.0) for done in (400_000, 600_000)] == [False, False]
     assert (progress.is_silent(10.0, 12.9), progress.is_silent(10.0, 13.1)) == (False, True), "1 + 10 + 4 round trips"
-    progress.record_received()
+    progress.record_received(100)
     assert not progress.is_silent(10.0, 1000.0)
     progress.look(counts(600_000, 600_000), 20.0)
     assert [progress.find_unacknowledged_s(at_s) for at_s in (21.0, 30.0)] == pytest.approx([3.4, 6.4]), (
         "after a pause, the radio must start"
     )
+
+
+@pytest.mark.parametrize(("num_bytes", "transfer_s"), [(160_000, 10), (10**7, 30)])
+def test_without_counters_a_heartbeat_may_wait_behind_an_upload(monkeypatch: pytest.MonkeyPatch, num_bytes: int, transfer_s: int) -> None:
+    monkeypatch.setattr(sys, "platform", "darwin")
+    progress = ConnectionProgress()
+    progress.record_sent(num_bytes)
+    progress.record_received(100)  # the reply to an earlier heartbeat
+    progress.record_sent(100)
+    assert [progress.look(Traffic(), at_s) for at_s in (0, transfer_s - 1, transfer_s + 1)] == [True, True, False]
+    assert [progress.is_silent(5, transfer_s + later_s) for later_s in (4, 6)] == [False, True]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has the counts")
