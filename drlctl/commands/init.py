@@ -16,11 +16,17 @@ from drlctl.commands.options import (
     BundleOption,
     ControllerHttpOption,
     ControllerListenOption,
+    DegradeOption,
+    EnergyOption,
     HostsOption,
     MachineNameOption,
+    OnTimeOption,
     ProviderOption,
     ServiceOption,
     SiteOption,
+    SloOption,
+    TrafficOption,
+    list_goal_settings,
     read_backend,
 )
 from drlctl.commands.token import VALID_HOURS, print_join_line
@@ -40,7 +46,7 @@ def command(
         list[str] | None,
         typer.Argument(
             metavar="[MODEL]... [SCENARIO]",
-            help="Models of the first release, as `drlctl models list` names them, and a scenario that describes the site: a .toml"
+            help="Models of the first release: ONNX files, hf://OWNER/NAME or names; and a scenario that describes the site: a .toml"
             " file or a shipped one [default: the scenario's models; local].",
             show_default=False,
             autocompletion=complete_model,
@@ -53,6 +59,11 @@ def command(
     name: MachineNameOption = "",
     bundle: BundleOption = None,
     address: HostsOption = None,
+    slo: SloOption = "",
+    on_time: OnTimeOption = "",
+    traffic: TrafficOption = "",
+    energy: EnergyOption = "",
+    degrade: DegradeOption = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -86,6 +97,7 @@ def command(
 
     require_posix()
     configure()
+    settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]
     servers = read_backend(backend, backend_token, backend_ca)
     allowed = read_policies(policies)
     folder = (site or get_lasting_site_dir()).absolute()
@@ -98,10 +110,13 @@ def command(
         """Write the site's folder, and fill `units` with the processes to run."""
         from drlctl.operate import founding
         from drlctl.site.machine import NodeOptions, choose_machine_name
+        from drlctl.workflows.modelling.building import resolve_models
 
         own_name = choose_machine_name(name)
+        change = founding.read_change(models or (), settings)
+        change = change._replace(models=resolve_models(change.models))
         with ProgressLine() as progress:
-            release = founding.plan_release(folder, founding.read_change(models or (), settings or ()), bundle, progress, note)
+            release = founding.plan_release(folder, change, bundle, progress, note)
         founding.prepare_site(folder, listen, http, address or ())
         if release is not None:
             release()
