@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from drlctl.api import evaluate, fit, load_policy, load_summary, simulate, train
     from drlctl.client.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
     from drlctl.client.client import AsyncClient, Client
+    from drlctl.client.onnx_session import InferenceSession, patch_onnxruntime
     from drlctl.envs.cost.model import CostModel
     from drlctl.envs.cost.predictor import Predictor
     from drlctl.envs.features.encoder import Encoder
@@ -40,6 +41,7 @@ __version__ = "0.3.0.dev0"
 __all__ = [
     "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
     "make_sb3_vec", "make_live_devices", "make_pettingzoo",
+    "InferenceSession", "patch_onnxruntime",
     "Client", "AsyncClient", "Answer", "RequestFailed", "DeadlineMissed", "Overloaded",
     "Policy", "Observation", "Decision", "Outcome", "NoDecision", "CostModel", "Predictor", "Encoder",
     "DrlctlError", "InvalidInput", "PeerLost",
@@ -57,6 +59,7 @@ _MODULES = {
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),
     "drlctl.client.answers": ("Answer", "DeadlineMissed", "Overloaded", "RequestFailed"),
     "drlctl.client.client": ("AsyncClient", "Client"),
+    "drlctl.client.onnx_session": ("InferenceSession", "patch_onnxruntime"),
 }
 """The public names by the module that defines them."""
 

@@ -28,6 +28,7 @@ from drlctl.runtime.profiling.profile import SCHEMA, load_profile
 from drlctl.runtime.protocol.reports.other_versions import KEEP_S, MAX_LISTED, OtherVersions
 from drlctl.runtime.transport.compatibility import MAGIC, NOTICE
 from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from drlctl.runtime.transport.multiplexer import Multiplexer
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Poller
@@ -120,7 +121,7 @@ def test_clients_and_commands_are_told_to_upgrade() -> None:
         with Session(context, address) as session, pytest.raises(OtherVersion, match=sentence):
             session.status()
         with contextlib.closing(Multiplexer(lambda: address)) as client, pytest.raises(OtherVersion, match=sentence):
-            client.send(Submit(request_id=0, model="m", deadline_s=ANSWER_LIMIT_S), [], time.perf_counter()).result()
+            client.send(Submit(request_id=0, model="m", deadline_s=ANSWER_LIMIT_S), NO_PAYLOAD, time.perf_counter()).result()
         with contextlib.closing(Questions(context, {"edge": address})) as questions:
             assert questions.ask(ANSWER_LIMIT_S).problems[0].startswith(sentence)
 

@@ -59,7 +59,7 @@ class Cuts:
         self._uplink_bytes = cost_model.mean("uplink_bytes")[:, None]
         self._per_file_byte = (cost_model.mixture @ cost_model.per_file_byte["uplink_bytes"])[:, None]
         """[D, 1] further bytes on the uplink for each byte by which a picture file is larger than the mean."""
-        self._mean_file_bytes = cost_model.files.mean_bytes if cost_model.files is not None else 0.0
+        self._mean_file_bytes = cost_model.mean_input_bytes
 
     def estimate_computing_s(self, raw: RawState) -> tuple[FloatArray, FloatArray]:
         """`device_s` and `edge_s` on the machines of N requests, [D, N] or [D, 1] each."""
@@ -74,7 +74,7 @@ class Cuts:
         if input_bytes is None:
             more_bytes = 0.0
         else:
-            more_bytes = self._per_file_byte * (input_bytes - scale * self._mean_file_bytes)
+            more_bytes = self._per_file_byte * (input_bytes - scale * self._mean_file_bytes) * (input_bytes > 0)
         return (scale * self._uplink_bytes + more_bytes) / np.maximum(raw.uplink_rate_bytes_per_s, SLOWEST_BYTES_PER_S)
 
 

@@ -87,6 +87,12 @@ with drlctl.Client() as client:
         (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.Answer),
     ),
     Section(
+        "ONNX Runtime",
+        "[One changed line](../deploy/ask-from-python.md#offload-an-onnx-runtime-application) offloads an application of ONNX Runtime.",
+        "",
+        (drlctl.InferenceSession, drlctl.patch_onnxruntime),
+    ),
+    Section(
         "Stable-Baselines3",
         "`make_sb3_vec` is the fast simulator for the algorithms of Stable-Baselines3.",
         """\

@@ -28,9 +28,11 @@ from drlctl.client.inference import get_served_model, parse_decision
 from drlctl.client.request_inputs import Data, RequestInput, to_input
 from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.artifacts.source import HASH_PREFIX
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, describe_unknown_name
 from drlctl.runtime.messages import Outcome, Submit
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
+from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, pack
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -189,13 +191,13 @@ class Submitter:
             raise InvalidInput("this client was connected before the process forked; make a client in each process")
         name = options.get("model", "")
         if (known := self._models.get(name)) is None or self._may_have_changed(known):
-            return self._ask_in_thread(name)
+            return self.ask_in_thread(name)
         if version := options.get("version"):
             named = self._versions.get(version)
             if named is not None and named.manifest.model == known.manifest.model:
                 return _wrap_in_future(named)
         if (fresh or version) and self._may_ask_again:
-            return self._ask_in_thread(name)
+            return self.ask_in_thread(name)
         return _wrap_in_future(known)
 
     @property
@@ -218,7 +220,7 @@ class Submitter:
                     with suppress(InvalidInput):
                         return prepare_request(data, options, other, began_at_s, is_second_choice=True)
             if self._may_ask_again:  # the data may fit a new version, which a later request can then use
-                self._ask_in_thread(options.get("model", ""))
+                self.ask_in_thread(options.get("model", ""))
             raise
 
     @contextmanager
@@ -228,7 +230,7 @@ class Submitter:
             yield
         except InvalidInput:
             if self._connection and self._pid == os.getpid() and not self._is_closed:
-                self._connection.send(Submit(request_id=0, model="", deadline_s=DEADLINE_S), (), time.perf_counter())
+                self._connection.send(Submit(request_id=0, model="", deadline_s=DEADLINE_S), NO_PAYLOAD, time.perf_counter())
             raise
 
     def follow(self, options: RequestOptions, outcome: Outcome) -> Future[ServedModel] | None:
@@ -241,7 +243,7 @@ class Submitter:
             return None
         name = options.get("model", "")
         if (known := self._versions.get(outcome.next_version)) is None:
-            return self._ask_in_thread(name)
+            return self.ask_in_thread(name)
         self._models[name] = known
         return _wrap_in_future(known)
 
@@ -251,8 +253,8 @@ class Submitter:
                 if model.deadline_s != deadline_s or model.timeout_s != timeout_s:
                     known[key] = replace(model, deadline_s=deadline_s, timeout_s=timeout_s)
 
-    def _ask_in_thread(self, name: str) -> Future[ServedModel]:
-        """Ask the device for a model's description.  Callers share a query that is under way, so none of them can cancel it."""
+    def ask_in_thread(self, name: str) -> Future[ServedModel]:
+        """Ask the device for a model, by name or content hash.  Callers share a query that is under way, so none of them can cancel it."""
         future: Future[ServedModel] = Future()
         future.set_running_or_notify_cancel()
         asking = self._asking.setdefault(name, future)
@@ -266,10 +268,10 @@ class Submitter:
         """Whether the device is reached now."""
         return self._connection is not None and self._connection.is_connected
 
-    def send(self, request: PreparedRequest) -> Future[Reply]:
-        """Send a request, and return a future of the device's reply."""
+    def send(self, request: PreparedRequest, codec: str = IDENTITY) -> Future[Reply]:
+        """Send a request, and return a future of the device's reply.  Raises InvalidTensor for tensors that no message can carry."""
         assert self._connection is not None, "it was made before the request's model was known"
-        return self._connection.send(request.submit, request.input.tensors, request.began_at_s)
+        return self._connection.send(request.submit, pack(request.input.tensors, codec), request.began_at_s)
 
     def cancel(self, reply: Future[Reply]) -> None:
         """Cancel a request that `send` has returned, unless it has ended."""
@@ -289,7 +291,7 @@ class Submitter:
     def _refresh_model(self, name: str) -> None:
         try:
             known = self._models.get(name)
-            model = self._ask(known.manifest.model if known is not None else name)
+            model = self._ask(known.manifest.model if known and not name else name)
             version = model.manifest.version
             # Keep the newest NUM_VERSIONS, this one last.  All get the present `num_breaks`, so that `follow` causes no new query.
             others = [(key, one) for key, one in self._versions.items() if key != version]
@@ -308,10 +310,11 @@ class Submitter:
         with Context(self._keys) as context, Session(context, address) as session:
             status = session.status()
             first = get_served_model(status, address)
-            if name and name not in status.models:
-                raise UnknownModel(f"{address}: {describe_unknown_name('model', name, status.models)}")
-            manifest = fetch_manifest(session, name or first)
-        return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, status.timeout_s, num_breaks)
+            for model in status.models if name.startswith(HASH_PREFIX) else {name or first}.intersection(status.models):
+                manifest = fetch_manifest(session, model)
+                if name in ("", model, manifest.source_hash):
+                    return ServedModel(manifest, status.emulated, status.deadline_s or DEADLINE_S, status.timeout_s, num_breaks)
+        raise UnknownModel(f"{address}: {describe_unknown_name('model', name, status.models)}")
 
     def _connect(self) -> Multiplexer:
         with self._connecting:

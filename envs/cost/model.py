@@ -267,7 +267,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def per_file_byte(self) -> dict[str, np.ndarray]:
-        """Fact -> float64 [V]: its change for each byte by which a picture file is larger than the mean."""
+        """Fact -> float64 [V]: its change for each byte by which a picture file or a packed input is larger than the mean."""
         change = {name: np.zeros(self.num_exit_paths) for name in ("device_s", "edge_s", "cloud_s", "uplink_bytes", "wan_bytes")}
         if self.files is not None:
             for exit_path, tier in self._list_decodings():
@@ -275,7 +275,18 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
                 # The file crosses the links before the tier that decodes it.
                 change["uplink_bytes"][exit_path] = tier > 0
                 change["wan_bytes"][exit_path] = tier > 1
+        else:
+            is_plain = [self.decisions[index].codec == "identity" for index in self.exit_path_decision]
+            for name, cuts in zip(("uplink_bytes", "wan_bytes"), self.exit_path_cuts, strict=True):
+                change[name][:] = (cuts == 0) & is_plain
         return change
+
+    @cached_property
+    def mean_input_bytes(self) -> float:
+        """The size of the input that the facts assume: a mean picture file, or raw tensors."""
+        if self.files is not None:
+            return self.files.mean_bytes
+        return float(max(self.per_file_byte["uplink_bytes"] * self.uplink_bytes))
 
     @cached_property
     def decoding_s(self) -> dict[str, np.ndarray]:

@@ -161,7 +161,7 @@ class Timeline:
         self.wan_s = self["wan_s"]
         self.input_scale: FloatArray | None = None
         self.more_bytes: FloatArray | None = None
-        """[N]: bytes by which each picture is larger than the mean file; None if the network takes no pictures, or no size is known."""
+        """[N]: bytes by which each picture or packed input is larger than the mean; None if no size is known."""
         self.size_powers: FloatArray | None = None
         """[3, N]: `more_bytes` to the powers 0, 1 and 2 for pictures that are tensors, and 0 for files; None if all are files."""
         self.mixed: Timeline | None = None
@@ -190,8 +190,6 @@ class Predictor:
         exit_path_spare_rows = spare_rows if self._mixture is None else 0
         self._exit_paths = BySize(lambda num: Timeline(cost_model.num_exit_paths, num, dtype, exit_path_spare_rows))
         self._linear = build_linear_terms(cost_model).reshape(-1, len(COLUMNS)).astype(dtype)
-        self._files = _FileEffects(cost_model, dtype) if cost_model.files is not None else None
-        """None if inputs are tensors of one size."""
         expected = build_expected_quantities(cost_model)
         self._quantities = np.stack(expected, axis=1).astype(dtype)
         """[V, QUANTITIES, CHARGES]"""
@@ -221,6 +219,10 @@ class Predictor:
         """[2, V, 1] compute energy of the cost model's device: for a file of mean size, and for each further byte."""
         self._joules_per_byte = estimate_request_joules(cost_model.compute_power, cost_model.radio_power, 0.0, 1.0, 0.0, 0.0)
 
+    @cached_property
+    def _files(self) -> _FileEffects:
+        return _FileEffects(self.cost_model, self._dtype)
+
     def __deepcopy__(self, memo: dict[int, Any]) -> Predictor:
         """A new predictor.  The buffers are views of each other, and copies of them would not be."""
         return Predictor(self.cost_model, self._dtype, self._spare_rows)
@@ -247,9 +249,9 @@ class Predictor:
         # 1. The linear terms, corrected for the size of each picture.
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         timeline.more_bytes = None
-        if self._files is not None and (input_bytes := raw.input_bytes) is not None:
+        if (input_bytes := raw.input_bytes) is not None:
             unscaled_bytes = input_bytes if raw.input_scale is None else input_bytes / raw.input_scale
-            timeline.more_bytes = np.subtract(unscaled_bytes, self._files.mean_bytes, dtype=self._dtype)
+            timeline.more_bytes = np.subtract(unscaled_bytes, self._files.mean_bytes, dtype=self._dtype) * (input_bytes > 0)
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)
             timeline.size_powers = _compute_powers(timeline.more_bytes, raw.tensor_bytes) if raw.tensor_bytes is not None else None
             if timeline.size_powers is not None:
@@ -278,9 +280,9 @@ class Predictor:
                 joules = joules + per_byte * timeline.more_bytes
             timeline.extra_joules += joules * (timeline.inputs.device_time - 1)
         # 4. The cost.  A linear price needs only one more matrix product.
-        if self._charge_prices is not None and raw.input_scale is None and (self._files is None or raw.tensor_bytes is None):
+        if self._charge_prices is not None and raw.input_scale is None and raw.tensor_bytes is None:
             np.matmul(self._charge_prices, timeline.charges_by_decision, out=timeline.cost_by_decision)
-            if self._files is not None and timeline.more_bytes is not None:
+            if timeline.more_bytes is not None:
                 timeline.cost += self._files.price[:, None] * timeline.more_bytes
         else:
             timeline.cost[:] = price(self.cost_model.objective, self.compute_quantities(timeline))
@@ -334,7 +336,7 @@ class Predictor:
         quantities = np.matmul(self._quantities, timeline.charges_by_decision).transpose(1, 0, 2)
         expected = ExpectedQuantities(*quantities)  # views
         scale = timeline.input_scale
-        if self._files is not None and timeline.more_bytes is not None:
+        if timeline.more_bytes is not None:
             quantities += self._files.quantities * timeline.more_bytes
             if timeline.size_powers is not None:  # tensors are not decoded, so that energy is taken back: [V, 2] @ [2, N]
                 expected.energy_joules[:] -= self._files.decoding_joules @ timeline.size_powers[:2] * (1.0 if scale is None else scale)
@@ -435,8 +437,7 @@ class _FileEffects:
     """Effects of each byte by which a picture file is larger than the mean."""
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
-        assert cost_model.files is not None
-        self.mean_bytes = cost_model.files.mean_bytes
+        self.mean_bytes = cost_model.mean_input_bytes
         change = cost_model.per_file_byte
         nothing = np.zeros(cost_model.num_exit_paths)
         self.linear: FloatArray = build_file_terms(cost_model, change).reshape(-1, len(COLUMNS)).astype(dtype)

@@ -204,6 +204,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Name of the training data; empty for an untrained model."""
     built_on: str
     """Host on which the reference times were measured."""
+    source_hash: str = ""
+    """The content hash of the ONNX file whose outputs the full model gives (source.py); empty for other models."""
 
     @functools.cached_property
     def version(self) -> str:

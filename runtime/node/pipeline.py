@@ -27,7 +27,7 @@ from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.reports.state_notes import make_fault_note
 from drlctl.runtime.protocol.request import Attempt, Failed, Request, Response
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import PACKED, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_frame_bytes
 
@@ -254,6 +254,7 @@ class Pipeline:
         else:
             attempt.returned_bytes = event.num_bytes
             attempt.upstream_spans = reply.spans
+            self.estimator.sizes.record_answer(attempt.request, event.num_bytes)
             if attempt.plan.decision.codec != IDENTITY and self._tier == DEVICE and reply.spans:
                 self.estimator.sizes.record(attempt.request, attempt.plan.decision, attempt.sent_bytes, reply.spans[0].sent_bytes)
             if self._tier == DEVICE and peer.connection.leads_to_cloud and reply.spans:  # an edge that takes no time stands in between
@@ -292,6 +293,6 @@ class Pipeline:
 
 def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool:
     """Whether the payload can be sent as it is. Codecs for tensors do not apply to image files."""
-    if payload.codec == decision.codec:
+    if payload.codec == decision.codec or (payload.codec, decision.codec) == (PACKED, IDENTITY):
         return True
     return payload.codec == IDENTITY and manifest.is_file(payload.specs) and not is_for_pictures(decision.codec)

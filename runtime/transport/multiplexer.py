@@ -15,7 +15,7 @@ import queue
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 
@@ -25,7 +25,8 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import DrlctlError, MalformedMessage, NotAllowed, OtherVersion, PeerLost
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import Cancel, Outcome, Refused, Submit
-from drlctl.runtime.transport.frames import from_frames, to_frames
+from drlctl.runtime.transport.codecs.payload import Payload
+from drlctl.runtime.transport.frames import from_frames, seal, to_frames
 from drlctl.runtime.transport.session import LATE_S, RETRY_S, make_connection_error, make_session_ids
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, Waker
 
@@ -45,7 +46,7 @@ Reply = tuple[Outcome, list[np.ndarray]]
 @dataclass(slots=True)
 class _OpenRequest:
     submit: Submit
-    tensors: Sequence[np.ndarray]
+    payload: Payload
     began_at_s: float
     reply: Future[Reply]
     num_sends: int = 0
@@ -84,15 +85,15 @@ class Multiplexer:
         self._thread = threading.Thread(target=self._run, name="drlctl client", daemon=True)
         self._thread.start()
 
-    def send(self, submit: Submit, tensors: Sequence[np.ndarray], began_at_s: float) -> Future[Reply]:
+    def send(self, submit: Submit, payload: Payload, began_at_s: float) -> Future[Reply]:
         """Send a request with a new id, as soon as there is a connection.  Its deadline counts from `began_at_s`, by `perf_counter`.
 
         The future ends at most LATE_S after the timeout.  Its errors are PeerLost, NotAllowed if the key lacks
-        the role, OtherVersion, and InvalidTensor for tensors that no message can carry.
+        the role, and OtherVersion.
         """
         reply: Future[Reply] = Future()
         reply.set_running_or_notify_cancel()
-        self._inbox.put(_OpenRequest(replace(submit, request_id=next(self._ids)), tensors, began_at_s, reply))
+        self._inbox.put(_OpenRequest(replace(submit, request_id=next(self._ids)), payload, began_at_s, reply))
         self._waker.wake()
         if self._has_ended:  # tested last, because the thread may just have emptied the inbox for the last time
             _abandon(self._take_new())
@@ -182,11 +183,7 @@ class Multiplexer:
     def _send_all(self, now_s: float) -> None:
         while self._unsent and self.is_connected:
             request = self._unsent[0]
-            try:
-                frames = to_frames(replace(request.submit, waited_s=max(0.0, now_s - request.began_at_s)), request.tensors)
-            except DrlctlError as exc:
-                self._unsent.popleft().reply.set_exception(exc)
-                continue
+            frames = seal(replace(request.submit, waited_s=max(0.0, now_s - request.began_at_s)), request.payload)
             if not self._dealer.send(frames):
                 return
             request.num_sends += 1

@@ -56,6 +56,7 @@ ONLY_STARTED = (
     "exact_answers",
     "fit_speakers",
     "joining",
+    "libraries",
     "links",
     "live_goals",
     "loadgen",

@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import draw_examples
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS, Reading
+from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
 from drlctl.runtime.extras import needs_extra
@@ -86,6 +87,7 @@ class _Network(NamedTuple):
     arguments: dict[str, Any] | None = None
     pooling: tuple[str, ...] = ()
     metadata: dict[str, str] | None = None
+    source_hash: str = ""
 
 
 class _Data(NamedTuple):
@@ -193,7 +195,7 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         published = read_published_settings(folder, metadata)
         labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
         # A user's model cannot have a name of the zoo, so such a file keeps its suffix: resnet.onnx.
-        return _Network(path.name if name in ZOO else name, [labels, *published], model=model, metadata=select_metadata(metadata))
+        return _Network(path.name if name in ZOO else name, [labels, *published], model=model, metadata=select_metadata(metadata), source_hash=hash_source(path))
     if target in ZOO:
         name = make_default_name(target, options.data or options.unlabelled or "added")
         return _Network(name, [], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
@@ -237,6 +239,7 @@ def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
         input=make_tensor_spec(np.empty(0)),  # a placeholder until `_add_inputs`
         variants=("fp32",),
         pooling=network.pooling,
+        source_hash=network.source_hash,
         metadata=network.metadata or {},
         has_exits=options.has_exits,
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),

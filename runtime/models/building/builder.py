@@ -211,6 +211,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
         pictures=PictureInput(**asdict(spec.pictures or PictureSpec())) if takes_pictures else None,
         own_inputs=spec.own_inputs if spec.is_untouched else (),
         own_outputs=spec.own_outputs if spec.is_untouched else (),
+        source_hash=spec.source_hash if "fp32" in spec.variants else "",
         origins=spec.origins,
         warnings=spec.warnings,
         variants={},

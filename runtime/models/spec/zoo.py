@@ -135,6 +135,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Largest number of stages with automatic cuts.  A network with more exits has one stage for each exit."""
     data_sha256: str | None = None
     """Hash of the data set's files, if it is a path."""
+    source_hash: str = ""
+    """The content hash of the user's ONNX file (runtime/artifacts/source.py)."""
 
     @property
     def inputs(self) -> dict[str, TensorSpec]:

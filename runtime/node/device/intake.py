@@ -17,6 +17,7 @@ from drlctl.runtime.protocol.events import Received
 from drlctl.runtime.protocol.identity import HostedModel
 from drlctl.runtime.protocol.policy import DevicePolicy
 from drlctl.runtime.protocol.request import LONGEST_S, Failed
+from drlctl.runtime.transport.codecs import PACKED
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 from drlctl.runtime.transport.frames import count_frame_bytes
 
@@ -74,8 +75,8 @@ class Intake:
             raise InvalidInput("wants_objects needs a detector, and one picture as a file or as pixels; ask for the tensors instead")
         if submit.tenant and self._node.identity.tenancy.choose_lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
-        if payload.codec != IDENTITY:
-            raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}), got codec {payload.codec}")
+        if payload.codec != IDENTITY and (is_file or payload.codec != PACKED):
+            raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}) or tensors in {PACKED}, got codec {payload.codec}")
         if submit.decision is not None:
             plan = check_decision(hosted, submit.decision, self.find_max_similarity(submit, with_budget=False), self._node.counters)
             if submit.exact and plan.losses:

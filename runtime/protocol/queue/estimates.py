@@ -8,7 +8,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Decision, Result, Span
 from drlctl.runtime.messages.common import WantsObjects
 from drlctl.runtime.protocol.request import Request
-from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
+from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
 
@@ -31,13 +31,16 @@ class PayloadSizes:
         self._bytes_of = bytes_of
         self._known: dict[tuple[str, str, int, str], float] = {}
         """Sizes of the tensors for a typical input."""
-        self._answers: dict[tuple[str, WantsObjects], int] = {}
+        self._answers: dict[tuple[str, WantsObjects], tuple[int, float]] = {}
+        """The size of the latest Result, and the scale of its request."""
 
     def estimate_bytes(self, request: Request, decision: Decision, cut: int) -> int:
         """Expected size of the message at this cut: an average of earlier ones, at first the codec's estimate."""
         manifest = request.hosted.manifest
         # An image file is sent as it is, unless the codec is one for images.
         if request.is_file and cut == 0 and (decision.codec == IDENTITY or not is_for_pictures(decision.codec)):
+            return request.input_bytes + HEADER_BYTES
+        if cut == 0 and request.payload.codec == PACKED and decision.codec in (IDENTITY, PACKED):
             return request.input_bytes + HEADER_BYTES
         key = (request.hosted.key, decision.variant, cut, decision.codec)
         if key not in self._known:
@@ -56,8 +59,14 @@ class PayloadSizes:
         self._known.clear()
 
     def estimate_answer_bytes(self, request: Request) -> int:
-        """Expected size of a server's Result."""
+        """Expected size of a server's Result.  It is assumed to grow with the input."""
         key = request.hosted.key, request.wants_objects
         if key not in self._answers:
-            self._answers[key] = expect_result_bytes(request.hosted.manifest, request.wants_objects, self._bytes_of)
-        return self._answers[key]
+            self._answers[key] = expect_result_bytes(request.hosted.manifest, request.wants_objects, self._bytes_of), 1.0
+        num_bytes, scale = self._answers[key]
+        return round(num_bytes * request.scale / scale)
+
+    def record_answer(self, request: Request, num_bytes: int) -> None:
+        """Record the size of a Result for an input of another than the typical size."""
+        if request.scale != 1:
+            self._answers[request.hosted.key, request.wants_objects] = num_bytes, request.scale

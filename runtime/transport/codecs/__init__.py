@@ -8,18 +8,21 @@ from drlctl.runtime.transport.codecs.identity import IdentityCodec
 from drlctl.runtime.transport.codecs.int8 import AffineInt8
 from drlctl.runtime.transport.codecs.interface import Codec
 from drlctl.runtime.transport.codecs.lossless import CompressedCodec, Lz4, Zstd
+from drlctl.runtime.transport.codecs.palette import Palette
 from drlctl.runtime.transport.codecs.picture import find_picture_codec
 from drlctl.runtime.transport.codecs.topk import TopKCodec
 
-__all__ = ["CODECS", "find_codec", "is_for_pictures", "is_lossless"]
+__all__ = ["CODECS", "PACKED", "find_codec", "is_for_pictures", "is_lossless"]
 
+PACKED = "identity+zstd"
+"""The codec in which a client may send its tensors.  They stay packed until a worker needs them."""
 CODECS: dict[str, Codec] = {
     "fp16": Half(),
     "fp16+lz4": CompressedCodec(Half(), Lz4()),
     "fp16+zstd": CompressedCodec(Half(), Zstd()),
     "identity": IdentityCodec(),
     "identity+lz4": CompressedCodec(IdentityCodec(), Lz4()),
-    "identity+zstd": CompressedCodec(IdentityCodec(), Zstd()),
+    "identity+zstd": CompressedCodec(Palette(), Zstd()),
     "int8": AffineInt8(),
     "int8+lz4": CompressedCodec(AffineInt8(), Lz4()),
     "int8+zstd": CompressedCodec(AffineInt8(), Zstd()),

@@ -105,7 +105,7 @@ class Sparse(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=Tru
 
 
 class Encoded(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=True):
-    """The frame is a picture file."""
+    """The frame is an image in its codec's format."""
 
 
 Parameters = AsIs | Affine | Encoded | Sparse

@@ -1,0 +1,247 @@
+"""Other makers' libraries on a slow device, with plain ONNX Runtime and after `drlctl.patch_onnxruntime()`.
+
+    pip install rapidocr-onnxruntime piper-tts silero-vad ultralytics
+    python -m benchmarks.libraries WORK VOICE YOLO
+
+VOICE is a voice of Piper, and YOLO a pose or segmentation model, both as ONNX files.  WORK keeps the added models and the logs.
+The application and its device share a quota of one core, which needs root, and the server has another core.  The kernel limits their link
+in both directions.  Plain and patched calls take turns, and their mean times include pre- and postprocessing.  Each row has new
+sessions, whose first call is not timed.  The run fails if any result differs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import logging
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from importlib import import_module
+from itertools import cycle
+from logging.handlers import BufferingHandler
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import onnxruntime
+from PIL import Image, ImageDraw
+
+import drlctl
+from benchmarks.busy_site.machines import CGROUPS
+from benchmarks.busy_site.quotas import set_quota
+from benchmarks.network import Network, Site, become_device
+from drlctl.operate.publishing import publish
+from drlctl.runtime.messages import ANSWERED
+from drlctl.runtime.models.build import ensure_model
+
+TEXT = "The quick brown fox\njumps over the lazy dog,\nwhile five boxing wizards\nwatch from the hill."
+LINKS_MBIT = {"LAN": 1000, "slow": 1, "killed": 1000}
+"""Situation -> the rate of the link."""
+LEAST_S = 3.0
+"""A row makes further calls until the plain ones have taken this long."""
+
+Call = Callable[[], list[Any]]
+"""Runs a library on its next input, and returns the results as arrays."""
+
+
+class OneThread(onnxruntime.SessionOptions):  # type: ignore[misc]  # ONNX Runtime has no types
+    """The default on a machine with one core.  Further threads would use up the quota by spinning, and slow the plain calls down."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.intra_op_num_threads = 1
+
+
+def load_rapidocr() -> Call:
+    page = Image.new("RGB", (736, 736), "white")
+    ImageDraw.Draw(page).text((40, 40), TEXT, "black", font_size=44, spacing=90)
+    file = io.BytesIO()
+    page.save(file, "jpeg")
+    engine = import_module("rapidocr_onnxruntime").RapidOCR()
+    return lambda: [part for box, text, score in engine(file.getvalue())[0] for part in (box, list(text.encode()), score)]
+
+
+def load_piper(file: Path) -> Call:
+    """Without its noise, a voice always gives the same samples."""
+    piper = import_module("piper")
+    voice = piper.PiperVoice.load(file)
+    config = piper.SynthesisConfig(noise_scale=0.0, noise_w_scale=0.0)
+    return lambda: [chunk.audio_float_array for chunk in voice.synthesize(TEXT.replace("\n", " "), config)]
+
+
+def load_silero(speech: np.ndarray) -> Call:
+    """A call takes 512 samples, and the state of the call before."""
+    model = import_module("silero_vad").load_silero_vad(onnx=True)
+    chunks = cycle(import_module("torch").from_numpy(speech).split(512)[:-1])
+    return lambda: [model(next(chunks), 16_000).numpy()]
+
+
+def load_yolo(file: Path) -> Call:
+    ultralytics = import_module("ultralytics")
+    model = ultralytics.YOLO(file)
+    photo = Image.open(ultralytics.ASSETS / "zidane.jpg")
+
+    def call() -> list[Any]:
+        (found,) = model(photo, verbose=False)
+        return [found.boxes.data.numpy(), (found.masks or found.keypoints).data.numpy()]
+
+    return call
+
+
+def add_models(loaders: dict[str, Callable[[], Call]], work: Path) -> list[Path]:
+    """Run the commands that the sessions advise, and return the models' folders."""
+    os.environ["DRLCTL_CAPTURE"] = str(work / "captured")
+    advice = BufferingHandler(100)
+    logging.getLogger("drlctl.client.onnx_session").addHandler(advice)
+    for load in loaders.values():
+        load()()
+    folders = []
+    for record in advice.buffer:
+        command = shlex.split(record.getMessage().split("`")[1])
+        name = Path(command[3]).stem
+        if not any(work.glob(f"models/{name}-*")):
+            subprocess.run([sys.executable, "-m", *command], check=True, stdout=sys.stderr)
+        folders.append(ensure_model(name))
+    return folders
+
+
+def lay_cable(network: Network) -> None:
+    """Bypass the delaying wire between device and modem, which is too slow for a LAN."""
+    network.shell("modem", f"ip link add name cable type veth peer name cable netns {os.getpid()}")
+    for host, wire, number in (("modem", "near", 2), ("device", "far", 1)):
+        network.shell(host, f"ip address flush dev {wire}; ip address add {network.ip(1, number)}/24 dev cable; ip link set cable up")
+    network.shell("device", f"ip route replace default via {network.ip(1, 2)}")
+
+
+def set_link(network: Network, mbit: float) -> None:
+    for interface in ("neck", "cable"):
+        network.shell("modem", f"tc qdisc replace dev {interface} root tbf rate {mbit}mbit burst {max(1600, 200 * mbit)} latency 200ms")
+
+
+@contextmanager
+def make_group(parent: Path, share: float) -> Iterator[Path]:
+    """A control group with a share of one core."""
+    group = parent / f"libraries-{os.getpid()}"
+    group.mkdir()
+    try:
+        set_quota(group, share)
+        yield group
+    finally:
+        for pid in (group / "cgroup.procs").read_text().split():
+            with suppress(ProcessLookupError):
+                (parent / "cgroup.procs").write_text(pid)
+        group.rmdir()
+
+
+def move_to(group: Path, core: int) -> None:
+    """Run this process and its further children in a control group, and on a core."""
+    (group / "cgroup.procs").write_text(str(os.getpid()))
+    os.sched_setaffinity(0, [core])
+
+
+def wait_for_edge(site: Site) -> None:
+    with site.client() as device:
+        while len(device.status().telemetry) < 2:
+            time.sleep(0.2)
+
+
+def count_offloaded(site: Site) -> int:
+    with site.client() as device:
+        return sum(kind.num_requests for kind in device.status().decisions if "edge" in kind.place and kind.status in ANSWERED)
+
+
+def kill_during_request(site: Site, is_over: threading.Event) -> None:
+    """Kill the server as soon as it has accepted another request, or else at the end of the row."""
+    with site.client("edge") as edge:
+        before = edge.status().counters.get("requests")
+        while edge.status().counters.get("requests") == before:
+            if is_over.wait(0.01):
+                break
+    site.kill("edge")
+
+
+def compare(plain: Call, patched: Call, num_calls: int) -> str:
+    """The cells of a row.  Raises AssertionError if the results differ."""
+    times_s: dict[Call, list[float]] = {plain: [], patched: []}
+    difference = 0.0
+    while len(times_s[plain]) <= num_calls or sum(times_s[plain][1:]) < LEAST_S:
+        results = []
+        for call, own_s in times_s.items():
+            began_at_s = time.perf_counter()
+            results.append(call())
+            own_s.append(time.perf_counter() - began_at_s)
+        for expected, found in zip(*results, strict=True):
+            np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4)
+            difference = max(difference, np.abs(np.subtract(found, expected)).max())
+    plain_s, patched_s = (np.mean(own_s[1:]) for own_s in times_s.values())
+    return f"{len(times_s[plain]) - 1} | {plain_s * 1e3:.2f} | {patched_s * 1e3:.2f} | {plain_s / patched_s:.2f} | {difference:.1g}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for name in ("work", "voice", "yolo"):
+        parser.add_argument(name, type=lambda text: Path(text).absolute())
+    parser.add_argument("--share", type=float, default=0.25, help="the device's share of a core")
+    parser.add_argument("--cgroup", type=Path, default=CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS, help="parent group")
+    parser.add_argument("--calls", type=int, default=20, help="timed calls in each row")
+    parser.add_argument("--situations", nargs="*", choices=LINKS_MBIT, default=list(LINKS_MBIT))
+    args = parser.parse_args()
+    become_device()
+    machines = args.work / "machines"
+    shutil.rmtree(machines, ignore_errors=True)
+    machines.mkdir(parents=True)
+    os.environ.update(DRLCTL_MODELS=str(args.work / "models"), DRLCTL_MACHINE=str(machines / "device"), DRLCTL_SITE=str(machines / "none"))
+    cores = sorted(os.sched_getaffinity(0))
+    onnxruntime.SessionOptions = onnxruntime.capi._pybind_state.get_default_session_options = OneThread
+    loaders: dict[str, Callable[[], Call]] = {
+        "RapidOCR": load_rapidocr,
+        "Piper": partial(load_piper, args.voice),
+        "Silero VAD": partial(load_silero, load_piper(args.voice)()[0]),
+        "YOLO": partial(load_yolo, args.yolo),
+    }
+    plain = {(situation, name): load() for situation in args.situations for name, load in loaders.items()}
+    for situation in args.situations:
+        plain[situation, "YOLO"]()  # it creates its session at the first call
+    drlctl.patch_onnxruntime()
+    first, *others = add_models(loaders, args.work)
+    with ExitStack() as stack:
+        group = stack.enter_context(make_group(args.cgroup, args.share))
+        network = Network(stack)
+        lay_cable(network)
+        set_link(network, LINKS_MBIT["LAN"])
+        site = Site(network, machines, first, 'extends = "local"')
+        publish(site.folder, others, mode="direct")
+        move_to(args.cgroup, cores[-1])
+        site.start_controller()
+        site.start_node("edge")
+        move_to(group, cores[0])
+        site.start_node("device")
+        print("| situation | library | calls | plain ms | patched ms | speed-up | largest difference | offloaded |\n" + "|---" * 8 + "|")
+        for (situation, name), call in plain.items():
+            if "edge" not in site.processes:
+                move_to(args.cgroup, cores[-1])
+                site.start_node("edge")
+                move_to(group, cores[0])
+            wait_for_edge(site)
+            set_link(network, LINKS_MBIT[situation])
+            before = count_offloaded(site)
+            with ThreadPoolExecutor() as pool, ExitStack() as row:
+                if situation == "killed":
+                    is_over = threading.Event()
+                    row.callback(pool.submit(kill_during_request, site, is_over).result)
+                    row.callback(is_over.set)
+                cells = compare(call, loaders[name](), args.calls)
+            print(f"| {situation} | {name} | {cells} | {count_offloaded(site) - before} |")
+
+
+if __name__ == "__main__":
+    main()
