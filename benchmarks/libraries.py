@@ -23,7 +23,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from importlib import import_module
 from itertools import cycle
@@ -136,9 +136,9 @@ def make_group(parent: Path, share: float) -> Iterator[Path]:
         set_quota(group, share)
         yield group
     finally:
-        for pid in (group / "cgroup.procs").read_text().split():
-            with suppress(ProcessLookupError):
-                (parent / "cgroup.procs").write_text(pid)
+        (parent / "cgroup.procs").write_text(str(os.getpid()))
+        while (group / "cgroup.procs").read_text():  # the workers of the device end after it
+            time.sleep(0.2)
         group.rmdir()
 
 

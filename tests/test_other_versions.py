@@ -26,9 +26,9 @@ from drlctl.runtime.messages import WIRE_VERSION, Ping, StatusQuery, Submit
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.profiling.profile import SCHEMA, load_profile
 from drlctl.runtime.protocol.reports.other_versions import KEEP_S, MAX_LISTED, OtherVersions
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from drlctl.runtime.transport.compatibility import MAGIC, NOTICE
 from drlctl.runtime.transport.frames import from_frames, to_frames
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from drlctl.runtime.transport.multiplexer import Multiplexer
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Poller

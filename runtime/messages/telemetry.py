@@ -268,7 +268,7 @@ class Observation(Tagged, kw_only=True):
     version: Version = ""
     """The device's version of the model."""
     tensor_bytes: Count = 0
-    """Size of the input if it is packed, or if it is tensors, such as a camera's pixels, for a model that takes picture files too; else 0."""
+    """Size of the input if it is packed, or tensors such as a camera's pixels for a model that takes picture files too; else 0."""
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
     """Jobs of other devices on edge, wan and cloud (runtime/protocol/peers/contention.py)."""
     route: str = ""

@@ -195,7 +195,13 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         published = read_published_settings(folder, metadata)
         labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
         # A user's model cannot have a name of the zoo, so such a file keeps its suffix: resnet.onnx.
-        return _Network(path.name if name in ZOO else name, [labels, *published], model=model, metadata=select_metadata(metadata), source_hash=hash_source(path))
+        return _Network(
+            path.name if name in ZOO else name,
+            [labels, *published],
+            model=model,
+            metadata=select_metadata(metadata),
+            source_hash=hash_source(path),
+        )
     if target in ZOO:
         name = make_default_name(target, options.data or options.unlabelled or "added")
         return _Network(name, [], factory=ZOO[target].factory, arguments=ZOO[target].arguments)

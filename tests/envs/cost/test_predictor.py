@@ -521,3 +521,11 @@ def test_the_known_bytes_of_a_scaled_image_are_not_scaled_again() -> None:
     on_device = model.find(FILES.list_tier_decisions("fp32")[0])
     assert large.sending_s == pytest.approx(4 * small.sending_s)
     assert large.energy_joules[on_device] == pytest.approx(4 * small.energy_joules[on_device])
+
+
+def test_a_packed_input_counts_with_its_size_where_it_is_sent() -> None:
+    states = RawState.from_observations([make_observation(tensor_bytes=100), make_observation()])
+    packed_s, raw_s = Predictor(MODEL).predict(states).sending_s
+    sends_input = [decision.cuts[0] == 0 for decision in MODEL.decisions]
+    assert raw_s == pytest.approx(Predictor(MODEL).predict_one(make_observation()).sending_s)
+    assert packed_s == pytest.approx(np.where(sends_input, 100 / states.uplink_rate_bytes_per_s[0], raw_s))
