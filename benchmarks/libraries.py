@@ -7,6 +7,7 @@ VOICE is a voice of Piper, and YOLO a pose or segmentation model, both as ONNX f
 The application and its device share a quota of one core, which needs root, and the server has another core.  The kernel limits their link
 in both directions.  Plain and patched calls take turns, and their mean times include pre- and postprocessing.  Each row has new
 sessions, whose first call is not timed.  The run fails if any result differs.
+The idle node slows plain calls down a little.  So the speed-up is against `alone`, their CPU time divided by the quota.
 """
 
 from __future__ import annotations
@@ -39,9 +40,13 @@ import drlctl
 from benchmarks.busy_site.machines import CGROUPS
 from benchmarks.busy_site.quotas import set_quota
 from benchmarks.network import Network, Site, become_device
+from drlctl.operate.founding import issue_token
 from drlctl.operate.publishing import publish
-from drlctl.runtime.messages import ANSWERED
+from drlctl.runtime.messages import ANSWERED, StatusReport
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.transport.session import Session
+from drlctl.runtime.transport.sockets import Context
+from drlctl.site.local_nodes import find_device
 
 TEXT = "The quick brown fox\njumps over the lazy dog,\nwhile five boxing wizards\nwatch from the hill."
 LINKS_MBIT = {"LAN": 1000, "slow": 1, "killed": 1000}
@@ -148,15 +153,19 @@ def move_to(group: Path, core: int) -> None:
     os.sched_setaffinity(0, [core])
 
 
-def wait_for_edge(site: Site) -> None:
-    with site.client() as device:
-        while len(device.status().telemetry) < 2:
-            time.sleep(0.2)
+def ask_device() -> StatusReport:
+    with Context() as context, Session(context, find_device()) as device:
+        return device.status()
 
 
-def count_offloaded(site: Site) -> int:
-    with site.client() as device:
-        return sum(kind.num_requests for kind in device.status().decisions if "edge" in kind.place and kind.status in ANSWERED)
+def wait_for_speeds() -> None:
+    """Wait until the device and the server have measured all models."""
+    while sum(all(map(node.get_slowdown, node.versions.values())) for node in ask_device().telemetry) < 2:
+        time.sleep(1.0)
+
+
+def count_offloaded() -> int:
+    return sum(kind.num_requests for kind in ask_device().decisions if "edge" in kind.place and kind.status in ANSWERED)
 
 
 def kill_during_request(site: Site, is_over: threading.Event) -> None:
@@ -169,21 +178,26 @@ def kill_during_request(site: Site, is_over: threading.Event) -> None:
     site.kill("edge")
 
 
-def compare(plain: Call, patched: Call, num_calls: int) -> str:
+def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
     """The cells of a row.  Raises AssertionError if the results differ."""
     times_s: dict[Call, list[float]] = {plain: [], patched: []}
+    cpu_s: dict[Call, list[float]] = {plain: [], patched: []}
     difference = 0.0
     while len(times_s[plain]) <= num_calls or sum(times_s[plain][1:]) < LEAST_S:
         results = []
         for call, own_s in times_s.items():
             began_at_s = time.perf_counter()
+            cpu_before_s = time.process_time()
             results.append(call())
+            cpu_s[call].append(time.process_time() - cpu_before_s)
             own_s.append(time.perf_counter() - began_at_s)
         for expected, found in zip(*results, strict=True):
             np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-4)
             difference = max(difference, np.abs(np.subtract(found, expected)).max())
     plain_s, patched_s = (np.mean(own_s[1:]) for own_s in times_s.values())
-    return f"{len(times_s[plain]) - 1} | {plain_s * 1e3:.2f} | {patched_s * 1e3:.2f} | {plain_s / patched_s:.2f} | {difference:.1g}"
+    alone_s = np.mean(cpu_s[plain][1:]) / share
+    times = " | ".join(f"{time_s * 1e3:.1f}" for time_s in (alone_s, plain_s, patched_s))
+    return f"{len(times_s[plain]) - 1} | {times} | {alone_s / patched_s:.2f} | {difference:.1g}"
 
 
 def main() -> None:
@@ -217,30 +231,31 @@ def main() -> None:
         group = stack.enter_context(make_group(args.cgroup, args.share))
         network = Network(stack)
         lay_cable(network)
-        set_link(network, LINKS_MBIT["LAN"])
         site = Site(network, machines, first, 'extends = "local"')
         publish(site.folder, others, mode="direct")
         move_to(args.cgroup, cores[-1])
         site.start_controller()
-        site.start_node("edge")
-        move_to(group, cores[0])
-        site.start_node("device")
-        print("| situation | library | calls | plain ms | patched ms | speed-up | largest difference | offloaded |\n" + "|---" * 8 + "|")
-        for (situation, name), call in plain.items():
-            if "edge" not in site.processes:
-                move_to(args.cgroup, cores[-1])
-                site.start_node("edge")
-                move_to(group, cores[0])
-            wait_for_edge(site)
+        site.start("device", "device", "join", issue_token(site.folder, "device", 3600.0)[0], "--name", "device")  # fetches the models
+        print("| situation | library | calls | alone ms | plain ms | patched ms | speed-up | difference | offloaded |\n" + "|---" * 9 + "|")
+        for situation in args.situations:
+            site.kill("device")  # so that it knows nothing of the link before
             set_link(network, LINKS_MBIT[situation])
-            before = count_offloaded(site)
-            with ThreadPoolExecutor() as pool, ExitStack() as row:
-                if situation == "killed":
-                    is_over = threading.Event()
-                    row.callback(pool.submit(kill_during_request, site, is_over).result)
-                    row.callback(is_over.set)
-                cells = compare(call, loaders[name](), args.calls)
-            print(f"| {situation} | {name} | {cells} | {count_offloaded(site) - before} |")
+            for name, load in loaders.items():
+                if "edge" not in site.processes:
+                    move_to(args.cgroup, cores[-1])
+                    site.start_node("edge")
+                    move_to(group, cores[0])
+                if "device" not in site.processes:
+                    site.start("device", "device", "join")
+                wait_for_speeds()
+                before = count_offloaded()
+                with ThreadPoolExecutor() as pool, ExitStack() as row:
+                    if situation == "killed":
+                        is_over = threading.Event()
+                        row.callback(pool.submit(kill_during_request, site, is_over).result)
+                        row.callback(is_over.set)
+                    cells = compare(plain[situation, name], load(), args.calls, args.share)
+                print(f"| {situation} | {name} | {cells} | {count_offloaded() - before} |")
 
 
 if __name__ == "__main__":

@@ -35,6 +35,8 @@ NUM_FULL = 2
 """Number of full measurements, which occupy a small device for seconds.  Later ones are single runs, as are those of a node in use."""
 SLOW_FACTOR, CHECK_S, DEVICE_CHECK_S = 2.0, 0.4, 5.0
 """A node in use that is SLOW_FACTOR times slower than at its fastest is checked every CHECK_S, or DEVICE_CHECK_S on a device."""
+DEVICE_CHECK_FACTOR = 20
+"""A device pauses for this multiple of a check's duration, because checks take the processor from applications that compute there."""
 
 
 @dataclass(slots=True)
@@ -82,6 +84,7 @@ class SpeedMeter:
         """The time before which no measurement starts."""
         self._repeated = Cancellation()
         """The cancellation of the latest repeated measurement."""
+        self._repeat_at_s = -math.inf
         self._is_measuring = False
         self._computed_at_s = -math.inf
 
@@ -132,14 +135,14 @@ class SpeedMeter:
             self._versions[name].engine = engine  # a version may have been dropped and loaded again
 
     def _start_due(self, speeds: dict[str, Speed], at_s: float, *, may_repeat: bool, is_needed: bool) -> None:
-        """Start to measure the first version that was never measured, or whose speed is stale."""
-        for name, version in self._versions.items():
+        """Start to measure a version that was never measured, or else the stale one with the oldest measurement."""
+        for name, version in sorted(self._versions.items(), key=lambda item: item[1].measured_at_s):
             speed = speeds.get(name)
             is_slow = bool(is_needed and speed and version.fastest and speed.slowdown > SLOW_FACTOR * version.fastest.slowdown)
             version.is_check = is_needed or version.num_full >= NUM_FULL
             age_s = at_s - max(version.measured_at_s, self._computed_at_s)  # a request shows the speed too
             is_stale = age_s >= (self._check_s if is_slow else version.pause_s)
-            if not version.pause_s or (may_repeat and is_stale):
+            if not version.pause_s or (may_repeat and is_stale and at_s >= self._repeat_at_s):
                 self._is_measuring = True
                 self._repeated = Cancellation()
                 self._thread.submit(version)
@@ -167,6 +170,8 @@ class SpeedMeter:
             version.estimate.set_measured(speed)
             version.num_full += not version.is_check
             version.fastest = min(speed, version.fastest or speed, key=lambda one: one.slowdown)
+        if self._tier == "device" and version.is_check:
+            self._repeat_at_s = ended_at_s + DEVICE_CHECK_FACTOR * (ended_at_s - began_at_s)
         longest_s = max(LONGEST_PAUSE_S, PAUSE_FACTOR * (ended_at_s - began_at_s))
         version.pause_s = min(max(2 * version.pause_s, FIRST_PAUSE_S), longest_s)
         version.measured_at_s = ended_at_s

@@ -10,7 +10,7 @@ import pytest
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import Speed
-from drlctl.runtime.node.workers.speed_meter import LONGEST_PAUSE_S, SpeedMeter
+from drlctl.runtime.node.workers.speed_meter import LONGEST_PAUSE_S, SpeedMeter, _Measurement
 from tests.runtime.live_helpers import wait_until
 
 STALLED = Timing(100.0, 0.01)
@@ -78,3 +78,15 @@ def test_an_emulated_tier_reports_the_speed_that_it_emulates(digits_model: Path)
     meter.measure_all()
     assert meter.report_speeds(0.0, may_repeat=True) == {engine.manifest.version: Speed((("fp32", 25.0),), decoding=25.0)}
     assert not engine.list_providers(), "nothing was computed"
+
+
+def test_checks_leave_most_of_a_devices_time_to_its_applications(digits_model: Path) -> None:
+    meter = SpeedMeter({"digits": Engine(digits_model)}, "device")
+    meter.measure_all()
+    (version,) = meter._versions.values()
+    version.is_check = True
+    meter._take(_Measurement(version, None, began_at_s=0.0, ended_at_s=10.0))
+    for at_s, is_due in ((200.0, False), (211.0, True)):
+        meter.report_speeds(at_s, may_repeat=True, is_needed=True)
+        assert meter._is_measuring == is_due
+    wait_until(lambda: bool(meter._thread.done), "the measurement")
