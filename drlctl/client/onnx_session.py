@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 import onnxruntime
+from msgspec.structs import replace
 
 from drlctl.client.answers import Answer
 from drlctl.client.submitter import ServedModel, Submitter, prepare_request
@@ -109,6 +110,8 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
         model = self._model
         if not (model and submitter.is_connected and self._can_serve(model, names, feed)):
             return None
+        # If every decision misses the SLO, the policy cannot tell a slow one from a much slower one.
+        model = replace(model, deadline_s=max(model.deadline_s, PATIENCE * local_s))
         try:
             request = prepare_request(feed, {"exact": True}, model, began_at_s)
             reply = submitter.send(request, PACKED)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from drlctl.runtime.latency import Estimate, compute_window_share, estimate_done_s
-from drlctl.runtime.messages import TIERS
+from drlctl.runtime.messages import TIERS, LinkView
 from drlctl.runtime.protocol.identity import CLOUD, EDGE, Identity
 from drlctl.runtime.protocol.peers import link_estimate
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -33,6 +33,17 @@ class WorkAhead(msgspec.Struct):
 
 NOTHING_AHEAD = WorkAhead()
 NO_WORK = (0.0, 0.0, 0.0)
+LARGE_ANSWER_BYTES = 1 << 20
+"""A larger response would block a slow downlink for too long to be simply tried."""
+DOWNLINK_FACTOR = 2.0
+"""For such a response, an unmeasured downlink is assumed to be this many times as fast as the uplink."""
+
+
+def assume_downlink(link: LinkView, answer_bytes: int) -> LinkView:
+    """The link, with an assumed sending time for a large response that no recent measurement covers."""
+    if answer_bytes <= max(LARGE_ANSWER_BYTES, link.answer_s and 2 * link.answer_bytes):
+        return link
+    return msgspec.structs.replace(link, answer_bytes=answer_bytes, answer_s=answer_bytes / (DOWNLINK_FACTOR * link.rate_bytes_per_s))
 
 
 class Estimator:
@@ -72,8 +83,9 @@ class Estimator:
         edge_s, least_edge_s, estimate.edge_load_s = self._estimate_server(attempt, up, EDGE) if plan.reference_s[EDGE] else NO_WORK
         cloud_s, least_cloud_s, estimate.cloud_load_s = self._estimate_server(attempt, up, CLOUD) if plan.reference_s[CLOUD] else NO_WORK
         load = peer.expect_load(request, at_s)
-        uplink = up.view_link(at_s)
-        answer_s = uplink.answer_s and uplink.expect_answer_s(self.sizes.estimate_answer_bytes(request))
+        answer_bytes = self.sizes.estimate_answer_bytes(request)
+        uplink = assume_downlink(up.view_link(at_s), answer_bytes)
+        answer_s = uplink.answer_s and uplink.expect_answer_s(answer_bytes)
 
         sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
         link_backlog_s = (uplink.outstanding_bytes + ahead.uplink_bytes) / link.rate_bytes_per_s

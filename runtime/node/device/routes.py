@@ -21,7 +21,7 @@ from drlctl.runtime.messages.telemetry import NO_CONTENTION
 from drlctl.runtime.node.device.dispatcher import Dispatcher
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.node.estimator import WorkAhead
+from drlctl.runtime.node.estimator import WorkAhead, assume_downlink
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, HostedModel
 from drlctl.runtime.protocol.peers.connection import Connection
@@ -33,10 +33,6 @@ from drlctl.runtime.topology import Topology
 UNKNOWN_LINK = LinkView(rate_bytes_per_s=1e6, delay_s=0.0, outstanding_bytes=0.0, age_s=1e3)
 UNKNOWN_NODE = NodeView(backlog_s=0.0, num_waiting=0, num_own=0, age_s=1e3, reachable=False)
 NO_ROUTE = RouteView(name="", edge=UNKNOWN_NODE, cloud=UNKNOWN_NODE, uplink=UNKNOWN_LINK, wan=UNKNOWN_LINK)
-LARGE_ANSWER_BYTES = 1 << 20
-"""A larger response would block a slow downlink for too long to be simply tried."""
-DOWNLINK_FACTOR = 4.0
-"""For such a response, an unmeasured downlink is assumed to be this many times as fast as the uplink."""
 
 
 class Routes:
@@ -145,9 +141,7 @@ class Routes:
                     if not attempt.sent_at_s:
                         ahead.uplink_bytes += attempt.estimate.uplink_bytes
         uplink, wan = (*up.list_link_views(at_s), UNKNOWN_LINK)[:2]  # the wan is unknown if the peer has reported none
-        answer_bytes = self._node.pipeline.estimator.sizes.estimate_answer_bytes(request)
-        if answer_bytes > max(LARGE_ANSWER_BYTES, uplink.answer_s and 2 * uplink.answer_bytes):  # no measurement covers it
-            uplink = replace(uplink, answer_bytes=answer_bytes, answer_s=answer_bytes / (DOWNLINK_FACTOR * uplink.rate_bytes_per_s))
+        uplink = assume_downlink(uplink, self._node.pipeline.estimator.sizes.estimate_answer_bytes(request))
         servers = dict(up.servers) if up.takes_work else {}
         if failing == ["edge"] and len(servers) > 1:
             load.edge_s = 2 * (request.due_at_s - request.arrived_at_s)  # hiding the edge would also close the way to its cloud

@@ -65,6 +65,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 
     def prepare(feed: Any, options: Any, model: Any, _: float) -> Any:
         assert options["exact"]
+        assert model.deadline_s > onnx_session.PATIENCE * LOCAL_S / 2
         made.now_s += made.request_s
         return submitter.prepare_request(feed, options | {"decision": made.decision, "deadline_s": 60}, model, time.perf_counter())
 

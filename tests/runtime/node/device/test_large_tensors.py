@@ -40,7 +40,8 @@ def offload(device: DeviceMachine, request_id: int, num_values: int) -> Observat
 def test_a_large_response_counts_before_the_downlink_is_measured(device: DeviceMachine) -> None:
     seen = offload(device, 1, 400)
     assert seen.answer_bytes == pytest.approx(4e6, rel=0.01)
-    assert seen.links[0].expect_answer_s(seen.answer_bytes) == pytest.approx(1.0, rel=0.01)
+    assert seen.links[0].expect_answer_s(seen.answer_bytes) == pytest.approx(2.0, rel=0.01)
+    assert device.requests[1].attempts[0].estimate.expected_at_s > 1.0 + 2.0
 
 
 def test_the_size_of_responses_is_learned(device: DeviceMachine) -> None:
