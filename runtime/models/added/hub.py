@@ -167,9 +167,15 @@ def _load_transformers(folder: str, architecture: str) -> Any:
         )
     transformers.utils.logging.disable_progress_bar()
     try:
-        # The attention is chosen here, because a configuration can name code on the hub for it.
+        # Attention and kernels are chosen here, because transformers may otherwise load their code from the hub.
         made, report = getattr(transformers, architecture).from_pretrained(
-            folder, dtype="float32", attn_implementation="eager", use_safetensors=True, local_files_only=True, output_loading_info=True
+            folder,
+            dtype="float32",
+            attn_implementation="eager",
+            use_kernels=False,
+            use_safetensors=True,
+            local_files_only=True,
+            output_loading_info=True,
         )
     except ImportError as exc:
         raise MissingExtra(f"{architecture} needs another package: {' '.join(str(exc).split())}") from exc
