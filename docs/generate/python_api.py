@@ -38,6 +38,18 @@ calls. The modules below `drlctl` may change with any version."""
 
 SECTIONS = (
     Section(
+        "Serve a model",
+        """\
+```python
+import drlctl
+
+with drlctl.up("classifier.onnx", settings=["workload.deadline_s=300ms"]) as client:
+    print(client.infer("photo.jpg"))
+```""",
+        "",
+        (drlctl.up, drlctl.add_model),
+    ),
+    Section(
         "Train and compare",
         "These functions do what the commands do. A scenario is the name of a shipped one, the path of a TOML file, or a `Scenario`.",
         """\
@@ -85,6 +97,12 @@ with drlctl.Client() as client:
 [Ask from Python](../deploy/ask-from-python.md) has all inputs and errors.""",
         "",
         (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.Answer),
+    ),
+    Section(
+        "ONNX Runtime",
+        "[One changed line](../deploy/ask-from-python.md#offload-an-onnx-runtime-application) offloads an application of ONNX Runtime.",
+        "",
+        (drlctl.InferenceSession, drlctl.patch_onnxruntime),
     ),
     Section(
         "Stable-Baselines3",

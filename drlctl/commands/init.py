@@ -7,18 +7,26 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from drlctl.commands.join import read_policies
 from drlctl.commands.options import (
+    AllowPolicyOption,
     BackendCaOption,
     BackendOption,
     BackendTokenOption,
     BundleOption,
     ControllerHttpOption,
     ControllerListenOption,
+    DegradeOption,
+    EnergyOption,
     HostsOption,
     MachineNameOption,
+    OnTimeOption,
     ProviderOption,
     ServiceOption,
     SiteOption,
+    SloOption,
+    TrafficOption,
+    list_goal_settings,
     read_backend,
 )
 from drlctl.commands.token import VALID_HOURS, print_join_line
@@ -38,7 +46,7 @@ def command(
         list[str] | None,
         typer.Argument(
             metavar="[MODEL]... [SCENARIO]",
-            help="Models of the first release, as `drlctl models list` names them, and a scenario that describes the site: a .toml"
+            help="Models of the first release: ONNX files, hf://OWNER/NAME or names; and a scenario that describes the site: a .toml"
             " file or a shipped one [default: the scenario's models; local].",
             show_default=False,
             autocompletion=complete_model,
@@ -51,6 +59,11 @@ def command(
     name: MachineNameOption = "",
     bundle: BundleOption = None,
     address: HostsOption = None,
+    slo: SloOption = "",
+    on_time: OnTimeOption = "",
+    traffic: TrafficOption = "",
+    energy: EnergyOption = "",
+    degrade: DegradeOption = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -68,6 +81,7 @@ def command(
     backend: BackendOption = None,
     backend_token: BackendTokenOption = None,
     backend_ca: BackendCaOption = None,
+    policies: AllowPolicyOption = None,
     site: SiteOption = None,
 ) -> None:
     """Start a site: the controller and a node on this machine.
@@ -83,7 +97,9 @@ def command(
 
     require_posix()
     configure()
+    settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]
     servers = read_backend(backend, backend_token, backend_ca)
+    allowed = read_policies(policies)
     folder = (site or get_lasting_site_dir()).absolute()
     if service:
         services.check_systemd()
@@ -94,14 +110,24 @@ def command(
         """Write the site's folder, and fill `units` with the processes to run."""
         from drlctl.operate import founding
         from drlctl.site.machine import NodeOptions, choose_machine_name
+        from drlctl.workflows.modelling.building import resolve_models
 
         own_name = choose_machine_name(name)
+        change = founding.read_change(models or (), settings)
+        change = change._replace(models=resolve_models(change.models))
         with ProgressLine() as progress:
-            release = founding.plan_release(folder, founding.read_change(models or (), settings or ()), bundle, progress, note)
+            release = founding.plan_release(folder, change, bundle, progress, note)
         founding.prepare_site(folder, listen, http, address or ())
         if release is not None:
             release()
-        options = NodeOptions(listen=node_listen, http=node_http, providers=tuple(provider) if provider else None, backend=servers)
+        options = NodeOptions(
+            listen=node_listen,
+            http=node_http,
+            providers=tuple(provider) if provider else None,
+            backend=servers,
+            allowed_policies=allowed,
+            code_dir=str(Path.cwd()) if allowed else None,
+        )
         units.append(services.make_controller_unit(folder))
         if founding.prepare_node(folder, own_name, tier, options) is not None:
             units.append(node)
@@ -109,7 +135,9 @@ def command(
 
     # A node that has run before, and whose options stay the same, starts before `prepare`, because requests wait for it.
     is_node_unchanged = (
-        (node.folder / "files").is_dir() and not (settings or listen or provider or backend) and node_listen is node_http is None
+        (node.folder / "files").is_dir()
+        and not (settings or listen or provider or backend or policies)
+        and node_listen is node_http is None
     )
     try:
         if service:

@@ -54,10 +54,10 @@ def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     _print_lossy_choices(built, wide, has_labels=not is_unlabelled)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
-    if is_installed("train") and any(variant.accuracy for variant in built.variants.values()):
+    if is_installed("train"):
         print_text(f"next: drlctl train --model {built.name}")
     else:
-        print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train, and a model with examples")
+        print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train")
 
 
 def _print_description(built: Built, wide: bool) -> None:
@@ -108,8 +108,8 @@ def _print_lossy_choices(built: Built, wide: bool, *, has_labels: bool = True) -
         if each.flaw:
             print_text(f"note: graceful degradation does not use {name}, because {each.flaw}")
     print_text()
-    print_text("Responses are exact unless you allow losses, with an option of release, init, up, train or evaluate.")
-    print_text("To degrade only the responses that would be late:  --set goals.degrade=true")
+    print_text("Responses are exact unless you allow losses, with an option of up, init or release.")
+    print_text("To degrade only the responses that would be late:  --degrade")
     example = next(iter(built.lossy_choices.values())).techniques[0]
     print_text(f"To allow a technique at any time:  --set 'workload.allow_lossy=[\"{example}\"]'")
     print_text()

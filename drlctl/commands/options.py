@@ -15,6 +15,16 @@ from drlctl.runtime.errors import InvalidConfig
 if TYPE_CHECKING:
     from drlctl.runtime.inference.providers import BackendConfig
 
+
+def _resolve_model(context: typer.Context, target: str) -> str:
+    """Turn the value of --model into a model's name, except during shell completion."""
+    if not target or context.resilient_parsing:
+        return target
+    from drlctl.workflows.modelling.building import resolve_model
+
+    return resolve_model(target)
+
+
 ScenarioArgument = Annotated[
     str, typer.Argument(help="A shipped scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
 ]
@@ -49,6 +59,14 @@ MachineNameOption = Annotated[
 ]
 ServiceOption = Annotated[
     bool, typer.Option("--service", help="Install systemd units, with sudo, that run it now and after each boot, and then return.")
+]
+AllowPolicyOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--allow-policy",
+        help="A module:Class, FILE.py:Class or AGENT.zip on this machine that releases may name as a device's policy, or training"
+        " jobs as a server's strategy. Its code then runs here. May be repeated; '' allows none [default: none].",
+    ),
 ]
 AllowNetworkOption = Annotated[
     list[str] | None,
@@ -123,8 +141,9 @@ ModelOption = Annotated[
     str,
     typer.Option(
         "--model",
-        help="Model that the requests use. For a slower model, the scenario's times are stretched [default: that of the profile or"
-        " bundle, or else the scenario's].",
+        help="Model that the requests use: an ONNX file, hf://OWNER/NAME or a name. For a slower model, the scenario's times are stretched"
+        " [default: that of the profile or bundle, or else the scenario's].",
+        callback=_resolve_model,
         autocompletion=complete_model,
     ),
 ]
@@ -140,6 +159,15 @@ SetOption = Annotated[
         help="Change a key of the scenario, like workload.rate_per_s=20; may be repeated. A wrong key prints the allowed ones"
         " [default: none].",
     ),
+]
+SloOption = Annotated[str, typer.Option(help="Latency SLO, such as 300ms [default: workload.deadline_s].")]
+OnTimeOption = Annotated[str, typer.Option(help="Share of the requests that must meet the SLO, such as 99% [default: goals.in_time].")]
+TrafficOption = Annotated[
+    str, typer.Option(help="Traffic budget of each device for 30 days or goals.period_s, such as 2GB [default: goals.traffic_bytes].")
+]
+EnergyOption = Annotated[str, typer.Option(help="Energy budget for the same period, such as 500Wh [default: goals.energy_joules].")]
+DegradeOption = Annotated[
+    bool | None, typer.Option(help="Serve a lossy variant where the full model would miss the SLO or a budget [default: goals.degrade].")
 ]
 TimestepsOption = Annotated[
     int | None, typer.Option("--n-timesteps", "-n", min=1, help="Number of decisions to learn from [default: the scenario's].")
@@ -168,6 +196,17 @@ def split_names(text: str) -> tuple[str, ...]:
     if text:
         return tuple(part.strip() for part in text.split(","))
     return ()
+
+
+def list_goal_settings(slo: str, on_time: str, traffic: str, energy: str, degrade: bool | None) -> list[str]:
+    """The values of --set for which these options stand.  A bare number is refused, because `--slo 300` would be five minutes."""
+    given = {"workload.deadline_s": slo, "goals.in_time": on_time, "goals.traffic_bytes": traffic, "goals.energy_joules": energy}
+    for value in (slo, traffic, energy):
+        if value[-1:].isdigit():
+            raise typer.BadParameter(f"{value} needs a unit, as in --slo 300ms, --traffic 2GB or --energy 500Wh")
+    if degrade is not None:
+        given["goals.degrade"] = str(degrade).lower()
+    return [f"{key}={value}" for key, value in given.items() if value]
 
 
 def as_options(settings: Sequence[str] | None) -> str:

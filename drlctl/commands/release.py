@@ -7,7 +7,16 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import JsonOption, SiteOption
+from drlctl.commands.options import (
+    DegradeOption,
+    EnergyOption,
+    JsonOption,
+    OnTimeOption,
+    SiteOption,
+    SloOption,
+    TrafficOption,
+    list_goal_settings,
+)
 from drlctl.commands.rollout_text import WaitOption, follow_order, print_releases
 from drlctl.console.completion import complete_bundle, complete_model, complete_policy
 from drlctl.console.output import note
@@ -17,8 +26,8 @@ def command(
     models: Annotated[
         list[str] | None,
         typer.Argument(
-            help="Names of built models, or their folders. Each replaces the site's model of that name, or is added. A scenario"
-            " file replaces the site's description.",
+            help="ONNX files, hf://OWNER/NAME, or the names or folders of built models. Each replaces the site's model of that name, or is"
+            " added. A scenario file replaces the site's description.",
             metavar="[MODEL]... [SITE.toml]",
             autocompletion=complete_model,
         ),
@@ -41,6 +50,11 @@ def command(
     remove: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="A model that the site no longer serves; may be repeated [default: none].")
     ] = None,
+    slo: SloOption = "",
+    on_time: OnTimeOption = "",
+    traffic: TrafficOption = "",
+    energy: EnergyOption = "",
+    degrade: DegradeOption = None,
     settings: Annotated[
         list[str] | None,
         typer.Option(
@@ -72,8 +86,10 @@ def command(
     from drlctl.site.description import read_description
     from drlctl.site.folder import find_site_dir
     from drlctl.site.releases import read_site_key
+    from drlctl.workflows.modelling.building import resolve_models
 
-    change = read_change(models or (), settings or ())
+    settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]
+    change = read_change(models or (), settings)
     has_change = models or bundle or policy or remove or settings
     if describe and (has_change or as_json):
         raise typer.BadParameter("it prints TOML and changes nothing, so give it alone", param_hint="--describe")
@@ -89,7 +105,9 @@ def command(
     if not has_change:
         print_releases(site, as_json)
         return
-    folders = [Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in change.models]
+    folders = [
+        Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in resolve_models(change.models)
+    ]
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     choosers = assign_chooser(policy, site, folders)
     if policy in TUNED_NAMES:

@@ -24,6 +24,7 @@ from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.messages import Decision
 from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import find_site_dir
+from drlctl.workflows.modelling.building import resolve_model
 from drlctl.workflows.profiles.profiling import ensure_pair
 from drlctl.workflows.training.measured_site import fit_site_world
 
@@ -46,7 +47,7 @@ def make_sim(
     | argument | meaning |
     |---|---|
     | `scenario` | the name of a shipped scenario, the path of a TOML file, or a Scenario |
-    | `model` | an added model in place of the scenario's.  As by `drlctl train`, it is profiled once, into the folder `profiles` |
+    | `model` | an ONNX file, hf://OWNER/NAME or a name, in place of the scenario's.  It is profiled once, into the folder `profiles` |
     | `profile` | the path of a profile, or a Profile.  It determines the model |
     | `split` | the part of the data set that the inputs are drawn from, "validation" or "test".  Live, the default is "test" |
     | `decisions` | the actions, in place of the default selection |
@@ -56,7 +57,7 @@ def make_sim(
 
     Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does not fit.
     """
-    scenario, profile = _load_pair(scenario, profile, model)
+    scenario, profile = load_pair(scenario, profile, model)
     return OffloadEnv(EventSystem(scenario, profile, split=split), build_catalogue_costs(scenario, profile, split, decisions), **options)
 
 
@@ -64,7 +65,7 @@ def make_sim_vec(
     num_envs: int = 1, scenario: AnyScenario = "congested", profile: AnyProfile = None, *, model: str = "", **options: Any
 ) -> OffloadVectorEnv:
     """Make the vector form of `drlctl/OffloadSim-v1`.  Arguments and errors as for `make_sim` and OffloadVectorEnv."""
-    return OffloadVectorEnv(*_load_pair(scenario, profile, model), num_envs, **options)
+    return OffloadVectorEnv(*load_pair(scenario, profile, model), num_envs, **options)
 
 
 def make_sb3_vec(
@@ -99,7 +100,7 @@ def make_pettingzoo(scenario: AnyScenario = "congested", profile: AnyProfile = N
     with needs_extra("pettingzoo", "a PettingZoo environment"):
         from drlctl.envs.multi_agent import FleetEnv
 
-    scenario, profile = _load_pair(scenario, profile, model)
+    scenario, profile = load_pair(scenario, profile, model)
     return FleetEnv(make_sim(scenario, profile, **options), scenario)
 
 
@@ -139,7 +140,7 @@ def make_live_devices(
     `waits`: if the agent is too late for the device, the workload waits for it, and `info["waited_s"]` says how long.  With False,
     requests keep arriving, and the device's fallback decides them.
     """
-    scenario, profile = _load_pair(scenario, profile, model)
+    scenario, profile = load_pair(scenario, profile, model)
     cost_model = build_catalogue_costs(scenario, profile, "validation", decisions)
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     try:
@@ -152,7 +153,7 @@ def make_live_devices(
 def _attach_to_site(
     site: str | Path | Literal[True], device: str, *, model: str = "", expected_error: bool = False, waits: bool = True, **options: Any
 ) -> OffloadEnv:
-    measured = fit_site_world(find_site_dir() if site is True else Path(site), model, only_connected=True)
+    measured = fit_site_world(find_site_dir() if site is True else Path(site), resolve_model(model), only_connected=True)
     names = [one.name for one in measured.devices]
     if device and device not in names:
         raise InvalidInput(describe_unknown_name("connected device with requests", device, names))
@@ -166,10 +167,14 @@ def _attach_to_site(
     return OffloadEnv(system, cost_model, expected_error=expected_error, **options)
 
 
-def _load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Pair:
-    """A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host."""
+def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Pair:
+    """The scenario and profile for the arguments of `make_sim`.
+
+    A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host.
+    """
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
+    model = resolve_model(str(model))
     if not (profile or scenario.profile):
         name = model or scenario.model
         profile = load_shipped_profile(name) if name in list_shipped_profiles() else ensure_pair(scenario, name).profile

@@ -58,6 +58,7 @@ ONLY_STARTED = (
     "exact_answers",
     "fit_speakers",
     "joining",
+    "libraries",
     "links",
     "live_goals",
     "loadgen",
