@@ -252,7 +252,7 @@ class Predictor:
         # 1. The linear terms, corrected for the size of each picture.
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         timeline.more_bytes = None
-        if (input_bytes := raw.input_bytes) is not None:
+        if (input_bytes := raw.file_bytes if raw.tensor_bytes is None else raw.input_bytes) is not None:  # usually saves a call
             unscaled_bytes = input_bytes if raw.input_scale is None else input_bytes / raw.input_scale
             timeline.more_bytes = np.subtract(unscaled_bytes, self._files.mean_bytes, dtype=self._dtype) * (input_bytes > 0)
             timeline.linear += self._files.linear @ (timeline.inputs.columns * timeline.more_bytes)

@@ -108,7 +108,7 @@ def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Pat
     assert (evidence.num_changed, evidence.num_examples) == (0, 25), "the calibration has seen a sixth"
     assert evidence.saved_traffic == 0, "only a codec saves traffic"
     print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
-    assert DEGRADE in capsys.readouterr().out
+    assert "--degrade" in capsys.readouterr().out
     assert list_choices(tmp_path, DEGRADE)
     assert not list_choices(tmp_path)
 
