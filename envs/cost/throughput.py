@@ -4,6 +4,7 @@ A late partition point may rescue one request.  But meanwhile no other request c
 So under heavy load a decision may not occupy the device for longer than the equally good one with the highest throughput does.
 
 Source: the heavy-load mode in Hu et al., "Dynamic adaptive DNN surgery for inference acceleration on the edge", INFOCOM 2019.
+The constants were set by hand, on the row `private` of benchmarks.busy_site.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ EQUALLY_GOOD = 0.02
 HEAVY_LOAD = 0.5
 """The load is heavy for a decision that would take more than this share of the device's time."""
 MAX_OTHERS_LOAD = 0.1
+"""The mask applies only while other users take less than this share of the edge."""
 TIE_BREAK = 1e-3
+"""Weight of the device's time, so that the earlier of two cuts with the same bottleneck wins."""
 
 
 class Occupancy:
