@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from pathlib import Path
@@ -13,6 +14,7 @@ from onnx import numpy_helper
 from PIL import Image
 
 from drlctl.commands.model_text import print_added
+from drlctl.envs.cost import catalogue
 from drlctl.envs.scenario import load_scenario
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
@@ -94,10 +96,12 @@ def find_model(folder: Path) -> Path:
 
 
 def list_choices(folder: Path, *settings: str) -> set[str]:
-    """The lossy choices with which a device begins, for the model that was added in this folder."""
+    """The lossy choices that a device may use, for the model that was added in this folder."""
     manifest = Engine(find_model(folder)).manifest
     scenario = load_scenario("local", settings=settings)
-    policy = RunningPolicy(ModelPolicy(generalist_bundle(find_model(folder), scenario)))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(catalogue, "MAX_DECISIONS", sys.maxsize)  # a selection would depend on the measured times
+        policy = RunningPolicy(ModelPolicy(generalist_bundle(find_model(folder), scenario)))
     policy.keep_to(manifest, scenario.allowance)
     return {name_choice(find_techniques(manifest, each)) for each in policy.fallback.cost_model.decisions} - {""}
 
