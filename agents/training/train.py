@@ -46,6 +46,7 @@ from drlctl.envs.features.encoder import LEAST_RISK, USUAL_COST, get_schema, lis
 from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
+from drlctl.envs.simulation.compiled.simulator import POOL_SIZE
 from drlctl.envs.simulation.supported import choose_training_steps, list_event_driven_features
 from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper
 from drlctl.runtime.errors import InvalidConfig
@@ -144,6 +145,7 @@ def train(
         decisions=chosen,
         shaping=settings.shaping and fleet.num_devices == 1,  # DeviceSteps has its own rewards
         autoreset_mode="SameStep",
+        pool_size=min(POOL_SIZE, timesteps // (4 * scenario.workload.num_requests)),  # drawing more would outlast a short training
         varied_share=scenario.training.varied_share,
     )
     cost_model = env.cost_model

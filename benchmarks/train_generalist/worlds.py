@@ -28,7 +28,7 @@ from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.messages.goals import Goals
-from drlctl.runtime.profiling.profile import Overheads, Profile, VariantProfile
+from drlctl.runtime.profiling.profile import Overheads, Profile, SpeedTrace, VariantProfile
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, RateConfig, TraceRate
 
@@ -143,8 +143,15 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRa
                 uplink_per_byte=(rng.random() < 0.3) * between(0.03, 10) / input_bytes,
             ),
         ),
-        msgspec.structs.replace(changed, overheads=overheads),
+        msgspec.structs.replace(changed, overheads=overheads, speed_trace=_draw_speeds(deadline_s, rng)),
     )
+
+
+def _draw_speeds(deadline_s: float, rng: np.random.Generator) -> SpeedTrace:
+    """Service times with noise, which changes eight times in a deadline, and with phases that last eight deadlines."""
+    noise, phases = (rng.normal(0, max(0.0, rng.uniform(-0.1, 0.25)), (num, 3)) for num in (1024, 16))
+    factors = np.exp(noise + phases.repeat(64, axis=0))
+    return SpeedTrace(tuple(map(tuple, (factors / factors.mean(axis=0)).tolist())), deadline_s / 8)
 
 
 def _other_network(profile: Profile, rng: np.random.Generator) -> Profile:

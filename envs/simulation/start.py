@@ -7,11 +7,12 @@ import math
 import numpy as np
 
 from drlctl.envs.system import PREPARE_S
+from drlctl.runtime.messages import TIERS
 from drlctl.runtime.topology import Topology
 
 BOOT_S = 1.0
 """When the first node starts.  It is not 0, because state machines use that time for "never"."""
-_PHASE_SALT = 13
+_PHASE_SALT, _SPEED_SALT = 13, 17
 
 
 def compute_time_zero_s(topology: Topology) -> float:
@@ -25,3 +26,10 @@ def draw_first_pings_s(topology: Topology, seed: int) -> list[float]:
     """When the first device, the edges and each further device send their first ping."""
     phases = np.random.default_rng([seed & 0xFFFFFFFF, _PHASE_SALT]).random(1 + topology.num_devices)
     return [BOOT_S + phase * topology.telemetry_period_s for phase in phases.tolist()]
+
+
+def draw_first_steps(topology: Topology, seed: int) -> dict[str, int]:
+    """Where each node starts in the profile's `speed_trace`, tier by tier."""
+    names = [name for tier in TIERS for name in topology.list_names(tier)]
+    steps = np.random.default_rng([seed & 0xFFFFFFFF, _SPEED_SALT]).integers(2**31, size=len(names))
+    return dict(zip(names, steps.tolist(), strict=True))

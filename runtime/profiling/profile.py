@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 import numpy as np
@@ -23,6 +24,7 @@ from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import TIERS, Decision, Outcome, Speed, Tier
+from drlctl.runtime.messages.common import Positive
 from drlctl.runtime.newer_data import describe_newer_file
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.profile.job_profile import JobProfile
@@ -234,6 +236,14 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
         return f"{self.full_model_s * 1e3:.1f} ms for the full model{at_once}{', EMULATED' if self.emulated else ''}{where}"
 
 
+class SpeedTrace(msgspec.Struct, frozen=True):
+    """How the machines' speeds vary over time.  Simulated nodes replay it in a loop, and predictions know nothing of it."""
+
+    time_factors: Annotated[tuple[tuple[Positive, Positive, Positive], ...], msgspec.Meta(min_length=1)] = ((1.0, 1.0, 1.0),)
+    """For each step, how many times as long as profiled a computation takes that starts then, on device, edge and cloud."""
+    step_s: Annotated[float, msgspec.Meta(ge=1e-6)] = 1.0
+
+
 class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """All measurements on which predictions are based."""
 
@@ -294,6 +304,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """False for a system of device and edge.  Its simulated device never reaches a cloud."""
     evidence: dict[str, Evidence] | None = None
     """A copy of `Manifest.evidence`."""
+    speed_trace: SpeedTrace = SpeedTrace()
 
     def scale_times(self, factors: Factors) -> Profile:
         """A copy in which all computation times of a tier, including its machine's, are multiplied by the tier's factor."""

@@ -9,10 +9,9 @@ Any device can report anything, so each figure is held within the limits of a sc
 from __future__ import annotations
 
 import hashlib
-import math
 import re
 import shutil
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from statistics import median, median_low
@@ -68,41 +67,6 @@ class Timeline:
         num_gaps = [1 + request.num_omitted for request in self.requests[1:]]
         self.gaps_s = (np.diff(np.sort(at_s)) / num_gaps).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
         """[R - 1] the time from each request to the next."""
-        self._usual_slowdowns: dict[str, float] = {}
-        """Name of an edge -> its median slowdown."""
-        self._reference_s = 0.0
-
-    def watch_slow_edges(self, reference_s: float) -> None:
-        """Make `list_working` account for times when an edge was over twice as slow as usual.  `reference_s`: the full model's time."""
-        by_edge = defaultdict(list)
-        for request in self.requests:
-            for route in _list_routes(request):
-                by_edge[route.name].append(_find_edge_slowdown(request, route))
-        self._usual_slowdowns = {name: median(slowdowns) for name, slowdowns in by_edge.items()}
-        self._reference_s = reference_s
-
-    def list_working(self, request: Recorded) -> list[RouteView]:
-        """The routes that could have answered this request in time, as far as the device saw.
-
-        Simulated machines have constant speeds, so a slow uplink stands in for an edge that is over twice as slow as usual.
-        That uplink passes only as many inputs as the edge computes.  A route is left out if its uplink has stalled, or if such an
-        edge needs over half of the deadline.
-        """
-        working = []
-        num_bytes = request.observation.file_bytes or request.observation.tensor_bytes or math.inf
-        for route in _list_routes(request):
-            slowdown = _find_edge_slowdown(request, route)
-            if slowdown > 2 * self._usual_slowdowns.get(route.name, math.inf):
-                slow_s = slowdown * self._reference_s
-            else:
-                slow_s = 0.0
-            if route.uplink.overdue_s < STALL_S and slow_s <= request.ended.deadline_s / 2:
-                if slow_s:
-                    limit = num_bytes * (route.edge.cores or request.speeds["edge"].num_cores) / slow_s
-                else:
-                    limit = math.inf
-                working.append(replace(route, uplink=replace(route.uplink, rate_bytes_per_s=min(route.uplink.rate_bytes_per_s, limit))))
-        return working
 
     def find_slowdown(self, tier: str) -> float:
         """The median slowdown of the device, or of its home edge."""
@@ -163,13 +127,6 @@ def _list_routes(request: Recorded) -> list[RouteView]:
     return [route for route in (chosen, *seen.routes) if route.edge.reachable]
 
 
-def _find_edge_slowdown(request: Recorded, route: RouteView) -> float:
-    """The slowdown of a route's edge at this request; 0 if the request's report had no speed of an edge."""
-    if "edge" in request.speeds:
-        return request.speeds["edge"].speed.slowdown * route.edge.time_factor
-    return 0.0
-
-
 def trace_uplink(devices: Sequence[Timeline], servers: Collection[str] = ()) -> RecordedLink | None:
     """The link from devices to some servers, by default to any.  None if they have never reached one."""
 
@@ -201,7 +158,7 @@ def _trace_link(devices: Sequence[Timeline], find_views: Callable[[list[RouteVie
         periods: list[tuple[float, float]] = []  # (seconds, bytes per second)
         steps_s = device.gaps_s.clip(max=LONGEST_STEP * device.gaps_s.mean())
         for request, step_s in zip(device.requests, steps_s, strict=False):
-            found = find_views(device.list_working(request))
+            found = find_views([route for route in _list_routes(request) if route.uplink.overdue_s < STALL_S])
             if found:
                 views.append(found[0])
                 periods.append((step_s, min(found[0].rate_bytes_per_s, FASTEST_BYTES_PER_S)))

@@ -3,7 +3,7 @@
 The start is the reference profile, which describes the model on this host.  `fit_to_requests` gives it the sizes of the real inputs,
 scales its times to the speeds that the nodes have reported, and corrects speeds, links and overheads by the requests' measured times.
 
-Any device can report anything, so each figure is a median or a trimmed mean.
+Any device can report anything, so each figure is a median, a trimmed mean, or clipped.
 """
 
 from __future__ import annotations
@@ -15,16 +15,21 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.controller.recorder import Recorded
+from drlctl.envs.cost.comparison import RequestComparer
+from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
 from drlctl.policy.generalist import restrict_to_profile
 from drlctl.runtime.inference.speed import slow_down
 from drlctl.runtime.messages import ANSWERED, TIERS
-from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.profiling.profile import Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
+from drlctl.workflows.profiles.recorded_world import Timeline
 
 LARGEST_INPUT_BYTES = 1 << 28
+MOST_STEPS = 1000
+LARGEST_TIME_FACTOR = 30.0
 
 
 def fit_to_requests(reference: Profile, description: Scenario, requests: Sequence[Recorded]) -> Profile:
@@ -51,6 +56,25 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
         has_cloud="cloud" in requests[-1].speeds or 2 * sum("cloud" in request.speeds for request in requests) > len(requests),
         of_running_nodes=True,
     )
+
+
+def trace_speeds(profile: Profile, scenario: Scenario, device: Timeline) -> SpeedTrace:
+    """The variation of a fitted profile's speeds, with a step for each of the device's latest requests.
+
+    A tier that computed the request has its measured time.  The others have the speed that they reported then.
+    """
+    comparer = RequestComparer(build_cost_model(profile, scenario))
+    usual = {tier: device.find_slowdown(tier) for tier in TIERS if any(tier in one.speeds for one in device.requests)}
+    usual_scale = median(one.observation.input_scale for one in device.requests)  # the profile's times include it
+    steps = []
+    for request in device.requests[-MOST_STEPS:]:
+        factors: dict[str, float] = {tier: each.speed.slowdown / usual[tier] for tier, each in request.speeds.items()}
+        if request.ended.status in ANSWERED:
+            for part, times in comparer.compare_times(request.observation, request.ended).items():
+                factors[part] = usual_scale * times.measured_s / times.expected_s
+        steps.append([factors.get(tier, 1.0) for tier in TIERS])
+    clipped = np.clip(steps, 1 / LARGEST_TIME_FACTOR, LARGEST_TIME_FACTOR).round(3)
+    return SpeedTrace(tuple(map(tuple, clipped.tolist())), float(device.gaps_s.mean()))
 
 
 def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:

@@ -54,7 +54,7 @@ from drlctl.site.folder import get_measured_dir
 from drlctl.site.members import read_members
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.profiles.recorded_world import Timeline, leave_out_reuse, replay_arrivals, replay_topology, trace_uplink
-from drlctl.workflows.profiles.site_profile import fit_to_requests
+from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 
 MOST_REQUESTS = 10_000
 """About what the recorder keeps of a device."""
@@ -152,9 +152,6 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
         devices = [one for one in devices if _is_usable(site, one.name, notices)]
     if devices := _choose_devices(devices, notices):
         scenario = replace(scenario, workload=replay_arrivals(scenario.workload, devices, scratch))
-        # Simulated machines have constant speeds, so the times of a very slow edge are replayed as a slow uplink.
-        for device in devices:
-            device.watch_slow_edges(reference.host_full_model_s)
     else:
         notices.append(f"the load is ASSUMED, because fewer than {FEWEST_REQUESTS} requests to this version are recorded")
         usable = [name for name in device_names[:MAX_RECORDED_DEVICES] if _is_usable(site, name, notices)]
@@ -164,6 +161,7 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
 
     usual = sorted(devices, key=lambda one: one.find_slowdown("device"))[len(devices) // 2]
     profile = fit_to_requests(complete_reference(reference, model_dir, None), scenario, usual.requests)
+    profile = replace(profile, speed_trace=trace_speeds(profile, scenario, usual))
     clouds = [machine.name for machine in machines if machine.tier == "cloud"]
     if not profile.has_cloud:
         scenario = replace(scenario, topology=replace(scenario.topology, cloud_uplink=None))

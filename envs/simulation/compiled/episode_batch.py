@@ -88,6 +88,7 @@ class EpisodeBatch:
             transfers=np.zeros((num_envs, num_hops, FIRST_SIZE), make_dtype(NumberedTransfer)),
             demands=setup.demands,
             backups_s=setup.backups_s,
+            time_factors=np.array(setup.profile.speed_trace.time_factors, float),
         )
 
     def start(self, pool: Pool, workloads: np.ndarray, links: np.ndarray, tau: TauSpec | None = None) -> None:
@@ -110,6 +111,7 @@ class EpisodeBatch:
             arrivals=pool.arrivals.ravel(),
             background_s=pool.background_s,
         )
+        self.worlds.nodes["first_step"] = pool.first_steps[links]
         self.worlds.envs["next_arrival"] = workloads * pool.arrivals.shape[1]
         self.worlds.envs["next_background"] = pool.first_background[workloads]
         if self.job is not None:

@@ -29,7 +29,7 @@ from drlctl.envs.simulation.compiled.state import (
     pack_records,
 )
 from drlctl.envs.simulation.other_clients import OtherClients
-from drlctl.envs.simulation.start import compute_time_zero_s, draw_first_pings_s
+from drlctl.envs.simulation.start import compute_time_zero_s, draw_first_pings_s, draw_first_steps
 from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.workload import DrawnRequests, draw_all_requests, draw_background
 from drlctl.runtime.accounts import Accounts, set_goals
@@ -86,6 +86,7 @@ class Pool:
         self.devices = pack_records([DeviceState(router, balance) for router in routers])
         """[D] the initial DeviceState records."""
         self.nodes = pack_records(_build_nodes(setup, self._ends[0]))
+        self.first_steps = np.array([list(draw_first_steps(topology, seed).values()) for seed in seeds])
         self.other_clients = [
             OtherClients(each.topology, setup.job.num_clients, seed, compute_time_zero_s(each.topology))
             for each, seed in episodes

@@ -102,6 +102,7 @@ def get_world(worlds: Worlds, index: int) -> World:
         worlds.arrivals,
         worlds.background_s,
         worlds.backups_s,
+        worlds.time_factors,
     )
 
 

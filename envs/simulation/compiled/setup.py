@@ -105,6 +105,7 @@ def _build_constants(scenario: Scenario, profile: Profile, split: str, manifest:
         has_prices=scenario.goals.has_prices,
         hedge=topology.hedge,
         result_bytes=profile.result_bytes,
+        speed_step_s=profile.speed_trace.step_s,
         background_s=compute_background_job_s(scenario, profile),
         has_cloud=profile.has_cloud,
         first_backup=first_backup,

@@ -57,6 +57,7 @@ class Constants:
     hedge: bool
     has_cloud: bool
     result_bytes: int
+    speed_step_s: float
     background_s: float
     """Duration of a background job."""
     first_backup: int
@@ -246,6 +247,8 @@ class NodeWorkers:
     jobs: RecentJobs
     below: NodeCount
     """The count of the nodes below that have recently sent a heartbeat."""
+    first_step: int = 0
+    """Its index into `World.time_factors` at time 0."""
     first: int = 0
     num_running: int = 0
     num_waiting: int = 0
@@ -527,6 +530,8 @@ class World(NamedTuple):
     background_s: Sequence[float]
     backups_s: Sequence[float]
     """The usual device's time for each backup decision, from the most accurate to the fastest."""
+    time_factors: Sequence[Sequence[float]]
+    """Those of the profile's `speed_trace`."""
 
 
 class Worlds(NamedTuple):
@@ -548,6 +553,7 @@ class Worlds(NamedTuple):
     arrivals: Any
     background_s: Any
     backups_s: Any
+    time_factors: Any
 
 
 class Turn(NamedTuple):

@@ -110,8 +110,10 @@ def start_or_drop(world: World, node: int) -> int:
         return attempt
     _end_wait(workers, job)
     job.started_at_s = env.now_s
+    step = workers.first_step + int(env.now_s / env.constants.speed_step_s)
+    work_s = job.work_s * world.time_factors[step % len(world.time_factors)][workers.tier]
     # A job that is not alone has only one thread, and so takes `speedup` times as long.
-    job.done_at_s = env.now_s + job.work_s * (workers.speedup if workers.num_running or workers.num_waiting else 1.0)
+    job.done_at_s = env.now_s + work_s * (workers.speedup if workers.num_running or workers.num_waiting else 1.0)
     workers.first += 1
     workers.num_running += 1
     workers.done_at_s = min(workers.done_at_s, job.done_at_s)

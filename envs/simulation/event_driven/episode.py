@@ -22,7 +22,7 @@ from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.simulation.event_driven.topology import build_simulated_nodes
 from drlctl.envs.simulation.other_clients import OtherClients
-from drlctl.envs.simulation.start import BOOT_S, compute_time_zero_s, draw_first_pings_s
+from drlctl.envs.simulation.start import BOOT_S, compute_time_zero_s, draw_first_pings_s, draw_first_steps
 from drlctl.envs.workload import draw_all_requests, draw_background, make_background_work
 from drlctl.runtime.messages import NOBODY, Decision, Observation, Outcome, Submit, TauSpec
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -50,6 +50,9 @@ class EventEpisode:
         self._constants = constants
         self._clock = Clock()
         self.nodes = build_simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
+        first_steps = draw_first_steps(constants.topology, seed)
+        for name, node in self.nodes.items():
+            node.first_step = first_steps[name]
         self._first_edge = self.nodes[constants.topology.list_names("edge")[0]]
         devices = [self.nodes[config.name] for config in constants.configs if config.tier == "device"]
         self.clients = [DeviceClient(constants, self._clock, device, seed, index) for index, device in enumerate(devices)]

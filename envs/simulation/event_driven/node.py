@@ -76,6 +76,8 @@ class SimulatedNode(VirtualNode):
         """Receives a device's messages to its client."""
         self.interrupt: Callable[[float], None] | None = None
         """Called whenever a run starts or is cancelled, with the end of the last one, to pause a training job."""
+        self.first_step = 0
+        """Where it starts in the profile's speed trace."""
         self._worker = worker
         self._inspector = inspector
         self._pictures = pictures
@@ -105,9 +107,9 @@ class SimulatedNode(VirtualNode):
             case Send():
                 self._deliver(instruction)
             case events.Run():
-                self._compute(self._worker.compute(instruction, now_s))
+                self._compute(self._worker.compute(instruction, now_s, self.first_step))
             case events.RunBatch():
-                self._compute(self._worker.compute_batch(instruction, now_s))
+                self._compute(self._worker.compute_batch(instruction, now_s, self.first_step))
             case events.CancelRun(worker=worker):
                 self._cancel(worker)
             case events.Inspect():

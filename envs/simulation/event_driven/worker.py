@@ -13,7 +13,7 @@ from drlctl.envs.cost.exit_paths import find_right_answers
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload, SimulatedPayloads
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.batching import estimate_batch_s
-from drlctl.runtime.messages import Decision, Tier
+from drlctl.runtime.messages import TIERS, Decision, Tier
 from drlctl.runtime.node.device.outcomes import read_answer
 from drlctl.runtime.node.device.request import ExitAnswer
 from drlctl.runtime.profiling.profile import Profile
@@ -94,15 +94,21 @@ class Worker:
         self._exit_by_example = {name: [int(exit) for exit in digits] for name, digits in taken.items()}
         self._cached: dict[tuple[object, ...], RunCost] = {}
 
-    def compute(self, run: Run, started_at_s: float) -> Computed:
-        """The result of a run that starts at `started_at_s`."""
+    def _find_slowdown(self, run: Run, at_s: float, first_step: int) -> float:
+        trace = self._profile.speed_trace
+        step = first_step + int(at_s / trace.step_s)
+        factor = trace.time_factors[step % len(trace.time_factors)][TIERS.index(self._tier)]
+        return factor * run.slowdown * (1.0 if run.is_alone else self._speedup)
+
+    def compute(self, run: Run, started_at_s: float, first_step: int) -> Computed:
+        """The result of a run that starts at `started_at_s`, on a node that replays the speed trace from `first_step` on."""
         cost = self._get_cost(run)
         codec_s = cost.codec_s + self._payloads.estimate_decode_s(run.payload, self._tier)
-        slower = run.slowdown * (1.0 if run.is_alone else self._speedup)
+        slower = self._find_slowdown(run, started_at_s, first_step)
         end_s = started_at_s + slower * cost.stages_s + slower * codec_s
         return self._make_result(run, cost, started_at_s, end_s, slower * codec_s, int(run.start < run.stop))
 
-    def compute_batch(self, job: RunBatch, started_at_s: float) -> ComputedBatch:
+    def compute_batch(self, job: RunBatch, started_at_s: float, first_step: int) -> ComputedBatch:
         """The result of a batch that starts at `started_at_s`.
 
         It takes the time of `estimate_batch_s` for its first row, plus encoding and decoding of all rows.
@@ -111,7 +117,7 @@ class Worker:
         codec_s = sum(
             cost.codec_s + self._payloads.estimate_decode_s(row.payload, self._tier) for row, cost in zip(job.rows, costs, strict=True)
         )
-        slower = job.rows[0].slowdown * (1.0 if job.rows[0].is_alone else self._speedup)
+        slower = self._find_slowdown(job.rows[0], started_at_s, first_step)
         codec_s *= slower
         end_s = started_at_s + estimate_batch_s(slower * costs[0].stages_s, job.fixed_fraction, len(job.rows)) + codec_s
         rows = tuple(

@@ -14,8 +14,8 @@ from tests.envs.features.test_job import TRAITS, VIEW
 from tests.envs.profiles import make_fixed_scenario, make_profile
 
 RECORDED = {
-    "5": [54.198845, 16898.946, 203.65723],
-    "5+job": [109.45977, 16898.946, 203.65723, 88.512511, 27.974076],
+    "6": [85.562338, 18526.392, 202.87815],
+    "6+job": [140.44465, 18526.392, 202.87815, 101.55345, 27.974076],
 }
 """Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py, and measure the generalist again."""
 NUM_STATES = 16

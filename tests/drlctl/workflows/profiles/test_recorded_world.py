@@ -26,8 +26,8 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.environments import make_sim
-from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology, trace_uplink
-from drlctl.workflows.profiles.site_profile import fit_to_requests
+from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology
+from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
 
@@ -60,7 +60,6 @@ def measure(folder: Path, *recorded: list[Recorded], settings: tuple[str, ...] =
     """The world of some devices, of which the first is the usual one."""
     described = restrict_to_profile(load_scenario("local", settings=settings), REFERENCE)
     devices = [Timeline(requests) for requests in recorded]
-    devices[0].watch_slow_edges(REFERENCE.host_full_model_s)
     topology = replay_topology(described.topology, devices, devices[0], ["big"], folder)
     scenario = replace(described, topology=topology, workload=replay_arrivals(described.workload, devices, folder))
     return Pair(scenario, fit_to_requests(REFERENCE, described, recorded[0]))
@@ -98,11 +97,9 @@ def test_late_reports_and_a_reboot_do_not_change_the_gaps(tmp_path: Path) -> Non
     assert draw_gaps_s(measure(tmp_path, requests)) == pytest.approx(0.2)
 
 
-@pytest.mark.parametrize("cause", ["lost", "stalled", "slow"])
+@pytest.mark.parametrize("cause", ["lost", "stalled"])
 def test_an_outage_is_in_the_trace(tmp_path: Path, cause: str) -> None:
     during = requests_at(STEADY_S[100:150], has_edge=cause != "lost", uplink__overdue_s=0.3 * (cause == "stalled"))
-    if cause == "slow":
-        during = [replace(one, speeds=one.speeds | {"edge": TierSpeed(Speed((("fp32", 10.0),)))}) for one in during]
     world = measure(tmp_path, requests_at(STEADY_S[:100]) + during + requests_at(STEADY_S[150:]))
     assert find_outage_share(world.scenario.topology.uplink) == pytest.approx(0.25, abs=0.01)
     assert draw_gaps_s(world) == pytest.approx(0.2)
@@ -168,19 +165,6 @@ def test_the_simulated_edge_reports_the_load_that_it_was_given(tmp_path: Path) -
     assert np.mean(seen[10:]) == pytest.approx(0.6, rel=0.1)
 
 
-def test_an_edge_that_is_always_slow_has_no_outage() -> None:
-    requests = requests_at(STEADY_S)
-    seen = requests[0].observation
-    weak = RouteView(
-        name="weak", edge=replace(seen.nodes[1], time_factor=20.0), cloud=seen.nodes[2], uplink=seen.links[0], wan=seen.links[1]
-    )
-    device = Timeline([replace(one, observation=replace(seen, routes=(weak,))) for one in requests])
-    device.watch_slow_edges(REFERENCE.host_full_model_s)
-    link = trace_uplink([device], ["weak"])
-    assert link is not None
-    assert link.outage_share == 0
-
-
 @pytest.mark.parametrize("seed", range(5))
 def test_devices_keep_the_bursts_that_they_share(tmp_path: Path, seed: int) -> None:
     """The records of the second device reach further back."""
@@ -190,12 +174,15 @@ def test_devices_keep_the_bursts_that_they_share(tmp_path: Path, seed: int) -> N
     assert one == pytest.approx(other, abs=1e-3)
 
 
-def test_the_link_to_a_slowed_edge_passes_what_the_edge_computes() -> None:
+def test_the_speed_trace_has_measured_times_and_else_reported_speeds(tmp_path: Path) -> None:
+    usual = requests_at(STEADY_S[:150], tensor_bytes=1000)
+    scenario, profile = measure(tmp_path, usual)
+    local = profile.list_tier_decisions("fp32")[0]
+    ended = replace(usual[0].ended, decision=local, is_comparable=True, busy_s=(3 * 20 * 0.031, 0.0, 0.0))
     slowed = [
-        replace(one, speeds=one.speeds | {"edge": TierSpeed(Speed((("fp32", 5.0),)), num_cores=2)})
-        for one in requests_at(STEADY_S[150:], file_bytes=3100)
+        replace(one, ended=ended, speeds=one.speeds | {"edge": TierSpeed(Speed((("fp32", 5.0),)))})
+        for one in requests_at(STEADY_S[150:], tensor_bytes=1000)
     ]
-    device = Timeline([*requests_at(STEADY_S[:150], file_bytes=3100), *slowed])
-    device.watch_slow_edges(REFERENCE.host_full_model_s)
-    assert device.list_working(slowed[0])[0].uplink.rate_bytes_per_s == pytest.approx(2 * 3100 / (5 * 0.031))
-    assert device.list_working(device.requests[0])[0].uplink == device.requests[0].observation.links[0]
+    trace = trace_speeds(profile, scenario, Timeline(usual + slowed))
+    assert trace.step_s == pytest.approx(0.2)
+    np.testing.assert_allclose(trace.time_factors, [(1, 1, 1)] * 150 + [(3, 10, 1)] * 50, rtol=0.01)

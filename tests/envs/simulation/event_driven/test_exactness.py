@@ -22,7 +22,8 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.profiling.profile import Cores, Profile
+from drlctl.runtime.node.features.reports import summarise_outcome
+from drlctl.runtime.profiling.profile import Cores, Profile, SpeedTrace
 from drlctl.runtime.routes import ROUTINGS
 from drlctl.runtime.topology import DeviceGroup, EdgeGroup, LinkConfig
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, TraceRate, draw_trace
@@ -100,6 +101,22 @@ def test_it_is_exact(name: str) -> None:
     if not scenario.topology.uplink.emulated:  # `with_free_results` changes emulated links only
         profile = msgspec.structs.replace(profile, result_bytes=0)
     check(scenario, profile, list_valid_decisions(profile))
+
+
+def test_it_is_exact_with_varying_speeds() -> None:
+    scenario = changed(workload__deadline_s=0.3)
+    steady = make_profile(scenario)
+    profile = msgspec.structs.replace(steady, speed_trace=SpeedTrace(((1.0, 3.0, 1.0), (0.5, 1.0, 2.0), (2.0, 0.7, 1.0)), 0.217))
+    check(scenario, profile, list_valid_decisions(profile))
+    usual_s, varied_s = (
+        {
+            round(summarise_outcome(0, one).busy_s[0], 9)
+            for one in run_episode(shortened(scenario), each, 0, [DEVICE_ONLY] * NUM_REQUESTS)[1]
+            if one.status == "ok"
+        }
+        for each in (steady, profile)
+    )
+    assert [max(usual_s) * factor for factor in (0.5, 1, 2)] == pytest.approx(sorted(varied_s))
 
 
 @pytest.mark.parametrize("deadline_s", [0.3, PATIENT_S])
