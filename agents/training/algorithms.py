@@ -91,10 +91,10 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, seed: int, kind: type[PPO] = PPO
     )
 
 
-def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int, kind: type[ExploringDQN] = ExploringDQN, train_freq: int = 1) -> ExploringDQN:
+def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int) -> ExploringDQN:
     """An untrained DQN agent."""
     scoring = ScoringConfig(network=config.network, score_unit=config.reward_scale / config.exploration_sharpness)
-    agent = kind(
+    agent = ExploringDQN(
         CandidateScoringDQNPolicy,
         env,
         learning_rate=make_linear_schedule(config.learning_rate, config.final_learning_rate_fraction),
@@ -102,7 +102,7 @@ def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int, kind: type[ExploringD
         learning_starts=config.learning_starts,
         batch_size=config.batch_size,
         gamma=config.gamma,
-        train_freq=train_freq,
+        train_freq=1,
         gradient_steps=config.gradient_steps,
         target_update_interval=config.target_update_interval,
         exploration_initial_eps=config.exploration_initial,

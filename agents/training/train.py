@@ -1,6 +1,7 @@
 """Train a policy in the simulator and save it as a bundle: a folder with the weights and a manifest.
 
 PPO or DQN starts from random weights, or fine-tunes the pretrained policy.  The heuristics only give reference scores.
+The devices of a fleet share the policy and the reward.
 A scenario may also run a federated training job beside the requests.  A second phase then trains a second network, which chooses that job's
 tau: its local steps per round.
 """
@@ -28,14 +29,12 @@ from drlctl.agents.learned.network import NetworkShape, Weights, price_first_fea
 from drlctl.agents.training.algorithms import ExploringDQN, PairedPPO, fit_inputs, get_scorer, make_dqn, make_ppo
 from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, PPOConfig, build_config
 from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, make_network_chooser
-from drlctl.agents.training.fleet import STEPS_PER_DEVICE, FleetSize, make_fleet_agent
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.training.tau_ppo import TauPPO
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, apply_best_fixed_tau, evaluate_references
 from drlctl.agents.tuning.tau_rules import TauTuner
-from drlctl.agents.wrappers.device_steps import DeviceSteps
 from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.tau_env import TauEnv
@@ -129,10 +128,9 @@ def train(
     timesteps = timesteps or choose_training_steps(scenario)
     settings = config or build_config(algo, scenario.training.settings)
     chosen = decisions or build_catalogue_costs(scenario, profile).decisions
-    num_envs = num_envs or scenario.training.num_envs or (256 if timesteps >= 250_000 else 64)
+    num_envs = num_envs or scenario.training.num_envs or (128 if timesteps >= 150_000 else 64)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
     num_held_out = num_held_out or _count_held_out(scenario, timesteps // num_evaluations)
-    fleet = FleetSize(scenario.topology.num_devices, num_envs)
     held_out = apply_best_fixed_tau(HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out))
     # Training adds the goals' prices to the objective.  The bundle keeps the original objective, because devices add their own prices.
     bundle_cost_model = msgspec.structs.replace(held_out.cost_model, objective=scenario.objective)
@@ -141,9 +139,9 @@ def train(
     env = OffloadVectorEnv(
         scenario,
         profile,
-        fleet.num_envs,
+        num_envs,
         decisions=chosen,
-        shaping=settings.shaping and fleet.num_devices == 1,  # DeviceSteps has its own rewards
+        shaping=settings.shaping,
         autoreset_mode="SameStep",
         pool_size=min(POOL_SIZE, timesteps // (4 * scenario.workload.num_requests)),  # drawing more would outlast a short training
         varied_share=scenario.training.varied_share,
@@ -153,7 +151,7 @@ def train(
     if scenario.job is not None:  # that score includes the training job, so measure the requests without it
         usual_cost = float(held_out.evaluate_policy(QueuePrice(cost_model), with_job=False).mean())
     start = load_generalist_network(cost_model) if fine_tune else None
-    agent = make_agent(_wrap(env, settings, usual_cost), settings, seed, start, fleet if fleet.num_devices > 1 else None)
+    agent = make_agent(_wrap(env, settings, usual_cost), settings, seed, start)
     job = cost_model.job
     fixed_tau = make_fixed_tau_network(cost_model) if job is not None else None
     tau_steps = 0 if job is None else int(timesteps * (TAU_SHARE if learns_requests else 1))
@@ -211,8 +209,6 @@ def _wrap(env: OffloadVectorEnv, settings: PPOConfig | DQNConfig, usual_cost: fl
     # In this unit a usual request costs about USUAL_COST.  A small share of a miss is added, as in the scaling of the features.
     unit = (usual_cost + LEAST_RISK * price_miss(cost_model.objective, cost_model.deadline_s)) / USUAL_COST
     group_size = math.gcd(env.num_envs, GROUP_SIZE) if isinstance(settings, PPOConfig) else 1
-    if env.scenario.topology.num_devices > 1:
-        return SB3VecEnv(RequestEnv(DeviceSteps(env, unit), cost_model, group_size))
     request_env = RequestEnv(env, cost_model, group_size)
     return scale_rewards(request_env, settings.reward_scale / unit, usual_cost)
 
@@ -243,24 +239,13 @@ def scale_rewards(env: OffloadWrapper, reward_scale: float, usual_cost: float = 
     return SB3VecEnv(TransformReward(env, lambda rewards: (rewards + usual_cost) * reward_scale))
 
 
-def make_agent(
-    env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: Weights | None, fleet: FleetSize | None = None
-) -> PPO | ExploringDQN:
+def make_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: Weights | None) -> PPO | ExploringDQN:
     """PPO for a PPOConfig, DQN for a DQNConfig.  Without `start`, the weights are random.
 
-    `fleet`: for an environment with several devices, which DeviceSteps wraps.
     Raises InvalidConfig if `start` has another shape than the configured network.
     """
-    agent: PPO | ExploringDQN
-    if fleet is None:
-        if isinstance(config, PPOConfig):
-            agent = make_ppo(env, config, seed, PairedPPO)
-        else:
-            agent = make_dqn(env, config, seed)
-        fit_inputs(agent)
-    else:
-        agent = make_fleet_agent(env, config, seed, fleet)
-        fit_inputs(agent, STEPS_PER_DEVICE * fleet.num_devices)
+    agent = make_ppo(env, config, seed, PairedPPO) if isinstance(config, PPOConfig) else make_dqn(env, config, seed)
+    fit_inputs(agent)
     if start is not None:
         if start.shape != (shape := get_scorer(agent).shape):
             raise InvalidConfig(f"the pretrained network is {start.shape}, but the settings ask for {shape}; train from scratch")

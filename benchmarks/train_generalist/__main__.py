@@ -20,7 +20,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from gymnasium.wrappers.vector import TransformReward
-from safetensors.numpy import save_file
+from safetensors.numpy import load_file, save_file
 from stable_baselines3 import PPO
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.logger import Logger
@@ -69,6 +69,7 @@ NUM_ENVS = 64
 NUM_EPISODES = 16
 """Episodes of each world in which the queue price and the weights are evaluated."""
 UPDATES_PER_WORLD = 20
+LARGE_FLEET = 5
 FIRST_WORLD = 100_000
 """Seed of the first world for training.  Those for evaluation begin at 0."""
 IGNORED = (
@@ -116,7 +117,7 @@ class WithRuleCost(AllFeatures):
 
 
 class FleetRewards(OffloadWrapper):
-    """In a fleet, the next steps are mostly those of other devices, and tell little about a decision.
+    """In a large fleet, the next steps are mostly those of other devices, and tell little about a decision.
 
     So a decision there is judged alone, by its true cost and its queue price.  It is `truncated`, which MixedEnv turns into an end.
     """
@@ -127,7 +128,7 @@ class FleetRewards(OffloadWrapper):
         self._predictor = Predictor(env.cost_model, np.float32)
 
     def step(self, actions: np.ndarray) -> VectorStep:
-        if self._world.scenario.topology.num_devices == 1:
+        if self._world.scenario.topology.num_devices < LARGE_FLEET:
             return super().step(actions)
         timeline = self._predictor.run(self._world.raw)
         price = (self._predictor.compute_queue_cost(timeline) - timeline.cost)[actions, np.arange(self.num_envs)]
@@ -192,17 +193,21 @@ def train_generalist(
     seed: int,
     path: Path,
     measured: TraceRate | None = None,
+    start: Path | None = None,
 ) -> PPO:
-    """Train in random worlds, and write the best weights to `path`.  Raises OSError."""
+    """Train in random worlds, and write the best weights to `path`.  `start`: weights that replace the imitation.  Raises OSError."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # the gradients of unlikely candidates are denormal, which is slow
     drawn = list(itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed), measured), num_worlds))
     envs = itertools.starmap(training_env, itertools.cycle((each.world, each.rule_cost) for each in drawn))
     agent = make_ppo(SB3VecEnv(MixedEnv(envs, min(NUM_AT_ONCE, num_worlds), NUM_CANDIDATES)), SETTINGS, seed, PairedPPO)
-    shown = demonstrate([each.world for each in drawn], np.random.default_rng(seed))
+    shown = demonstrate([each.world for each in (drawn[::10] if start else drawn)], np.random.default_rng(seed))
     standardise(agent.policy, shown)
+    if start:
+        get_scorer(agent).load(load_file(start))
     get_scorer(agent).of_state.gain[[field.name in IGNORED for field in STATE_FIELDS]] = 0.0
-    imitate(get_scorer(agent), shown, UPDATES_PER_WORLD * num_worlds)
+    if not start:
+        imitate(get_scorer(agent), shown, UPDATES_PER_WORLD * num_worlds)
     agent.set_logger(Logger(None, []))  # the default logger leaves a temporary folder behind
     judged = list(itertools.islice(draw_worlds(profiles, 0, measured), num_judged))
     agent.learn(num_steps, callback=KeepBest(judged, num_steps // 6, path))
@@ -212,12 +217,13 @@ def train_generalist(
 def main() -> None:
     """Run the training from the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--steps", type=int, default=11_000_000, help="number of decisions")
+    parser.add_argument("--steps", type=int, default=6_000_000, help="number of decisions")
     parser.add_argument("--worlds", type=int, default=300, help="number of worlds to learn in")
     parser.add_argument("--judged", type=int, default=64, help="number of other worlds to choose the best weights in")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")
     parser.add_argument("--traces", type=Path, help="folder of measured traces, whose uplinks half of the worlds replay")
+    parser.add_argument("--start", type=Path, help="weights to go on from; give another --seed for new worlds")
     parser.add_argument("--out", type=Path, default=WEIGHTS, help="file for the weights")
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
@@ -232,6 +238,7 @@ def main() -> None:
             seed=given.seed,
             path=given.out,
             measured=measured,
+            start=given.start,
         )
 
 

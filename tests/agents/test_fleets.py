@@ -12,10 +12,8 @@ from msgspec.structs import replace
 from benchmarks.fleets import IgnoresOthers
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.configs import Algorithm, DQNConfig
-from drlctl.agents.training.fleet import estimate_advantages
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.wrappers.device_steps import DeviceSteps, SortedSteps
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
@@ -26,7 +24,6 @@ from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import FleetFactors, load_scenario
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.metrics import find_worst_device_cost
-from drlctl.workflows.environments import make_sim_vec
 
 
 def fleet(name: str, num_devices: int, num_requests: int) -> Pair:
@@ -88,39 +85,6 @@ def test_the_usual_factors_keep_64_devices_from_rushing_to_one_server() -> None:
     assert usual < 0.85 * alone
 
 
-@pytest.mark.slow
-def test_each_step_gets_the_cost_of_its_request_and_the_next_step_of_its_device() -> None:
-    """The recording begins within an episode, and goes on into the next."""
-    scenario, profile = fleet("congested", 3, 5)
-    inner = make_sim_vec(
-        1, replace(scenario, fleet_factors=FleetFactors(edge=0.0, wan=0.0, cloud=0.0)), profile, shaping=False, autoreset_mode="SameStep"
-    )
-    env = DeviceSteps(inner)
-    env.reset(seed=1)
-    ids, costs = [], {}
-    for step in range(20):
-        if step == 4:
-            env.take_steps()
-        ids.append((step // 15, int(inner.sim.request_ids[0])))
-        env.step(np.array([3]))
-        costs |= {(step // 15, request): cost for request, cost in zip(inner.ended.request.tolist(), inner.ended.cost, strict=True)}
-    steps = env.take_steps()
-    ids = ids[4:]
-    np.testing.assert_array_equal(steps.costs[:, 0], [costs.get(key, np.nan) for key in ids])
-    devices = [(episode, request // 5) for episode, request in ids]
-    following = [devices.index(key, step + 1) if key in devices[step + 1 :] else -1 for step, key in enumerate(devices)]
-    assert steps.following[:, 0].tolist() == following
-
-
-def test_advantages_follow_each_device() -> None:
-    """One device has the steps 0, 2 and 4.  The request of the other's step 1 has not ended."""
-    steps = SortedSteps(np.array([[1.0], [np.nan], [2.0], [1.0], [1.0]]), np.array([[2], [3], [4], [-1], [-1]]))
-    values = np.array([[1.0], [7.0], [2.0], [7.0], [4.0]])
-    second = -2 + 0.5 * 4 - 2
-    first = -1 + 0.5 * 2 - 1 + 0.5 * 0.8 * second
-    np.testing.assert_allclose(estimate_advantages(steps, -steps.costs, values, gamma=0.5, gae_lambda=0.8)[:, 0], [first, 0, second, 0, 0])
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("algo", ["ppo", "dqn"])
 def test_a_fleet_trains_one_policy_and_resumes(algo: Algorithm, tmp_path: Path) -> None:
@@ -136,8 +100,7 @@ def test_a_fleet_trains_one_policy_and_resumes(algo: Algorithm, tmp_path: Path) 
         train(scenario, profile, progress=interrupt, **options)
     first, _, last = train(scenario, profile, resume=True, **options).curve
     assert last.timesteps >= 4000
-    assert last.learned_cost != first.learned_cost
-    assert last.learned_cost < 1.2 * first.rule_cost
+    assert last.learned_cost < first.learned_cost
 
 
 def test_the_worst_device_is_found_in_each_episode() -> None:
