@@ -118,12 +118,12 @@ def compare(name: str, world: Pair, budget: str) -> None:
         fixed.append(run(goals, hide_prices(QueuePrice(replace(catalogue, objective=objective)))))
     possible = np.any([find_meeting(each) for each in (*runs.values(), *fixed)], axis=0)
     runs["best weights"] = max(fixed, key=lambda each: find_meeting(each).sum())
-    print(f"| {name} | none | generalist | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | | |")
+    print(f"| {name} | none | generalist | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | |")
     for policy, found in runs.items():
         used = [view.value / view.limit for _, view in found.devices]
         missed = [time.state for (time, _), meets in zip(found.devices, find_meeting(found), strict=True) if not meets]
         figures = f"{found.in_time:.2%} | {1e3 * found.latency_s:.0f} | {max(used):.0%} | {find_meeting(found).sum()} | {possible.sum()}"
-        print(f"| {name} | {budget} | {policy} | {figures} | {missed.count('out of reach')} | {missed.count('at risk')} |", flush=True)
+        print(f"| {name} | {budget} | {policy} | {figures} | {missed.count('violated')} |", flush=True)
 
 
 def main() -> None:
@@ -131,7 +131,7 @@ def main() -> None:
     parser.add_argument("traces", type=Path)
     parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
     given = parser.parse_args()
-    print("| world | budget | policy | in time | ms | most used | meet | possible | say out of reach | say at risk |\n" + "|---" * 10 + "|")
+    print("| world | budget | policy | in time | ms | most used | meet | possible | say violated |\n" + "|---" * 9 + "|")
     with tempfile.TemporaryDirectory() as folder:
         for name, (scenario, profile) in load_worlds(given.table).items():
             rate = write_drives(read_uplinks(given.traces), NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload), Path(folder, name))

@@ -84,8 +84,6 @@ class Accounts:
     miss_debt: float = 0.0
     requests: Window = field(default_factory=Window)
     misses: Window = field(default_factory=Window)
-    dear_misses: Window = field(default_factory=Window)
-    """The misses that occurred although the price of a miss was near its maximum."""
     traffic: Budget = field(default_factory=Budget)
     energy: Budget = field(default_factory=Budget)
     request_joules: float = 0.0
@@ -97,7 +95,7 @@ class Accounts:
 
 def is_sound(accounts: Accounts) -> bool:
     """Whether accounts from a file have windows of the right length, and shares between 0 and 1."""
-    counts = (accounts.requests, accounts.misses, accounts.dear_misses, accounts.responses, accounts.degraded)
+    counts = (accounts.requests, accounts.misses, accounts.responses, accounts.degraded)
     windows = (*counts, accounts.traffic.spent, accounts.energy.spent)
     shares = (accounts.slot_left, accounts.miss_debt / MOST_MISSES, accounts.traffic.unknown_share, accounts.energy.unknown_share)
     has_slots = accounts.slot_left > 0 and all(len(window.slots) == NUM_SLOTS + 2 for window in windows)
@@ -132,7 +130,6 @@ def advance(accounts: Accounts, duration_s: float) -> None:
         step = min(num_slots, accounts.slot_left)
         _fade(accounts.requests, step / accounts.slot_left)
         _fade(accounts.misses, step / accounts.slot_left)
-        _fade(accounts.dear_misses, step / accounts.slot_left)
         _fade(accounts.responses, step / accounts.slot_left)
         _fade(accounts.degraded, step / accounts.slot_left)
         _fade(accounts.traffic.spent, step / accounts.slot_left)
@@ -195,7 +192,6 @@ def count_request(accounts: Accounts, is_missed: bool) -> None:
     if accounts.in_time:
         _add(accounts.requests, 1.0)
         _add(accounts.misses, 1.0 if is_missed else 0.0)
-        _add(accounts.dear_misses, 1.0 if is_missed and accounts.miss_debt >= HIGH_DEBT * MOST_MISSES else 0.0)
         debt = accounts.miss_debt + is_missed - AIMED_MISSES * (1 - accounts.in_time)
         accounts.miss_debt = min(max(0.0, debt), MOST_MISSES)
 
@@ -247,14 +243,9 @@ def view_goals(accounts: Accounts) -> list[GoalView]:
     per_miss, per_byte, per_joule = map(float, compute_prices(accounts))
     views = []
     if accounts.in_time:
-        share = max(0.0, float(1 - accounts.misses.total / max(1, accounts.requests.total)))
-        is_failing = share < accounts.in_time
-        debt_share = accounts.miss_debt / MOST_MISSES
-        # The price may have fallen since, but in this period even a price near its maximum did not prevent a miss.
-        if is_failing and accounts.dear_misses.total >= 1:
-            debt_share = 1.0
+        share = max(0.0, round(float(1 - accounts.misses.total / max(1, accounts.requests.total)), 12))
         # A device that has used at most half of its allowed misses meets the goal, whatever its debt is.
-        state = "met" if share >= (1 + accounts.in_time) / 2 else _judge(is_failing, debt_share)
+        state = "met" if share >= (1 + accounts.in_time) / 2 else _judge(share < accounts.in_time, accounts.miss_debt / MOST_MISSES)
         views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))
     if accounts.traffic.limit:
         views.append(_view_budget("traffic_bytes", accounts.traffic, per_byte, "it has spent too fast, so requests stay on the device"))
@@ -270,10 +261,9 @@ def _view_budget(name: GoalName, budget: Budget, price: float, if_used_up: str) 
 
 
 def _judge(is_failing: bool, debt_share: float) -> GoalState:
-    """A goal is out of reach if the device fails it even at about the highest price."""
-    is_dear = debt_share >= HIGH_DEBT
-    if is_failing and is_dear:
-        return "out of reach"
-    if is_failing or is_dear:
+    """A goal that still holds is at risk if its price is near the maximum."""
+    if is_failing:
+        return "violated"
+    if debt_share >= HIGH_DEBT:
         return "at risk"
     return "met"

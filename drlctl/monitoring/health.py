@@ -32,7 +32,7 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
         yield blame("fallback", name, f"decides with its fallback, because {report.policy.failure}; release another policy")
     for goal in report.goals:
         if goal.state != "met":
-            yield Problem("goal", name, f"goal {goal.name} is {goal.state} on {name}: {goal.describe()}; see `drlctl evaluate --site`")
+            yield Problem("goal", name, f"{goal.describe(name)}; see `drlctl evaluate --site`")
     if drifts := [drift.describe() for drift in report.drift if drift.is_beyond_limit]:
         yield blame("drift", name, f"sees drift: {drifts[0]}; if that lasts, run `drlctl train --site --release`")
     yield from _judge_links(name, report)

@@ -16,10 +16,11 @@ import msgspec
 from drlctl.runtime.config import Config
 from drlctl.runtime.messages.common import Count, Fraction, NotNegative, Positive
 
-GoalState = Literal["met", "at risk", "out of reach"]
+GoalState = Literal["met", "at risk", "violated"]
 GOAL_STATES: tuple[GoalState, ...] = get_args(GoalState)
 GoalName = Literal["in_time", "max_degraded", "traffic_bytes", "energy_joules"]
 GOAL_NAMES: tuple[GoalName, ...] = get_args(GoalName)
+GOAL_TITLES = {"in_time": "SLO", "max_degraded": "degradation limit", "traffic_bytes": "traffic budget", "energy_joules": "energy budget"}
 MAX_NOTE_CHARS = 200
 MAX_AUDIT_VIEWS = 8
 
@@ -90,29 +91,22 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
     note: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)] = ""
     audits: Annotated[tuple[AuditView, ...], msgspec.Meta(max_length=MAX_AUDIT_VIEWS)] = ()
 
-    def describe(self) -> str:
-        """The figures, and what the goal costs, in words."""
+    def describe(self, device: str) -> str:
+        """A sentence with the goal's state and figures on this device."""
         if self.name == "in_time":
-            price = _describe_price(self.price, f"a miss weighs {1 + self.price:.3g} times as much")
-            text = f"{self.value:.2%} of at least {self.limit:.2%}; {price}"
+            text = f"{self.value:.2%} of requests were on time (target {100 * self.limit:g}%)"
         elif self.name == "max_degraded":
-            text = f"{self.value:.2%} of the responses were degraded, of at most {self.limit:.2%}"
+            text = f"{self.value:.2%} of responses were degraded (limit {100 * self.limit:g}%)"
         else:
             unit, size = ("MB", 1e6) if self.name == "traffic_bytes" else ("J", 1.0)
-            price = _describe_price(self.price * size, f"1 {unit} weighs as much as {self.price * size:,.2f} misses")
-            text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit}; {price}"
-        return "; ".join(filter(None, (text, self.note, *map(AuditView.describe, self.audits))))
+            text = f"{self.value / size:,.2f} of {self.limit / size:,.2f} {unit} used"
+        details = "; ".join(filter(None, (text, self.note, *map(AuditView.describe, self.audits))))
+        return f"{GOAL_TITLES[self.name]} {self.state} on {device}: {details}"
 
     @property
     def severity(self) -> tuple[int, float]:
         """A key by which the worst device comes last."""
-        return GOAL_STATES.index(self.state), self.price or self.value
-
-
-def _describe_price(misses: float, effect: str) -> str:
-    if round(misses, 2) == 0:
-        return "its price is about zero"
-    return f"to keep it, {effect}"
+        return GOAL_STATES.index(self.state), -self.value if self.name == "in_time" else self.value
 
 
 GoalViews = Annotated[tuple[GoalView, ...], msgspec.Meta(max_length=len(GOAL_NAMES))]
@@ -129,8 +123,7 @@ class GoalSummary(msgspec.Struct, frozen=True):
     def describe(self) -> str:
         """A sentence with the state of the worst device."""
         num_more = self.num_devices.get(self.worst.state, 1) - 1
-        where = f"{self.device} and {num_more} more" if num_more else self.device
-        return f"goal {self.worst.name} is {self.worst.state} on {where}: {self.worst.describe()}"
+        return self.worst.describe(f"{self.device} and {num_more} more" if num_more else self.device)
 
 
 def summarise_goals(devices: dict[str, GoalViews]) -> tuple[GoalSummary, ...]:

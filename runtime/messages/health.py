@@ -46,7 +46,7 @@ class Problem(msgspec.Struct, frozen=True):
     def topic(self) -> str:
         """A key that stays the same while the problem's figures change: its kind, or a goal with its state."""
         if self.kind == "goal":
-            # The text begins like "goal in_time is at risk on ...".
+            # The text begins like "SLO violated on ...".
             return self.text.partition(" on ")[0]
         return self.kind
 

@@ -84,5 +84,5 @@ def test_a_training_uses_the_prices_and_its_bundle_leaves_them_to_the_device(tmp
 def test_an_evaluation_says_that_a_goal_is_out_of_reach(tmp_path: Path) -> None:
     settings = ["--set", "goals.in_time=0.99", "--set", "goals.energy_joules=1e5", "--set", NO_TUNING]
     done = CliRunner().invoke(app, ["evaluate", "--simulated", "--policy", "greedy", "--episodes", "2", "--out", str(tmp_path), *settings])
-    assert "in_time is out of reach on 4 of 4 simulated devices" in done.output, done.exception
+    assert "in_time is violated on 4 of 4 simulated devices" in done.output, done.exception
     assert list(tmp_path.glob("*/plots/goals.png"))

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime import accounts
-from drlctl.runtime.messages.goals import Goals, GoalView
+from drlctl.runtime.messages.goals import Goals, GoalView, summarise_goals
 from drlctl.runtime.messages.telemetry import Price
 from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
 
@@ -45,14 +45,14 @@ def test_the_price_settles_at_the_worth_of_the_last_affordable_request() -> None
     assert np.mean(prices[2000:]) == pytest.approx(0.55e-5, rel=0.05)
 
 
-def test_a_goal_is_at_risk_then_out_of_reach_and_met_again() -> None:
+def test_a_goal_is_at_risk_then_violated_and_met_again() -> None:
     balance, states = open_accounts(in_time=0.9), []
     for number, is_missed in ((1000, False), (20, True), (50, True), (150, True), (800, False), (1000, False)):
         for _ in range(number):
             accounts.count_request(balance, is_missed)
         (view,) = accounts.view_goals(balance)
         states.append((view.state, round(view.price)))
-    assert states == [("met", 0), ("met", 88), ("at risk", 99), ("out of reach", 99), ("out of reach", 0), ("met", 0)]
+    assert states == [("met", 0), ("met", 88), ("at risk", 99), ("violated", 99), ("violated", 0), ("met", 0)]
 
 
 def test_each_episode_begins_without_a_price() -> None:
@@ -117,16 +117,27 @@ def test_a_time_without_a_budget_saves_nothing_up() -> None:
 
 
 @pytest.mark.parametrize(
-    ("view", "text"),
+    ("target", "num_requests", "num_missed", "text"),
     [
-        (GoalView("in_time", "met", 0.99, 0.995), "99.50% of at least 99.00%; its price is about zero"),
-        (GoalView("in_time", "met", 0.99, 0.995, 2.0), "99.50% of at least 99.00%; to keep it, a miss weighs 3 times as much"),
-        (GoalView("traffic_bytes", "met", 2e6, 1e6, 1e-9), "1.00 of 2.00 MB; its price is about zero"),
-        (GoalView("traffic_bytes", "met", 2e6, 1e6, 5e-7), "1.00 of 2.00 MB; to keep it, 1 MB weighs as much as 0.50 misses"),
+        (0.99, 7, 6, "SLO violated on pi: 14.29% of requests were on time (target 99%)"),
+        (0.93, 100, 7, "SLO met on pi: 93.00% of requests were on time (target 93%)"),
     ],
 )
-def test_a_goal_says_what_it_costs(view: GoalView, text: str) -> None:
-    assert view.describe() == text
+def test_an_slo_is_violated_below_its_target_at_any_price(target: float, num_requests: int, num_missed: int, text: str) -> None:
+    balance = open_accounts(in_time=target)
+    for number in range(num_requests):
+        accounts.count_request(balance, number < num_missed)
+    assert accounts.view_goals(balance)[0].describe("pi") == text
+
+
+def test_the_worst_device_has_the_lowest_attainment_or_the_highest_use() -> None:
+    devices = {
+        name: (GoalView("in_time", "violated", 0.99, value), GoalView("traffic_bytes", "met", 2e6, value * 1e6))
+        for name, value in (("low", 0.5), ("high", 0.9))
+    }
+    slo, traffic = summarise_goals(devices)
+    assert slo.device == "low"
+    assert traffic.describe() == "traffic budget met on high and 1 more: 0.90 of 2.00 MB used"
 
 
 def test_the_price_of_a_tiny_energy_fits_into_a_message() -> None:

@@ -29,7 +29,7 @@ from drlctl.runtime.inference.boxes import are_objects, drop_duplicates
 from drlctl.runtime.inference.quality import KINDS, make_answer_kind
 from drlctl.runtime.messages import Decision, make_local_id
 from drlctl.runtime.messages.common import LossLevel
-from drlctl.runtime.messages.goals import MAX_AUDIT_VIEWS, AuditView, GoalView
+from drlctl.runtime.messages.goals import MAX_AUDIT_VIEWS, AuditView, GoalState, GoalView
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.plugins import Extension, Notice, RequestHook
@@ -225,9 +225,10 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         note = f"the last {num_unchecked} could not be audited" if num_unchecked >= BLIND_AFTER else ""
         balance = self._ledger.balance
         share = balance.degraded.total / max(1.0, balance.responses.total)
-        is_at_risk = note or min(share, 1.0) > goals.max_degraded or any(each.is_withdrawn for each in audits)
-        shown = tuple(audits[:MAX_AUDIT_VIEWS])
-        return [GoalView("max_degraded", "at risk" if is_at_risk else "met", goals.max_degraded, share, note=note, audits=shown)]
+        state: GoalState = "at risk" if note or any(each.is_withdrawn for each in audits) else "met"
+        if min(share, 1.0) > goals.max_degraded:
+            state = "violated"
+        return [GoalView("max_degraded", state, goals.max_degraded, share, note=note, audits=tuple(audits[:MAX_AUDIT_VIEWS]))]
 
 
 class _Summary(NamedTuple):

@@ -44,9 +44,9 @@ def test_outcomes_are_judged(tier: Tier, counts: dict[str, int], in_time: float 
 
 
 def test_only_a_goal_that_is_not_met_is_a_problem() -> None:
-    goals = (GoalView("in_time", "out of reach", 0.99, 0.9, 9.0), GoalView("traffic_bytes", "met", 2e9, 1e9))
+    goals = (GoalView("in_time", "violated", 0.99, 0.9, 9.0), GoalView("traffic_bytes", "met", 2e9, 1e9))
     (problem,) = judge_node("pi", replace(EMPTY, goals=goals))
-    assert problem.text.startswith("goal in_time is out of reach on pi: 90.00% of at least 99.00%")
+    assert problem.text.startswith("SLO violated on pi: 90.00% of requests were on time (target 99%)")
 
 
 @pytest.mark.parametrize(("num_results", "ends_at_s"), [(20, 60.0), (19, LONGEST_S)])

@@ -99,7 +99,7 @@ def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_pr
     outcomes = camera.ask(80, mistake, deadline_s=TIGHT_S)
     assert sum(bool(each.losses) for each in outcomes) == 40 + 11 + 3
     assert camera.goal.state == "at risk"
-    assert "int8 of tiny is withdrawn, and had an agreement of 29% in 7 audits" in camera.goal.describe()
+    assert "int8 of tiny is withdrawn, and had an agreement of 29% in 7 audits" in camera.goal.describe("camera")
     assert not camera.messages[Work]
     for pause_s in (0.0, WITHDRAWN_S):
         camera.now_s += pause_s

@@ -38,7 +38,7 @@ def test_settings_reach_the_nodes_survive_their_restart_and_are_rolled_back(tmp_
     def read_traffic() -> float:
         with Context() as context, Session(context, address) as session:
             (goal,) = build_status({"device": session.status()}).goals
-            assert "goal traffic_bytes is met" in goal.describe()
+            assert "traffic budget met" in goal.describe()
             return goal.worst.value
 
     with contextlib.ExitStack() as stack:
