@@ -88,6 +88,7 @@ def command(
     from drlctl.site.folder import find_site_dir
     from drlctl.workflows.comparison.policies import make_learned_rule
     from drlctl.workflows.jobs.beside_requests import attend_job
+    from drlctl.workflows.playground import Playground
     from drlctl.workflows.serving import choose_scenario, occupy_temporary_site
 
     require_posix()
@@ -109,11 +110,16 @@ def command(
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(occupy_temporary_site())
         note(f"decisions by {bundle or policy or 'the generalist, which comes with drlctl'}; logs in {logs}")
-        nodes = stack.enter_context(launch_site(chosen, policies, chooser=policy, http=http, folder=folder, logs=logs))
+        playground = Playground(chosen, folder, policies, policy)
+        controls = stack.enter_context(playground.serve())
+        nodes = stack.enter_context(launch_site(chosen, policies, chooser=policy, http=http, controls=controls, folder=folder, logs=logs))
         note(*chosen.topology.describe_emulation())
         if find_site_dir().absolute() != folder:
             note(f"other commands mean the site that runs in {find_site_dir()}; for this one, set DRLCTL_SITE={folder}")
-        stack.enter_context(attend_job(chosen, nodes, tau, folder, out, sends_workload=workload))
+        stack.enter_context(attend_job(chosen, nodes, tau, folder, out))
+        if workload and chosen.trains_its_model:
+            playground.controls.rate_per_s = None
+        stack.enter_context(playground.generate_load(nodes.device_address))
         keep_running(nodes.processes.values(), lambda: _print_ready(chosen, nodes, folder, logs))
         note("stopping")
 

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Collection
+from statistics import median
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 import numpy as np
 
+from drlctl.controller.candidate import LoadedRelease
+from drlctl.controller.decision_text import DecisionText, describe_reported
+from drlctl.controller.roster import ReportingDevice
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.messages import ANSWERED, DecisionOrigin, Drift, Ended, Tier
@@ -21,6 +25,7 @@ STEP_S, SPAN_S = 2, 600
 MAX_REQUESTS = 2000
 MAX_MISSED = 50
 MAX_EVENTS = 50
+MAX_ACTIONS = 6
 
 T = TypeVar("T")
 
@@ -50,19 +55,25 @@ class Request(NamedTuple):
 
 
 class Point(msgspec.Struct, frozen=True, kw_only=True):
-    """The requests of one step."""
+    """A point of the timeline: the site's state, and the requests that were reported in the time before it."""
 
     at_s: float
+    rate_per_s: float
+    """The load that the devices have last reported.  It is complete even if they report only a sample of their requests."""
+    uplink_bytes_per_s: float
+    """The median of the devices' bandwidth estimates, with 0 for one that reaches no server."""
+    slo_s: float
+    policies: dict[str, str]
+    """Model -> the name of its policy."""
+    actions: list[tuple[DecisionText, int]]
+    """The most frequent decisions, each with its count."""
     num_requests: int
     num_missed: int
     num_labelled: int
     """Answers to requests that came with a label."""
     num_wrong: int
-    p50_s: float | None
-    """Median latency of the answered requests; None if there are none."""
-    p95_s: float | None
-    cost: float
-    is_drifting: bool
+    latencies_s: list[float]
+    """p50 and p99 of the responses; empty if there are none."""
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -124,17 +135,11 @@ class History:
         self.missed = FairLog[Request](MAX_MISSED)
         """Misses are rare, and are kept longer."""
         self.events = FairLog[Event](MAX_EVENTS)
-        self._points: deque[Point] = deque(maxlen=SPAN_S // STEP_S)
-        self._step: list[Request] = []
+        self.points: deque[Point] = deque(maxlen=SPAN_S // STEP_S)
 
     def add(self, device: str, ended: Ended, cost: float, origin: DecisionOrigin | None = None, basis: DecisionBasis | None = None) -> None:
         """A request has ended."""
         request = Request(next(self._numbers), self.clock(), device, ended, cost, origin, basis)
-        if self._step and self._step[0].at_s // STEP_S != request.at_s // STEP_S:
-            step = self._step
-            self._step = []
-            self._points.append(compute_point(step))
-        self._step.append(request)
         self.requests.add(device, request)
         self.latest.append(request)
         if ended.status != "ok":
@@ -154,32 +159,37 @@ class History:
             recent_s = RECENT_S
         return list(itertools.takewhile(lambda request: now_s - request.at_s <= recent_s, reversed(latest))), recent_s
 
-    def list_points(self) -> list[Point]:
-        """The finished steps that had requests."""
-        points = list(self._points)
-        step = self._step.copy()
+    def extend_timeline(self, devices: Collection[ReportingDevice], loaded: LoadedRelease) -> None:
+        """Add a point, if one is due and any device reports."""
         now_s = self.clock()
-        if step and step[0].at_s // STEP_S != now_s // STEP_S:
-            points.append(compute_point(step))
-        return [point for point in points if 0 <= now_s - point.at_s <= SPAN_S]
+        last_s = self.points[-1].at_s if self.points else 0
+        if devices and now_s // STEP_S != last_s // STEP_S:
+            self.points.append(compute_point(now_s, [request for request in self.latest if request.at_s > last_s], devices, loaded))
 
-    def find(self, number: int) -> Request | None:
-        """The request with this number, if it is still kept."""
-        return next((request for request in (*self.missed.list_entries(), *self.requests.list_entries()) if request.number == number), None)
+    def find(self, number: str) -> Request | None:
+        """The request with this decimal number, if it is still kept."""
+        return next(
+            (request for request in (*self.missed.list_entries(), *self.requests.list_entries()) if str(request.number) == number), None
+        )
 
 
-def compute_point(requests: list[Request]) -> Point:
-    """The figures of one or more requests."""
-    latencies_s = [request.ended.latency_s for request in requests if request.ended.status in ANSWERED]
-    p50_s, p95_s = np.quantile(latencies_s, (0.5, 0.95)).tolist() if latencies_s else (None, None)
+def compute_point(at_s: float, requests: list[Request], devices: Collection[ReportingDevice], loaded: LoadedRelease) -> Point:
+    """Summarise some requests, and the last report of each device."""
+    reports = [device.report for device in devices]
+    ended = [request.ended for request in requests]
+    latencies_s = [each.latency_s for each in ended if each.status in ANSWERED]
+    uplinks = [report.links[0].rate_bytes_per_s if report.links and report.nodes[1:] else 0 for report in reports]
+    decisions = Counter(each.decision for each in ended).most_common(MAX_ACTIONS)
     return Point(
-        at_s=requests[0].at_s // STEP_S * STEP_S,
-        num_requests=len(requests),
-        num_missed=sum(request.ended.status != "ok" for request in requests),
-        num_labelled=sum(request.ended.correct is not None for request in requests),
-        num_wrong=sum(request.ended.correct is False for request in requests),
-        p50_s=p50_s,
-        p95_s=p95_s,
-        cost=sum(request.cost for request in requests) / len(requests),
-        is_drifting=any(request.origin is not None and request.origin.reason == "drift" for request in requests),
+        at_s=at_s,
+        rate_per_s=sum(report.rate_per_s for report in reports),
+        uplink_bytes_per_s=median(uplinks or [0]),
+        slo_s=loaded.scenario.workload.deadline_s,
+        policies={model: policy.name for model, policy in loaded.policies.items()},
+        actions=[(describe_reported(decision, loaded.policies), number) for decision, number in decisions],
+        num_requests=len(ended),
+        num_missed=sum(each.status != "ok" for each in ended),
+        num_labelled=sum(each.correct is not None for each in ended),
+        num_wrong=sum(each.correct is False for each in ended),
+        latencies_s=latencies_s and np.quantile(latencies_s, (0.5, 0.99)).tolist(),
     )

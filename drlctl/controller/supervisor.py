@@ -238,7 +238,7 @@ class Supervisor:
             self.limited_at_s["devices"] = at_s
 
     def tick(self, at_s: float, lag_s: float = 0.0) -> None:
-        """Forget silent nodes, and advance the trial's clock.  Reports of the last `lag_s` seconds may still be unread."""
+        """Forget silent nodes, and advance trial and timeline.  Reports of the last `lag_s` seconds may still be unread."""
         self._now_s = at_s
         if lag_s > SILENT_S:
             self.limited_at_s["time"] = at_s
@@ -251,6 +251,7 @@ class Supervisor:
                 del self.devices[device_id]
         self._withdraw_crashing_release()
         self._advance(at_s)
+        self.history.extend_timeline(self.devices.values(), self.loaded)
 
     def _withdraw_crashing_release(self) -> None:
         number = self.loaded.release.number

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 METRICS = "text/plain; version=0.0.4; charset=utf-8"
 PUBLIC = frozenset({"/livez", "/readyz", "/v2/health/live", "/v2/health/ready"})
 """Paths that need no token."""
+CONTROLS = "/controls"
+"""The only page that changes anything.  It exists only under `drlctl up`."""
 MAX_ERROR_CHARS = 1000
 
 PAGE_HEADERS = {
@@ -140,15 +142,16 @@ class HttpStatus:
         self._server.close()
 
 
-def read_packaged(package: str | None, name: str) -> bytes:
-    """The content of a file in a package."""
-    assert package is not None, "the caller is a module of a package"
-    return resources.files(package).joinpath(name).read_bytes()
+def make_file_route(package: str, name: str, head: str = "") -> Handler:
+    """A route that serves an HTML, CSS or JavaScript file of a package.  `head` is added to the head of a page."""
+    content = (resources.files(package) / name).read_bytes().replace(b"</head>", f"{head}</head>".encode())
+    kind = name.partition(".")[2].replace("js", "javascript")
+    return lambda _: HttpResponse(content, headers=PAGE_HEADERS, media_type=f"text/{kind}; charset=utf-8")
 
 
-def make_file_route(content: bytes, media_type: str) -> Handler:
-    """A route that serves fixed text, such as a file of a web page."""
-    return lambda _: HttpResponse(content, headers=PAGE_HEADERS, media_type=f"{media_type}; charset=utf-8")
+def make_asset_routes(package: str, *names: str) -> Routes:
+    """A route for each of these files, under its name."""
+    return {"/" + name: make_file_route(package, name) for name in names}
 
 
 def make_api_error(status: int, text: str, headers: Mapping[str, str] | None = None) -> HttpResponse:
@@ -170,8 +173,9 @@ def _build_app(pages: Routes, token: str, host: str, api: Handler | None) -> Han
         route, error = (api, make_api_error) if is_api else (pages.get(path), _make_text_error)
         if route is None:
             return error(404, f"pages: {', '.join([*pages, *(['/v2'] if api else [])])}")
-        if not is_api and request.method not in ("GET", "HEAD"):
-            return error(405, f"expected GET, got {request.method}", {"Allow": "GET, HEAD"})
+        methods = ("POST",) if path == CONTROLS else ("GET", "HEAD")
+        if not is_api and request.method not in methods:
+            return error(405, f"expected {methods[0]}, got {request.method}", {"Allow": ", ".join(methods)})
         if path in PUBLIC:
             return route(request)
         if token and not hmac.compare_digest(_read_given_token(request), token.encode()):
@@ -181,7 +185,7 @@ def _build_app(pages: Routes, token: str, host: str, api: Handler | None) -> Han
             return error(401, "this page needs the token in keys/http.token in the folder of the site or machine", headers)
         if not token and not _names_this_host(request.headers.get("host", ""), own_names):
             return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
-        if is_api and _is_from_another_site(request):
+        if (is_api or path == CONTROLS) and _is_from_another_site(request):
             return error(403, "a web page of another origin may not send requests")
         request.connection.is_trusted = True
         return route(request)

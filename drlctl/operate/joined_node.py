@@ -98,6 +98,7 @@ def make_node_config(folder: Path, machine: Machine, description: str = "") -> N
         config,
         other_edges=tuple(address for address in options.servers or () if address in machine.above),
         edges_in_keyring=reaches_all,
+        has_free_reports=bool(options.controls),
         ledger=str(folder / "ledger.json"),
         # A device measures its power only if the description has the default one, and does not emulate the device.
         measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
@@ -192,7 +193,7 @@ class SiteConfigurator:
         if config.tier == "device" and pages is not None:
             from drlctl.fronts.http.front import HttpFront
 
-            make_front = partial(HttpFront, controller=self._machine.options.live_page or "")
+            make_front = partial(HttpFront, controller=self._machine.options.live_page or "", controls=self._machine.options.controls or "")
         if not config.traces_url:
             return serve(config, pages, None, make_front, configurator=self)
         from drlctl.monitoring.traces import Traces

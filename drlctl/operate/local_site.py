@@ -61,6 +61,7 @@ def launch_site(
     *,
     chooser: str = "",
     http: str = "",
+    controls: str = "",
     folder: Path | None = None,
     logs: Path | None = None,
     profile: Profile | None = None,
@@ -69,6 +70,7 @@ def launch_site(
 
     `chooser`: a rule, class or agent for each model without one of `policies`; empty: the generalist.
     `http`: HOST:PORT at which the first device takes requests and shows the live page; empty for none.
+    `controls`: the URL of a Playground, for that page; empty for none.
     `folder` and `logs`: the folders of the site and of the logs; None: temporary ones.
     `profile`: the stage times that emulated tiers follow; None: those of this host.
     Raises like `publish` and `launch_nodes`.
@@ -97,7 +99,7 @@ def launch_site(
                 own = replace(own, allowed_policies=(allow_policy(chooser),))
             if planned.name == first_device:
                 home = folder / NODE_NAME
-                own = replace(own, http=http, live_page=f"http://{members.http}")
+                own = replace(own, http=http, live_page=f"http://{members.http}", controls=controls)
             prepare_node(folder, planned.name, planned.tier, own, home.name)
             shutil.copytree(folder / "files", home / "files")  # an encrypted download takes seconds of CPU time
             process = start_unit(make_node_unit(home)._replace(name=planned.name), logs or folder)

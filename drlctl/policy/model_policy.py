@@ -18,6 +18,7 @@ from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 
+PRETRAINED = "generalist"
 REFUSAL = "the own policy"
 """The start of the error of a device that may not or cannot run a chooser.  Waiting does not help then."""
 
@@ -36,6 +37,11 @@ class ModelPolicy(NamedTuple):
     def cost_model(self) -> CostModel:
         """The cost model of all decisions that the policy can take."""
         return self.all_decisions or self.bundle.manifest.cost_model
+
+    @property
+    def name(self) -> str:
+        """Its name on the dashboard."""
+        return self.chooser or ("trained agent" if self.bundle.manifest.provenance.timesteps else PRETRAINED)
 
     @property
     def digest(self) -> str:

@@ -71,6 +71,8 @@ class NodeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Set by `drlctl up`: the addresses of the servers that the scenario gives this device, its home edge first."""
     live_page: str | None = None
     """Set by `drlctl up`: the address of the controller's live page, which this device shows in place of its own."""
+    controls: str | None = None
+    """Set by `drlctl up`: the secret URL to which this device forwards the dashboard's controls."""
 
     @property
     def names_code(self) -> bool:

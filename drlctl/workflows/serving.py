@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import msgspec
+import numpy as np
 from msgspec.structs import replace
 from PIL import Image
 
@@ -17,7 +18,7 @@ from drlctl.console.output import ProgressLine
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.fronts.inference_protocol import encode_outputs
 from drlctl.runtime.artifacts.examples import load_examples
-from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.site.folder import get_temporary_site_dir, occupy
@@ -55,6 +56,11 @@ def occupy_temporary_site() -> Iterator[Path]:
             shutil.rmtree(folder, ignore_errors=True)
 
 
+def name_inputs(inputs: list[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:
+    """The inputs of an example by name, as a client of the original model would send them."""
+    return dict(zip(manifest.input_names, OwnInputs(manifest).convert(inputs) if manifest.own_inputs else inputs, strict=True))
+
+
 def write_example_request(model: str, url: str, site: Path) -> str:
     """Write an input for the model into the site's folder, and return the curl command that sends it."""
     directory = ensure_model(model)
@@ -64,8 +70,7 @@ def write_example_request(model: str, url: str, site: Path) -> str:
         Image.radial_gradient("L").save(file)
     else:
         file = site / "example.json"
-        inputs = load_examples(directory, "test").inputs(0)
-        tensors = dict(zip(manifest.input_names, OwnInputs(manifest).convert(inputs) if manifest.own_inputs else inputs, strict=True))
+        tensors = name_inputs(load_examples(directory, "test").inputs(0), manifest)
         file.write_bytes(msgspec.json.encode({"inputs": encode_outputs(tensors, None, manifest).described}))
     command = shlex.join(["curl", "--data-binary", f"@{file}", f"{url}/v2/models/{model}/infer"])
     if url.startswith("https:"):

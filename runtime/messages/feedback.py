@@ -131,6 +131,8 @@ class DeviceReport(Tagged, kw_only=True):
     num_omitted: Count = 0
     """Number of earlier requests that were left out of all reports because of the traffic budget."""
     condition: Condition = Condition()
+    rate_per_s: Amount = 0.0
+    """The recent rate of ended requests, including those that reports leave out."""
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

@@ -97,7 +97,7 @@ def assemble(node: NodeMachine, config: NodeConfig, equipment: Equipment) -> Mac
     device = DeviceMachine(node, topology, policies, edges=edges, fallback=equipment.fallback, read=equipment.read, ledger=equipment.ledger)
     device.observer.job = participant
     auditor = Auditor(device)
-    node.plug(auditor, DeviceReports(device, releases, policies, auditor, config.controller))
+    node.plug(auditor, DeviceReports(device, releases, policies, auditor, config))
     if tier.filter is not None:
         node.plug(FrameFilter(Streams(tier.filter), node))
     return device

@@ -49,6 +49,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Edge only: announce it on the local network."""
     controller: str = ""
     """Address of the controller whose releases it follows. Such a node has no `model_dirs`."""
+    has_free_reports: bool = False
+    """Device only: whether its controller is on this host, so that reports neither count as traffic nor are reduced to save it."""
     cost_model: FilePath = ""
     """Device only: file with the cost model of the fallback."""
     traces_url: str = ""

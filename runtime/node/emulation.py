@@ -18,9 +18,11 @@ from drlctl.runtime.protocol.peers.downstream import FORGOTTEN_AFTER_S
 from drlctl.runtime.protocol.peers.table import Peer
 from drlctl.runtime.topology import LinkConfig, NamedLink
 from drlctl.runtime.transport.emulated_link import EmulatedLink
-from drlctl.runtime.transport.link_rates import check_rate
+from drlctl.runtime.transport.link_rates import ConstantRate, check_rate
 from drlctl.runtime.transport.tcp_model import Line
 
+CUT_BYTES_PER_S = 0.01
+"""The rate of a link that is cut. As in TCP, messages wait and are not lost. A heartbeat would take hours."""
 _BELOW = {"edge": "uplink", "cloud": "wan"}
 """Tier -> the kind of the link that leads to it from the tier below."""
 
@@ -62,6 +64,7 @@ class EmulatedLinks:
             self.up = self._get_outward_link(topology.get_wan(config.name), known)
         self.is_used = any(link is not None for link in (self.up, *self._to_servers.values()))
         """Whether any link of the node is emulated. If none is, the caller may skip all methods."""
+        self._throttled: EmulatedLink | None = None
         self._below: dict[bytes, _Below] = {}
         self._episode = (0, 0.0)
         """Seed and time zero of the latest episode."""
@@ -84,6 +87,15 @@ class EmulatedLinks:
                 link.config.rate, make_line(link.config), link.name, "up", self._config.topology.telemetry_period_s
             )
         return known.get(link.name)
+
+    def throttle(self, bytes_per_s: int | None) -> None:
+        """Replace a device's links up, even real ones, by one of this bandwidth. 0 cuts it, and None restores the configured links."""
+        self._throttled = None
+        if bytes_per_s is not None:
+            topology = self._config.topology
+            rate = ConstantRate(bytes_per_s=bytes_per_s or CUT_BYTES_PER_S)
+            self._throttled = EmulatedLink(rate, make_line(topology.uplink), "uplink", "up", topology.telemetry_period_s)
+            self.is_used = True
 
     def note_message(self, event: Received) -> None:
         """Note a message before the state machine handles it. A peer that pings or asks for an offer is a node."""
@@ -130,7 +142,7 @@ class EmulatedLinks:
             if not send.num_bytes:
                 return below.link.send_control(at_s)
             return below.link.send_payload(send.request_id, send.num_bytes, at_s) + self._overheads_s[below.kind]
-        link = self._to_servers.get(send.peer, self.up)
+        link = self._throttled or self._to_servers.get(send.peer, self.up)
         if link is None or send.target == "controller" or isinstance(send.message, StartEpisode | ResumeEpisode):
             return at_s
         if not send.num_bytes:
@@ -153,7 +165,7 @@ class EmulatedLinks:
         return [
             ConnectionChanged(source="up", peer=peer.name, change="moving", at_s=at_s)
             for peer in peers
-            if (link := self._to_servers.get(peer.name, self.up)) is not None
+            if (link := self._throttled or self._to_servers.get(peer.name, self.up)) is not None
             and peer.connection.next_tick_at_s <= at_s
             and link.is_moving(self._config.topology.silence_s, at_s)
         ]

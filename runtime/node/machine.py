@@ -45,6 +45,8 @@ class NodeMachine:
 
     def __init__(self, identity: Identity, models: HostedModels, peers: Peers, downstream: Downstream) -> None:
         self.identity = identity
+        self.throttle_bytes_per_s: int | None = None
+        """The bandwidth that the dashboard has set for the uplink. Used only for the node's status."""
         self.models = models
         self.peers = peers
         self.down = downstream
@@ -251,6 +253,11 @@ class NodeMachine:
         found = {kind: text[:MAX_ERROR_CHARS] for kind, text in faults.items() if text}
         self.condition = Condition(self.identity.instance, of_process.membership, found)
 
+    @property
+    def is_emulated(self) -> bool:
+        """Whether the node's speed or link is emulated."""
+        return self.identity.slowdown > 1 or self.identity.has_emulated_link or self.throttle_bytes_per_s is not None
+
     def collect_telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
         """The node's own telemetry, then that of the reachable nodes above."""
         return (self.make_own_telemetry(at_s), *(self.peers.up.get_telemetry(at_s) if self.peers.up is not None else ()))
@@ -315,7 +322,7 @@ class NodeMachine:
             processor=self.identity.processor,
             deadline_s=self.limits.deadline_s,
             timeout_s=self.limits.timeout_s,
-            emulated=self.identity.slowdown > 1 or self.identity.has_emulated_link,
+            emulated=self.is_emulated,
             telemetry=self.collect_telemetry(at_s),
             links=tuple(self.peers.up.list_link_views(at_s)) if self.peers.up is not None else (),
             counters=dict(self.counters),

@@ -341,6 +341,14 @@ class NodeLoop:
             del self._trials[number]
             self._workers.withdraw(number)
 
+    def throttle(self, bytes_per_s: int | None) -> None:
+        """Call `EmulatedLinks.throttle`, from a task of the node's event loop. Messages that are queued at the old rate arrive now."""
+        if bytes_per_s != self.machine.node.throttle_bytes_per_s:
+            self.machine.node.throttle_bytes_per_s = bytes_per_s
+            self._links.throttle(bytes_per_s)
+            self._delays.flush()
+            self._waker.wake()
+
     def _take_from_front(self, message: Submit | Cancel, payload: Payload) -> None:
         at_s = time.perf_counter()
         self._step(events.Received(source="down", peer=self._front_peer, message=message, payload=payload, num_bytes=0, at_s=at_s))
@@ -461,7 +469,7 @@ class NodeLoop:
                 at_s=at_s,
                 memory_bytes=read_peak_memory_bytes() + self._workers.status.memory_bytes,
                 providers=self._providers,
-                traffic_bytes=self._sockets.count_traffic(),
+                traffic_bytes=self._sockets.count_traffic(self._config.controller if self._config.has_free_reports else ""),
                 condition=condition,
                 num_workers=self._num_workers,
             )

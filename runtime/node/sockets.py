@@ -52,9 +52,9 @@ class NodeSockets:
         self._addresses: set[str] = set()
         self._controller_look_at_s = 0.0
 
-    def count_traffic(self) -> int:
-        """Total bytes of traffic so far with the addresses to which the node has connected."""
-        return round(sum(map(traffic_bytes.__getitem__, self._addresses)))
+    def count_traffic(self, exempt: str) -> int:
+        """Total bytes of traffic so far with the addresses to which the node has connected, except `exempt`."""
+        return round(sum(map(traffic_bytes.__getitem__, self._addresses - {exempt})))
 
     def add(self, source: Source, address: bytes, instead: str = "") -> None:
         """Connect to a peer or a controller. Events have its `address`, even if another is used `instead`. Raises InvalidConfig."""

@@ -49,7 +49,7 @@ def until(condition: Callable[[], bool], limit_s: float = ANSWER_LIMIT_S) -> Non
     wait_until(condition, "the condition", limit_s)
 
 
-def page(url: str) -> tuple[int, str]:
+def page(url: str | urllib.request.Request) -> tuple[int, str]:
     """(HTTP status, body) of a page."""
     try:
         with urllib.request.urlopen(url, timeout=ANSWER_LIMIT_S) as response:
@@ -180,6 +180,11 @@ class Up:
         assert line, self.process.communicate()[1].decode()
         self.ready = json.loads(line)
         self.children = {name: psutil.Process(pid) for name, pid in self.ready["pids"].items()}
+
+    def read_snapshot(self) -> Any:
+        """What the dashboard shows."""
+        with urllib.request.urlopen(self.ready["page"] + "/events", timeout=ANSWER_LIMIT_S) as stream:
+            return json.loads(next(line for line in stream if line.startswith(b"data:")).removeprefix(b"data:"))
 
 
 @contextlib.contextmanager

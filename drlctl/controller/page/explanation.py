@@ -5,7 +5,7 @@ A device reports no predictions, so the controller computes them again from two 
     basis     the policy, and the speeds and the drift of the device
 Drift means that measured times differ from those that the policy expects.  If it is large, the queue price decides: a rule that counts
 a request's cost and the delay of later ones.  Only the reasons "policy" and "drift" get candidates.
-A policy may have a chooser: a rule, class or agent that decides in place of its network.  The queue price then ranks the candidates.
+A policy may have a chooser: a rule, class or agent that decides in place of its network.
 """
 
 from __future__ import annotations
@@ -14,16 +14,20 @@ from collections.abc import Mapping
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.controller.decision_text import DecisionText, describe_choice
 from drlctl.controller.history import DecisionBasis, Request
-from drlctl.controller.page.snapshot import DecisionText, RequestRow, describe_choice, describe_decider, make_row
+from drlctl.controller.page.snapshot import RequestRow, describe_decider, make_row
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.speeds import fit_to_speeds
 from drlctl.envs.observation_batch import RawState
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.messages import PATH, TIERS, Decision, DecisionOrigin, Observation
+from drlctl.runtime.messages.feedback import MAX_AMOUNT
+from drlctl.runtime.messages.telemetry import NO_PRICES
 
 NUM_BEST = 4
 
@@ -37,9 +41,12 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     """Predicted seconds on device, uplink, edge, wan and cloud."""
     latency_s: float
     accuracy: float
+    has_labels: bool
+    """False if the profile's reference is the full model itself, so that `accuracy` is the agreement with it."""
     cost: float
-    later_cost: float
-    """Price of the time that later requests wait because of it."""
+    """The cost of a response with this latency, which compares with a measured cost."""
+    total: float
+    """What the queue price minimises.  It includes penalties for the risk of a miss, for SLO and budgets, and for delaying others."""
     preference: float | None
     """Softmax of the network's scores; None if no network answered."""
 
@@ -49,12 +56,9 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
     request: RequestRow
     decider: str
-    deadline_s: float
-    parts_s: tuple[float, ...]
-    """Measured seconds of each part of the path.  A request without an answer has only the parts that the device knows."""
     observation: Observation | None
     candidates: list[Candidate]
-    """The best ones, the best of each tier, and the chosen one."""
+    """The best ones, the best of each tier, and the chosen one, by rising `total`."""
 
 
 def explain(request: Request, policies: Mapping[str, ModelPolicy]) -> Explanation:
@@ -67,9 +71,7 @@ def explain(request: Request, policies: Mapping[str, ModelPolicy]) -> Explanatio
     return Explanation(
         request=make_row(request, policies),
         decider=describe_decider(request),
-        deadline_s=request.ended.deadline_s,
-        parts_s=request.ended.parts_s,
-        observation=origin.observation if origin is not None else None,
+        observation=origin.observation if origin else None,
         candidates=candidates,
     )
 
@@ -91,21 +93,21 @@ def _list_candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decisi
     raw = RawState.from_observation(origin.observation)
     predictor = Predictor(model)
     predicted = predictor.predict(raw)
-    with_queues = predictor.compute_queue_cost(predictor.run(raw))[:, 0]
-    # Candidates are ranked by the queue price, unless a network decided: then by its scores.
-    scores = -with_queues
+    totals = predictor.compute_queue_cost(predictor.run(raw))[:, 0]
+    errors = model.mean("expected_error")
+    # Policies treat a miss as a lost response that ends at the deadline, but a site delivers late responses.
+    relaxed = replace(origin.observation, prices=NO_PRICES, deadline_s=MAX_AMOUNT)
+    costs = predictor.predict_one(relaxed).cost + model.objective.miss * predicted.miss[0]
     preferences = None
     if origin.reason == "policy" and not basis.policy.chooser:
         scores = BundlePolicy(basis.policy.bundle.replace_cost_model(model)).compute_scores(origin.observation)
         weights = np.exp(scores - scores.max())
         preferences = weights / weights.sum()
-    # `lexsort` sorts by its last key first, so the queue price only breaks ties.
-    ranked = [index for index in np.lexsort((with_queues, -scores)).tolist() if predicted.allowed[0, index]]
+    ranked = [index for index in totals.argsort().tolist() if predicted.allowed[0, index]]
     # Place, such as "edge" -> its best candidate.  Better ones come later and overwrite the others.
     best_of = {describe_choice(model.decisions[index], model).place: index for index in reversed(ranked)}
     chosen = model.find(taken) if taken is not None and taken.to_candidate() in model else None
     shown = {*ranked[:NUM_BEST], *map(best_of.get, ("device", "edge", "cloud")), chosen}
-    errors = model.mean("expected_error")
     return [
         Candidate(
             choice=describe_choice(model.decisions[index], model),
@@ -113,8 +115,9 @@ def _list_candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decisi
             parts_s=[float(getattr(predicted, f"{part}_s")[0, index]) for part in PATH],
             latency_s=float(predicted.latency_s[0, index]),
             accuracy=1 - float(errors[index]),
-            cost=float(predicted.cost[0, index]),
-            later_cost=float(with_queues[index] - predicted.cost[0, index]),
+            has_labels=all(errors),
+            cost=float(costs[index]),
+            total=float(totals[index]),
             preference=float(preferences[index]) if preferences is not None else None,
         )
         for index in ranked

@@ -12,6 +12,9 @@ const ICONS = {
   cloud: "M7 19a4.5 4.5 0 0 1-.6-9a6 6 0 0 1 11.6 1a4 4 0 0 1 0 8z",
 };
 const RECENT_S = 10;
+// Devices report about every two seconds, so a point may have no requests. The timeline bridges gaps up to this length.
+const GAP_S = 6;
+const SHOWN_ACTIONS = 8;
 
 let snapshot = null;
 let chosenNumber = null;
@@ -36,8 +39,12 @@ function styled(element, properties) {
 
 const short = (value) => String(value >= 10 ? Math.round(value) : Number(Number(value).toPrecision(2)));
 const time = (seconds) => (seconds >= 1 ? `${short(seconds)} s` : `${short(Math.round(seconds * 1e4) / 10)} ms`);
-const rate = (bytesPerS) => (bytesPerS >= 125e3 ? `${short(bytesPerS / 125e3)} Mbit/s` : `${short(bytesPerS / 125)} kbit/s`);
-const percent = (share) => `${short(Math.round(share * 1e3) / 10)}%`;
+const rate = (bytesPerS) => {
+  const [unit, size] = [["Gbit/s", 125e6], ["Mbit/s", 125e3]].find(([, least]) => bytesPerS >= least) ?? ["kbit/s", 125];
+  return `${short(bytesPerS / size)} ${unit}`;
+};
+// Only all and nothing are rounded to 100% and 0%.
+const percent = (share) => `${share > 0 && share < 1 ? Math.min(Math.max(Math.round(share * 1e3), 1), 999) / 10 : Math.round(share * 100)}%`;
 const price = (cost) => Number(cost).toFixed(cost < 100 ? 3 : 0);
 const clock = (atS) => new Date(atS * 1e3).toLocaleTimeString("en-GB");
 const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
@@ -57,22 +64,23 @@ function showState(kind, text, notices) {
 }
 
 function drawState({ devices, problems, goals, rollout }) {
-  const warnings = { goal: "Goal in danger", drift: "Drift" };
-  const level = (kind) => (warnings[kind] ? "warn" : "bad");
+  const label = ({ kind, text }) => ({ goal: text.split(" on ")[0], drift: "Drift" })[kind] ?? "Unhealthy";
+  const level = (problem) => (/^Drift|at risk$/.test(label(problem)) ? "warn" : "bad");
   const notices = [
-    ...problems.map(({ kind, text }) => notice(level(kind), sentence(kind), `${text}.`)),
+    ...problems.map((each) => (each.kind === "goal" ? notice(level(each), "", sentence(each.text)) : notice(level(each), sentence(each.kind), `${each.text}.`))),
     rollout.candidate && notice("", "Rollout.", sentence(rollout.news)),
-    ...goals.map((text) => notice("", "Met.", sentence(text))),
+    ...goals.map((text) => notice("", "", sentence(text))),
   ];
-  if (problems.length) showState(level(problems[0].kind), warnings[problems[0].kind] ?? "Fault", notices);
+  const worst = problems.find((each) => level(each) === "bad") ?? problems[0];
+  if (worst) showState(level(worst), label(worst), notices);
   else if (!devices.length) showState("warn", "No device", notices);
   else showState("", "Healthy", notices);
 }
 
 function drawOffline() {
   document.body.classList.add("offline");
-  const since = snapshot ? ` This is its state at ${clock(snapshot.at_s)}.` : "";
-  showState("bad", "No connection", notice("bad", "The controller does not answer.", `The page keeps trying.${since}`));
+  const since = snapshot ? ` This is its state at ${clock(snapshot.recent.at_s)}.` : "";
+  showState("bad", "No connection", notice("bad", "The controller is not responding.", `Reconnecting.${since}`));
 }
 
 // ---------------------------------------------------------------- topology
@@ -82,7 +90,7 @@ const tiersOf = (device) => TIERS.slice(0, device.links.length + 1);
 
 // The class of a tier or link, and its label.
 function condition(device, part, index) {
-  if (!device.nodes[index]) return ["bad", html("span", "pill", "not reached")];
+  if (!device.nodes[index]) return ["bad", html("span", "pill", "unreachable")];
   const drift = device.drift.find((each) => each.part === part);
   if (!drift) return ["", small("too few requests to judge drift")];
   const ratio = drift.measured_s / drift.expected_s;
@@ -96,10 +104,10 @@ function node(device, tier, index) {
   const [kind, label] = condition(device, tier, index);
   const seen = device.nodes[index];
   return html("div", `node ${kind}`,
-    html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), [device.name, device.edge, tier][index]),
-    html("div", "", `${percent(device.busy[index])} busy `, index && small("with this device")),
-    meter(device.busy[index]),
-    seen && small(device.is_idle && !index ? "saves traffic: reports less often" : `${seen.num_waiting} waiting, backlog ${time(seen.backlog_s)}`),
+    html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), [device.name, device.routes[0]?.[0] || tier, tier][index]),
+    // Utilisation is computed from the reported requests, so it is unknown while a device saves traffic.
+    !device.is_idle && [html("div", "", `${percent(device.busy[index])} utilised `, index && small("by this device")), meter(device.busy[index])],
+    seen && small(device.is_idle && !index ? "saves traffic: reports less often" : `${seen.num_waiting} queued, backlog ${time(seen.backlog_s)}`),
     label);
 }
 
@@ -110,7 +118,7 @@ function link(device, name, index) {
   return html("div", `link ${kind}`,
     html("div", "", html("b", "", name), seen && small(`${rate(seen.rate_bytes_per_s)}, delay ${time(seen.delay_s)}`)),
     styled(html("div", "wire"), { width: `${2 + 14 * load}px` }),
-    html("div", "", seen && small(`${percent(load)} used, ${rate(device.sent_bytes_per_s[index])}`), label));
+    html("div", "", seen && !device.is_idle && small(`${percent(load)} utilised, ${rate(device.sent_bytes_per_s[index])}`), label));
 }
 
 function drawTopology({ devices, num_devices, num_faulty }) {
@@ -120,10 +128,10 @@ function drawTopology({ devices, num_devices, num_faulty }) {
     fill("#device", devices.map(({ name }) => new Option(name, name, false, name === device.name)));
   }
   select.hidden = devices.length < 2;
-  const listed = num_devices > devices.length ? ` The list has ${devices.length}, first those in most trouble.` : "";
+  const listed = num_devices > devices.length ? ` The list has ${devices.length}, the least healthy first.` : "";
   fill("#totals", num_devices > 1 && `${num_devices} devices: ${num_faulty} with a problem.${listed}`);
   fill("#emulated", device?.emulated && "Speeds or links are emulated");
-  if (!device) return fill("#topology", html("p", "soft", "No device reports. Let one join the site, or start one with this controller's address as --controller."));
+  if (!device) return fill("#topology", html("p", "soft", "No device is connected. Add one with drlctl join."));
   const above = tiersOf(device).slice(1).flatMap((tier, index) => [link(device, LINKS[index], index), node(device, tier, index + 1)]);
   fill("#topology", node(device, "device", 0), above);
 }
@@ -168,60 +176,135 @@ function roundedUp(value) {
   return power * [1, 2, 3, 4, 6, 8, 10, 20].find((factor) => factor * power >= value);
 }
 
-function timeAxis({ points, at_s, step_s, span_s }) {
-  const span = Math.min(span_s, 60 * Math.ceil((at_s - (points[0]?.at_s ?? at_s - 1)) / 60));
-  return { points, place: (point) => point.at_s + step_s / 2, step: step_s, span, end: at_s, labels: [`${span / 60} min ago`, "now"] };
-}
+const figure = (id, value, text) => fill(`#${id} .figure`, `${value || "–"} `, small(text || "no requests reported"));
 
-const figure = (id, value, text) => fill(`#${id} .figure`, `${value || "–"} `, small(text || "no request"));
+// A scale has the values of its grid lines, and the height of a value from 0 to 1.
+const linear = (least) => (values) => {
+  const top = roundedUp(Math.max(least, ...values));
+  return { ticks: [0, top / 2, top], height: (value) => value / top };
+};
 
-// `lines`: functions from a point to its value. The axis reaches at least to `least`.
-function chart(id, lines, format, least, { points, place, step, span, end, labels } = timeAxis(snapshot)) {
-  const { width, height } = find(`#${id} svg`).getBoundingClientRect();
-  const top = roundedUp(Math.max(least, ...lines.flatMap((line) => points.map(line))));
-  const left = 12 + 7 * Math.max(format(top).length, format(top / 2).length);
-  if (width <= left) return;
-  const x = (at) => width - ((end - at) / span) * (width - left);
-  const y = (value) => height - 18 - (value / top) * (height - 26);
-  const path = (line) => points.map((point, index) => {
-    if (line(point) === null) return "";
-    const before = points[index - 1];
-    const isJoined = before && line(before) !== null && place(point) - place(before) <= 3 * step;
-    return `${isJoined ? "L" : "M"}${x(place(point))} ${y(line(point))}h0`;
-  }).join("");
+// Its grid lines are `unit` times powers of ten.
+const logarithmic = (unit) => (values) => {
+  const powers = values.length ? values.map((value) => Math.log10(value / unit)) : [0];
+  const low = Math.floor(Math.min(...powers));
+  const step = Math.max(1, Math.ceil((Math.max(...powers) - low) / 3));
+  const number = Math.max(1, Math.ceil((Math.max(...powers) - low) / step));
+  const ticks = Array.from({ length: number + 1 }, (_, index) => unit * 10 ** (low + index * step));
+  return { ticks, height: (value) => (Math.log10(value / unit) - low) / (number * step) };
+};
+
+// `lines`: functions from a point to its value, or to null. `decorate` makes further shapes from the plot's coordinates.
+function chart(id, lines, format, scale, { points, place, gap, span, end, labels, left, roof = 8 }, decorate = () => []) {
+  const box = find(`#${id} svg`).getBoundingClientRect();
+  if (box.width <= left) return;
+  const { ticks, height } = scale(lines.flatMap((line) => points.map(line)).filter((value) => value !== null));
+  const floor = box.height - (labels ? 20 : 8);
+  const x = (at) => Math.max(left, box.width - ((end - at) / span) * (box.width - left));
+  const y = (value) => floor - height(value) * (floor - roof);
+  const path = (line) => points.filter((point) => line(point) !== null).map((point, index, known) =>
+    `${index && place(point) - place(known[index - 1]) <= gap ? "L" : "M"}${x(place(point))} ${y(line(point))}h0`).join("");
   fill(`#${id} svg`,
-    points.filter((point) => point.is_drifting).map((point) =>
-      svg("rect", { x: x(point.at_s), y: y(top), width: x(step) - x(0) + 0.5, height: y(0) - y(top) })),
-    [0, top / 2, top].flatMap((value) => [
-      svg("line", { x1: left, x2: width, y1: y(value), y2: y(value) }),
+    ticks.flatMap((value) => [
+      svg("line", { x1: left, x2: box.width, y1: y(value), y2: y(value) }),
       svg("text", { x: left - 6, y: y(value) + 4, "text-anchor": "end" }, format(value)),
     ]),
-    svg("text", { x: left, y: height - 3 }, labels[0]),
-    svg("text", { x: width, y: height - 3, "text-anchor": "end" }, labels[1]),
+    labels && [svg("text", { x: left, y: box.height - 3 }, labels[0]), svg("text", { x: box.width, y: box.height - 3, "text-anchor": "end" }, labels[1])],
+    decorate({ x, y, roof, floor }),
     lines.map((line) => svg("path", { d: path(line) })));
 }
 
-function drawCharts({ points, recent, recent_s, step_s }) {
-  const missed = (point) => point.num_missed / point.num_requests;
-  figure("rate", short((recent?.num_requests ?? 0) / recent_s), "per second");
-  figure("latency", recent?.p50_s && time(recent.p50_s), recent?.p50_s ? `median; p95 ${time(recent.p95_s)}` : "no answer");
-  figure("misses", recent && percent(missed(recent)), recent && `${recent.num_missed} of ${recent.num_requests}`);
-  figure("cost", recent && price(recent.cost), recent && "per request");
-  chart("rate", [(point) => point.num_requests / step_s], short, 2);
-  chart("latency", [(point) => point.p50_s, (point) => point.p95_s], time, 0.002);
-  chart("misses", [missed], percent, 0.1);
-  chart("cost", [(point) => point.cost], short, 0.02);
-  // Only requests with labels can be wrong. A step has few of them, so each point has those of the steps before it too.
-  const wrong = (...some) => {
+// ---------------------------------------------------------------- the timeline
+
+const block = (colour, title, x1, x2, y1, y2) =>
+  styled(svg("rect", { x: x1, y: y1, width: Math.max(0, x2 - x1), height: Math.max(0, y2 - y1) }, svg("title", {}, title)), { colour });
+const swatch = (colour, text) => html("span", "", styled(html("i", ""), { colour }), text);
+const nameOf = ({ place, detail }) => (detail ? `${place}: ${detail}` : place);
+const shades = new Map();
+
+// The hue says where an action runs. Actions of one hue get shades in the order in which they first appear.
+function colourOf(action) {
+  const hue = TIERS.find((tier) => tier === action.place) ?? (action.place.includes("+") ? "split" : "other");
+  if (!shades.has(hue)) shades.set(hue, new Set());
+  const index = [...shades.get(hue).add(nameOf(action))].indexOf(nameOf(action));
+  return `color-mix(in srgb, var(--${hue}) ${[100, 52, 76, 28, 88, 40, 64][index % 7]}%, var(--paper))`;
+}
+
+function stackActions(points, { x, y }) {
+  return points.filter((point) => point.num_requests).flatMap(({ at_s, actions, num_requests }, index, busy) => {
+    const sinceS = at_s - busy[index - 1]?.at_s <= GAP_S ? busy[index - 1].at_s : at_s - GAP_S / 3;
+    let top = 0;
+    const blocks = actions.toSorted(([one], [other]) => nameOf(one).localeCompare(nameOf(other))).map(([action, number]) => {
+      const share = number / num_requests;
+      top += share;
+      return block(colourOf(action), `${nameOf(action)}: ${percent(share)}`, x(sinceS), x(at_s), y(top), y(top - share));
+    });
+    return [block("var(--grid)", "other actions", x(sinceS), x(at_s), y(1), y(top)), ...blocks];
+  });
+}
+
+// A line at each change of the policy, with its name if there is room before the next.
+function markPolicies(points, { x, floor }) {
+  const names = (point) => [...new Set(Object.values(point.policies))].join(", ");
+  const changes = points.filter((point, index) => !index || names(point) !== names(points[index - 1]));
+  return changes.flatMap(({ at_s }, index) => {
+    const name = names(changes[index]);
+    const room = x(changes[index + 1]?.at_s ?? Infinity) - x(at_s);
+    return [svg("line", { class: "switch", x1: x(at_s), x2: x(at_s), y1: 2, y2: floor }), room > 7 * name.length && svg("text", { x: x(at_s) + 4, y: 11 }, name)];
+  });
+}
+
+function drawActions(axis, { deciders, recent }) {
+  const counts = new Map();
+  for (const [action, number] of axis.points.flatMap((point) => point.actions)) {
+    counts.set(nameOf(action), { action, number: number + (counts.get(nameOf(action))?.number ?? 0) });
+  }
+  const frequent = [...counts.values()].sort((one, other) => other.number - one.number).slice(0, SHOWN_ACTIONS);
+  fill("#legend", frequent.map(({ action }) => swatch(colourOf(action), nameOf(action))));
+  fill("#actions .figure", deciders.slice(0, 2).map(([name, number]) => small(`${percent(number / recent.num_requests)} by ${name}`)));
+  chart("actions", [], percent, linear(1), { ...axis, roof: 16 }, (plot) => [...stackActions(axis.points, plot), ...markPolicies(axis.points, plot)]);
+}
+
+// A point has few labelled requests, so each includes those of the seconds before it.
+function drawAccuracy(axis, { recent }) {
+  const accuracy = (some) => {
     const sum = (name) => some.reduce((total, point) => total + point[name], 0);
-    return sum("num_labelled") ? sum("num_wrong") / sum("num_labelled") : null;
+    return 1 - sum("num_wrong") / sum("num_labelled");
   };
-  const lately = (last) => wrong(...points.filter(({ at_s }) => at_s <= last.at_s && at_s > last.at_s - RECENT_S));
-  const shares = new Map(points.map((point) => [point, point.num_labelled ? lately(point) : null]));
-  const hasLabels = recent?.num_labelled > 0;
-  find("#wrong").hidden = !points.some((point) => point.num_labelled);
-  figure("wrong", hasLabels && percent(wrong(recent)), hasLabels ? `${recent.num_wrong} of ${recent.num_labelled} answers with a label` : "no label");
-  chart("wrong", [(point) => shares.get(point)], percent, 0.1);
+  const lately = (last) => accuracy(axis.points.filter(({ at_s }) => at_s <= last.at_s && at_s > last.at_s - RECENT_S));
+  find("#correct").hidden = ![recent, ...axis.points].some((point) => point.num_labelled);
+  figure("correct", recent.num_labelled && percent(accuracy([recent])), `of ${recent.num_labelled} labelled requests`);
+  chart("correct", [(point) => (point.num_labelled ? lately(point) : null)], percent, linear(1), axis);
+}
+
+function drawTimeline({ points: all, recent, devices }) {
+  const span = Number(find("#span").value);
+  const points = all.filter(({ at_s }) => at_s >= recent.at_s - span);
+  const axis = { points, place: ({ at_s }) => at_s, gap: GAP_S, span, end: recent.at_s, left: 76 };
+  find("#sampled").hidden = !devices.some((device) => device.is_idle);
+
+  const lately = [recent, ...points.filter(({ at_s }) => at_s > recent.at_s - RECENT_S)];
+  figure("load", short(lately.reduce((sum, point) => sum + point.rate_per_s, 0) / lately.length), "requests/s");
+  chart("load", [(point) => point.rate_per_s], short, linear(2), axis);
+
+  const bandwidth = (point) => (point.uplink_bytes_per_s >= 1 ? point.uplink_bytes_per_s : null);
+  const shadeOutages = ({ x, roof, floor }) => points.map((point, index) =>
+    !bandwidth(point) && index && block("var(--bad-tint)", "link down", x(points[index - 1].at_s), x(point.at_s), roof, floor));
+  figure("bandwidth", bandwidth(recent) ? rate(bandwidth(recent)) : devices.length && "down", devices.length > 1 ? "median estimate; red: outage" : "estimated; red: outage");
+  chart("bandwidth", [bandwidth], rate, logarithmic(125), axis, shadeOutages);
+
+  drawActions(axis, snapshot);
+
+  const [p50, p99] = [0, 1].map((index) => (point) => (point.latencies_s.length ? Math.max(point.latencies_s[index], 1e-4) : null));
+  const labelSlo = ({ x, y }) => points.slice(-1).map(({ slo_s }) => svg("text", { x: x(recent.at_s), y: y(slo_s) - 4, "text-anchor": "end" }, `SLO ${time(slo_s)}`));
+  figure("latency", p50(recent) && `p50 ${time(p50(recent))}`, p99(recent) ? `p99 ${time(p99(recent))} (pale)` : "no responses reported");
+  chart("latency", [p50, p99, (point) => point.slo_s], time, logarithmic(1), { ...axis, roof: 14 }, labelSlo);
+
+  drawAccuracy(axis, snapshot);
+
+  const onTime = (point) => (point.num_requests ? 1 - point.num_missed / point.num_requests : null);
+  figure("attainment", recent.num_requests && percent(onTime(recent)), recent.num_requests && `${recent.num_missed} of ${recent.num_requests} late or failed`);
+  chart("attainment", [onTime], percent, linear(1), { ...axis, labels: [`${span / 60} min ago`, "now"] });
 }
 
 function drawTraining({ training }) {
@@ -231,42 +314,39 @@ function drawTraining({ training }) {
   const { job, rounds } = training;
   const latest = (name) => rounds.findLast((each) => each[name] !== null)?.[name] ?? null;
   const size = (bytes) => (bytes >= 1e6 ? `${short(bytes / 1e6)} MB` : `${short(bytes / 1e3)} kB`);
-  const chooser = { policy: "policy", adaptive: "adaptive rule", configuration: "configuration" }[last.tau_by] ?? "job";
+  const chooser = { policy: "policy", adaptive: "adaptive heuristic", configuration: "configuration" }[last.tau_by] ?? "job";
   fill("#job", `${job.model}, rounds 1 to ${last.round} of at most ${job.rounds}`);
   figure("loss", latest("test_loss")?.toFixed(3), `test; training ${price(last.loss)} (pale)`);
-  figure("accuracy", latest("accuracy") !== null && percent(latest("accuracy")), "on held-back data");
+  figure("accuracy", latest("accuracy") !== null && percent(latest("accuracy")), "on held-out data");
   figure("tau", `${last.tau} steps`, `set by the ${chooser}`);
   figure("traffic", size(last.up_bytes[0]), `sent; received ${size(last.down_bytes[0])} (pale)`);
   figure("serving", last.serving_s && time(last.serving_s), last.serving_s && "p95 on the slowest device");
-  const axis = { points: rounds, place: ({ round }) => round, step: 1, span: last.round - 1 || 1, end: last.round, labels: ["round 1", last.round] };
-  chart("loss", [(each) => each.test_loss, (each) => each.loss], short, 0.02, axis);
-  chart("accuracy", [(each) => each.accuracy], percent, 1, axis);
-  chart("tau", [(each) => each.tau], short, 2, axis);
-  chart("traffic", [(each) => each.up_bytes[0], (each) => each.down_bytes[0]], size, 2000, axis);
-  chart("serving", [(each) => each.serving_s], time, 0.002, axis);
+  const axis = { points: rounds, place: ({ round }) => round, gap: 3, left: 54, span: last.round - 1 || 1, end: last.round, labels: ["round 1", last.round] };
+  chart("loss", [(each) => each.test_loss, (each) => each.loss], short, linear(0.02), axis);
+  chart("accuracy", [(each) => each.accuracy], percent, linear(1), axis);
+  chart("tau", [(each) => each.tau], short, linear(2), axis);
+  chart("traffic", [(each) => each.up_bytes[0], (each) => each.down_bytes[0]], size, linear(2000), axis);
+  chart("serving", [(each) => each.serving_s], time, linear(0.002), axis);
 }
 
 // ---------------------------------------------------------------- lists
 
-function drawDecisions({ decisions, deciders, recent }) {
-  if (!recent) return fill("#decisions", small("No request in the last seconds."));
-  const share = (number) => number / recent.num_requests;
-  fill("#decisions",
-    decisions.map(([decision, number]) => html("div", "share", choice(decision), percent(share(number)), meter(share(number)))),
-    small(`Decided by ${deciders.map(([name, number]) => `${name}: ${percent(share(number))}`).join("; by ")}`));
-}
+// An Ended (runtime/messages/feedback.py) arrives as an array.
+const outcomeOf = ({ ended: [, status, , , , latency_s, deadline_s, queue_s, busy_s, transfer_s, , , , , route] }) =>
+  ({ status, latency_s, deadline_s, route, parts_s: queue_s.flatMap((wait_s, tier) => [wait_s + busy_s[tier], ...transfer_s.slice(tier, tier + 1)]) });
 
 function drawRequests() {
   const filter = find("#filter").value;
   const rows = snapshot[filter].map((row) => {
-    const result = row.status === "ok" ? time(row.latency_s) : html("span", "bad", row.status.replace("_", " "));
-    const button = html("button", "", small(clock(row.at_s)), html("span", "", choice(row.choice), via(row)), result);
+    const outcome = outcomeOf(row);
+    const result = outcome.status === "ok" ? time(outcome.latency_s) : html("span", "bad", outcome.status.replace("_", " "));
+    const button = html("button", "", small(clock(row.at_s)), html("span", "", choice(row.choice), via(outcome)), result);
     button.value = row.number;
     button.ariaPressed = row.number === chosenNumber;
     button.onclick = () => explain(row.number).then(() => find("#why").scrollIntoView({ block: "nearest" }));
     return button;
   });
-  const hint = filter === "missed" ? "No request has missed its deadline." : "None yet. To send some: drlctl infer FILE --rate 20";
+  const hint = filter === "missed" ? "No request has missed the SLO." : "None yet. To send some: drlctl infer FILE --rate 20";
   fill("#requests", rows.length ? rows : small(hint));
 }
 
@@ -300,29 +380,31 @@ function bar(partsS, latencyS, fullS) {
 function observed({ nodes, links, arrival_rate_per_s }, name) {
   const device = snapshot.devices.find((each) => each.name === name);
   const tiers = device ? tiersOf(device) : TIERS;
-  const work = tiers.map((tier, index) => `${tier} ${nodes[index].reachable ? time(nodes[index].backlog_s) : "not reached"}`);
+  const work = tiers.map((tier, index) => `${tier} ${nodes[index].reachable ? time(nodes[index].backlog_s) : "unreachable"}`);
   const uplink = nodes[1].reachable ? ` Uplink: ${rate(links[0].rate_bytes_per_s)}.` : "";
-  return `Waiting work: ${work.join(", ")}.${uplink} Load: ${short(arrival_rate_per_s)} requests per second.`;
+  return `Backlog: ${work.join(", ")}.${uplink} Load: ${short(arrival_rate_per_s)} requests per second.`;
 }
 
-function drawExplanation({ request, decider, deadline_s, parts_s, observation, candidates }) {
-  const fullS = Math.max(request.latency_s, ...candidates.map((each) => Math.min(each.latency_s, deadline_s)));
+function drawExplanation({ request, decider, observation, candidates }) {
+  const { status, route, latency_s, deadline_s, parts_s } = outcomeOf(request);
+  const fullS = Math.max(latency_s, ...candidates.map((each) => Math.min(each.latency_s, deadline_s)));
   const row = (kind, ...cells) => html("div", `candidate ${kind}`, cells.map((cell) => html("div", "", cell)));
-  const isAnswered = ["ok", "late"].includes(request.status);
-  const result = isAnswered ? `Answered in ${time(request.latency_s)}` : `No answer (${request.status.replace("_", " ")})`;
+  const isAnswered = ["ok", "late"].includes(status);
+  const result = isAnswered ? `Completed in ${time(latency_s)}` : `Failed (${status.replace("_", " ")})`;
   fill("#why",
-    html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, ${request.route && `sent to ${request.route}, `}decided by `, html("b", "", decider),
-      `. ${result}; the deadline was ${time(deadline_s)}.`),
+    html("p", "", `Request ${request.number} of ${request.device} at ${clock(request.at_s)}, ${route && `sent to ${route}, `}decided by `, html("b", "", decider),
+      `. ${result}; its SLO was ${time(deadline_s)}.`),
     observation && html("p", "soft", observed(observation, request.device)),
-    decider.includes("drift") && candidates.findIndex((each) => each.is_chosen) > 0 && html("p", "soft", "This request measured an unused tier."),
-    row("soft", candidates.length && "Predictions, best first", "", "latency", "accuracy", "cost", "cost to others", "policy prefers"),
+    decider.includes("drift") && candidates.findIndex((each) => each.is_chosen) > 0 && html("p", "soft", "This request probed an unused tier."),
+    row("soft", candidates.length && "Predictions, by cost with penalties", "", "latency", candidates[0]?.has_labels ? "accuracy" : "agrees with full model",
+      "cost", "with penalties", "action probability"),
     candidates.map((each) => row(each.is_chosen ? "chosen" : "", [each.is_chosen && "✓ ", choice(each.choice)],
       bar(each.parts_s, each.latency_s, fullS), html("span", each.latency_s > deadline_s ? "bad" : "", time(each.latency_s)),
-      `${(each.accuracy * 100).toFixed(1)}%`, price(each.cost), price(each.later_cost), each.preference === null ? "–" : percent(each.preference))),
+      `${(each.accuracy * 100).toFixed(1)}%`, price(each.cost), price(each.total), each.preference === null ? "–" : `${Math.round(each.preference * 100)}%`)),
     // Without an answer, the device knows only its own part.
-    row("happened", html("b", "", "What happened"), bar(isAnswered ? parts_s : [parts_s[0], 0, 0, 0, 0], request.latency_s, fullS),
-      time(request.latency_s), "", price(request.cost)),
-    html("p", "legend soft", PARTS.map((part) => html("span", "", styled(html("i", ""), { colour: `var(--${part})` }), part))));
+    row("happened", html("b", "", "Measured"), bar(isAnswered ? parts_s : [parts_s[0], 0, 0, 0, 0], latency_s, fullS),
+      time(latency_s), "", price(request.cost)),
+    html("p", "legend soft", PARTS.map((part) => swatch(`var(--${part})`, part))));
 }
 
 async function explain(number) {
@@ -342,10 +424,10 @@ async function explain(number) {
 
 function draw() {
   document.body.classList.remove("offline");
-  fill("#subject", Object.entries(snapshot.policies).map(([model, policy]) => `Model ${model}, policy ${policy}`).join(" · "));
+  fill("#subject", Object.entries(snapshot.recent.policies).map(([model, policy]) => `Model ${model}, policy ${policy}`).join(" · "));
   const trained = Object.entries(snapshot.trained_for).filter(([, parts]) => parts.length);
   fill("#trained", trained.map(([model, parts]) => `The policy of ${model} was trained for ${parts.join(" · ")}.`).join(" "));
-  for (const drawPart of [drawState, drawRoutes, drawTopology, drawCharts, drawTraining, drawDecisions, drawRelease, drawEvents]) drawPart(snapshot);
+  for (const drawPart of [drawState, drawRoutes, drawTopology, drawTimeline, drawTraining, drawRelease, drawEvents]) drawPart(snapshot);
   // The list stands still while somebody chooses from it.
   const isPointedAt = matchMedia("(hover: hover)").matches && find("#requests button:hover");
   if (!isPointedAt && !find("#requests :focus-visible")) drawRequests();
@@ -358,8 +440,11 @@ stream.onmessage = ({ data }) => {
   clearTimeout(offlineTimer);
   offlineTimer = setTimeout(drawOffline, 5000);
   snapshot = JSON.parse(data);
+  snapshot.devices = snapshot.devices.map(({ report, ...rest }) => ({ ...report, ...rest }));
   draw();
+  dispatchEvent(new CustomEvent("snapshot", { detail: snapshot }));
 };
 find("#device").onchange = () => drawTopology(snapshot);
+find("#span").onchange = () => snapshot && drawTimeline(snapshot);
 find("#filter").onchange = () => snapshot && drawRequests();
-addEventListener("resize", () => snapshot && [drawCharts, drawTraining].forEach((drawPart) => drawPart(snapshot)));
+addEventListener("resize", () => snapshot && [drawTimeline, drawTraining].forEach((drawPart) => drawPart(snapshot)));

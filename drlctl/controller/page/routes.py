@@ -12,7 +12,6 @@ import time
 from collections.abc import AsyncGenerator, Callable
 from functools import lru_cache
 from pathlib import Path
-from urllib.parse import parse_qsl
 
 import msgspec
 
@@ -21,7 +20,7 @@ from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.page.training import read_latest_job
 from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
-from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_file_route, read_packaged
+from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_asset_routes, make_file_route
 
 PERIOD_S = 1.0
 
@@ -40,11 +39,7 @@ def make_page_routes(supervisor: Supervisor, is_ready: Callable[[], bool], site:
             await asyncio.sleep(PERIOD_S)
 
     def serve_explanation(request: HttpRequest) -> HttpResponse:
-        number = dict(parse_qsl(request.query)).get("number", "")
-        if number.isdecimal() and len(number) < 20:
-            found = supervisor.history.find(int(number))
-        else:
-            found = None
+        found = supervisor.history.find(request.query.removeprefix("number="))
         if found is None:
             return HttpResponse(b"The controller keeps only the last requests, and has none with this number.\n", 404)
         return HttpResponse(
@@ -52,10 +47,8 @@ def make_page_routes(supervisor: Supervisor, is_ready: Callable[[], bool], site:
         )
 
     return {
-        "/": make_file_route(read_packaged(__package__, "index.html"), "text/html"),
-        "/page.css": make_file_route(read_packaged(__package__, "page.css"), "text/css"),
-        "/page.js": make_file_route(read_packaged(__package__, "page.js"), "text/javascript"),
-        "/elements.js": make_file_route(read_packaged(__package__, "elements.js"), "text/javascript"),
+        "/": make_file_route(__package__, "index.html"),
+        **make_asset_routes(__package__, "page.css", "page.js", "elements.js"),
         "/events": lambda _: HttpResponse(stream_events(), headers=PAGE_HEADERS, media_type="text/event-stream"),
         "/request": serve_explanation,
     }

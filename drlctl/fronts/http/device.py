@@ -17,10 +17,10 @@ class LocalDevice:
         assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
         self.submit = node.submit
         self.try_image = node.try_image
+        self.throttle = node.throttle
         self._node = node.machine.node
         self.counters = self._node.counters
         self._assigner = node.machine.assigner
-        self._is_emulated = self._node.identity.slowdown > 1 or self._node.identity.has_emulated_link
 
     @property
     def model_names(self) -> tuple[str, ...]:
@@ -39,7 +39,7 @@ class LocalDevice:
                 raise UnknownModel(f"the device has only version {hosted.version} of {name}")
             manifest = held[version]
         limits = self._node.limits
-        return ServedModel(manifest, self._is_emulated, limits.deadline_s or DEADLINE_S, limits.timeout_s, num_breaks=0)
+        return ServedModel(manifest, self._node.is_emulated, limits.deadline_s or DEADLINE_S, limits.timeout_s, num_breaks=0)
 
     def list_rollout_versions(self, name: str) -> list[ServedModel]:
         """All versions of a model that the device serves during a rollout; empty at other times."""

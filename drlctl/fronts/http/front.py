@@ -3,23 +3,46 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from drlctl.fronts.http.api import InferenceApi
 from drlctl.fronts.http.device import LocalDevice
-from drlctl.fronts.http.pages import make_page_routes
-from drlctl.monitoring.http_status import Health, PagesConfig
+from drlctl.fronts.http.pages import forward, make_page_routes
+from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
+from drlctl.monitoring.http_status import CONTROLS, Health, PagesConfig, Routes
 from drlctl.runtime.node.process import NodeLoop
+
+RELEASE_S = 60.0
+"""Longest wait for the controls, which may make a release."""
 
 
 class HttpFront:
-    """Serves until it is closed.  `controller` as in `make_page_routes`.  Raises what `PagesConfig.serve` raises."""
+    """Serves until it is closed.  Raises what `PagesConfig.serve` raises.
 
-    def __init__(self, config: PagesConfig, health: Health, controller: str = "") -> None:
+    `controller` as in `make_page_routes`.  `controls`: the URL of a Playground (drlctl/workflows/playground.py); empty for no controls.
+    """
+
+    def __init__(self, config: PagesConfig, health: Health, controller: str = "", controls: str = "") -> None:
         self._api = InferenceApi()
-        self._server = config.serve(health, make_page_routes(controller), self._api.respond)
+        if controls:
+            routes: Routes = {**make_page_routes(controller, "controls.js"), CONTROLS: partial(self._control, controls)}
+        else:
+            routes = make_page_routes(controller, "try.js")
+        self._server = config.serve(health, routes, self._api.respond)
         self.address = self._server.address
+
+    async def _control(self, url: str, request: HttpRequest) -> HttpResponse:
+        """Let the playground validate and apply a change, and give the uplink the bandwidth in its settings."""
+        response = await forward(url, request, RELEASE_S)
+        if response.status != 200 or isinstance(response.body, bytes):
+            return response
+        settings = b"".join([part async for part in response.body])
+        if self._api.device:
+            self._api.device.throttle(json.loads(settings)["uplink_bytes_per_s"])
+        return HttpResponse(settings, 200, "application/json")
 
     @contextmanager
     def attach(self, node: NodeLoop) -> Iterator[asyncio.AbstractEventLoop]:

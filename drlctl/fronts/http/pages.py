@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack
+from email import message_from_bytes
 from functools import partial
 from urllib.parse import urlsplit
 
 from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
-from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_file_route, read_packaged
+from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_asset_routes, make_file_route
 
 LIVE_PAGE = "drlctl.controller.page"
 """The package with the files of the live page."""
@@ -22,35 +23,37 @@ ANSWER_S = 5.0
 """Longest silence of the controller.  It sends an event each second."""
 
 
-def make_page_routes(controller: str = "") -> Routes:
-    """The routes.  `controller`: the address of its pages, http://HOST:PORT, which this process passes on; empty for none."""
-    page = read_packaged(LIVE_PAGE if controller else __package__, "index.html")
+def make_page_routes(controller: str, script: str) -> Routes:
+    """The routes.  `controller`: the address of its pages, http://HOST:PORT, which this process passes on; empty for none.
+
+    `script`: the file of this package that the page loads.
+    """
+    head = f'<script type="module" src="{script}"></script>'
     return {
-        "/": make_file_route(page.replace(b"</head>", b'  <script type="module" src="try.js"></script>\n</head>'), "text/html"),
-        "/page.css": make_file_route(read_packaged(LIVE_PAGE, "page.css"), "text/css"),
-        "/page.js": make_file_route(read_packaged(LIVE_PAGE, "page.js"), "text/javascript"),
-        "/elements.js": make_file_route(read_packaged(LIVE_PAGE, "elements.js"), "text/javascript"),
-        "/try.js": make_file_route(read_packaged(__package__, "try.js"), "text/javascript"),
-        **{path: partial(_forward, controller, path) for path in (OF_CONTROLLER if controller else ())},
+        "/": make_file_route(LIVE_PAGE if controller else __package__, "index.html", head),
+        **make_asset_routes(LIVE_PAGE, "page.css", "page.js", "elements.js"),
+        **make_asset_routes(__package__, "try.js", script),
+        **{path: partial(forward, controller + path) for path in (OF_CONTROLLER if controller else ())},
     }
 
 
-async def _forward(controller: str, path: str, request: HttpRequest) -> HttpResponse:
-    """The controller's response.  In HTTP/1.0, its body is all that follows the headers."""
-    place = urlsplit(controller)
-    target = f"{path}?{request.query}".encode("latin-1")
+async def forward(url: str, request: HttpRequest, timeout_s: float = ANSWER_S) -> HttpResponse:
+    """The response of `url` to the request's query.  In HTTP/1.0, its body is all that follows the headers."""
+    place = urlsplit(url)
+    target = f"{place.path}?{request.query}".encode("latin-1")
     with ExitStack() as undo:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(timeout_s):
                 reader, writer = await asyncio.open_connection(place.hostname, place.port)
                 undo.callback(writer.close)
                 writer.write(b"GET %b HTTP/1.0\r\nHost: localhost\r\n\r\n" % target)
-                first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").splitlines()
+                first = await reader.readline()
+                headers = await reader.readuntil(b"\r\n\r\n")
         except (OSError, EOFError):
             return HttpResponse(b"The controller does not answer.\n", 502)
         undo.pop_all()
-    kinds = [value.strip() for name, _, value in (line.partition(":") for line in lines) if name.lower() == "content-type"]
-    return HttpResponse(_stream_body(reader, writer), int(first.split()[1]), next(iter(kinds), "text/plain"), PAGE_HEADERS)
+    media_type = message_from_bytes(headers)["content-type"]
+    return HttpResponse(_stream_body(reader, writer), int(first.split()[1]), media_type, PAGE_HEADERS)
 
 
 async def _stream_body(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> AsyncGenerator[bytes]:

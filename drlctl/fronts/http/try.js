@@ -12,8 +12,8 @@ const canvas = Object.assign(html("canvas", ""), { hidden: true });
 const result = Object.assign(html("div", ""), { id: "answer", role: "status" });
 const command = html("code", "soft");
 const section = Object.assign(
-  html("section", "", html("div", "heading", html("h2", "", "Try a picture"), models),
-    html("div", "try", html("label", "drop", canvas, "Drop a picture here, or choose one", chooser), result), command),
+  html("section", "", html("div", "heading", html("h2", "", "Try an image"), models),
+    html("div", "try", html("label", "drop", canvas, "Drop an image here, or choose one", chooser), result), command),
   { id: "try" });
 let latest = null;
 
@@ -30,11 +30,11 @@ function shareRow({ name, probability }) {
 }
 
 function decisionText({ model_version, parameters: how }) {
-  const where = how.reused === "no" ? ["Computed on ", html("b", "", how.computed_on)] : [html("b", "", "Reused an earlier answer")];
+  const where = how.reused === "no" ? ["Computed on ", html("b", "", how.computed_on)] : [html("b", "", "Reused a cached response")];
   return html("div", "",
     html("p", "", where, ` in ${(how.latency_s * 1e3).toFixed(1)} ms`, how.emulated && ", with emulated speeds or links", "."),
     html("p", "soft", how.exact ? "Exact. " : `Not exact: ${how.produced_by}. `,
-      how.decision && `Decision ${how.decision}, by the ${how.decided_by}. `,
+      how.decision && `Action ${how.decision}, chosen by the ${how.decided_by}. `,
       `${how.uplink_bytes.toLocaleString("en")} bytes left the device. Version ${model_version}.`));
 }
 
@@ -69,7 +69,7 @@ async function send(file) {
   latest = file;
   const answer = await fetch(address(), { method: "POST", body: file })
     .then((response) => response.json())
-    .catch(() => ({ error: "The device does not answer." }));
+    .catch(() => ({ error: "The device is not responding." }));
   if (file !== latest) return;
   await drawPicture(file, answer.objects ?? []);
   result.replaceChildren(...(answer.error ? [html("span", "bad", answer.error)] : describe(answer)));

@@ -30,7 +30,6 @@ from drlctl.runtime.models.build import build_version, ensure_model
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.site.releases import Order, ReleaseFolder
 from drlctl.workflows.jobs.site_job import SiteJob
-from drlctl.workflows.jobs.workload import send_labelled_workload
 
 MODEL_NAME = "model"
 """Name of the run's subfolder with the last version that was released."""
@@ -39,12 +38,10 @@ PAUSE_S = 5.0
 
 
 @contextlib.contextmanager
-def attend_job(
-    scenario: Scenario, nodes: RunningNodes, tau: TauSpec | None, site: Path, root: Path, *, sends_workload: bool
-) -> Iterator[None]:
+def attend_job(scenario: Scenario, nodes: RunningNodes, tau: TauSpec | None, site: Path, root: Path) -> Iterator[None]:
     """Run the scenario's job, if it has one, on the nodes of a site.  A new run folder below `root` keeps its weights.
 
-    `tau`: the rule for `LiveJob.begin`.  `sends_workload`: send labelled requests if the job trains their model.  Raises SystemFailure.
+    `tau`: the rule for `LiveJob.begin`.  Raises SystemFailure.
     """
     with contextlib.ExitStack() as stack:
         if (job := make_live_job(scenario, nodes)) is not None:
@@ -53,8 +50,6 @@ def attend_job(
             stack.callback(lambda: note(describe_job(job.report)))
             run = create_run(root, scenario, seeds=[job.config.seed])
             stack.enter_context(VersionReleaser(job, site, run) if scenario.trains_its_model else _keep_last_weights(job, run))
-        if sends_workload and scenario.trains_its_model:
-            stack.enter_context(send_labelled_workload(scenario, nodes.device_address))
         yield
 
 

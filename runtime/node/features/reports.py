@@ -39,6 +39,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_DRIFTS, MAX_ENDED
 from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.messages.route_map import RouteReport
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.features.audits import Auditor
@@ -179,11 +180,11 @@ class ServerReports(Extension):
 
 
 class DeviceReports(Extension, RequestHook[DeviceRequest]):
-    """Reports a device's state and ended requests, but not those of episodes. `controller`: its address; empty for none."""
+    """Reports a device's state and ended requests, but not those of episodes."""
 
     handles = (Rollout, ConnectionChanged, RestChanged, Tick)
 
-    def __init__(self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, controller: str) -> None:
+    def __init__(self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, config: NodeConfig) -> None:
         self.outbox = Outbox()
         self._node = device.node
         self._ledger = device.ledger
@@ -191,14 +192,18 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         self._releases = releases
         self._policies = policies
         self._auditor = auditor
-        self._controller = controller.encode()
-        self._has_reader = bool(controller or policies.present)
+        self._controller = config.controller.encode()
+        self._is_free = config.has_free_reports
+        self._has_reader = bool(config.controller or policies.present)
         self.next_tick_at_s = 0.0 if self._has_reader else math.inf
         self._records: list[Record] = []
         self._candidate = releases.rollout.candidate
         self._rest_s = self._reported_at_s = 0.0
         self._reported: object = None
         """The state in the last report. A resting device reports a change at once."""
+        self._rate_per_s = self._counted_at_s = 0.0
+        self._num_ended = 0
+        """Requests since `_counted_at_s`, when `_rate_per_s` was measured."""
         self._num_omitted = 0
         """Ended requests that were left out to save traffic. The next report with requests tells their number."""
         self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
@@ -240,7 +245,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
                 self.report_at(event.at_s)
             case ConnectionChanged(source="controller", change="closed"):
                 self.outbox.on_closed()
-            case RestChanged():
+            case RestChanged() if not self._is_free:
                 if event.rest_s < self._rest_s:
                     self.report_at(event.at_s + (REPORT_PERIOD_S if self._rest_s == math.inf else PINGS_PER_REPORT * event.rest_s))
                 self._rest_s = event.rest_s
@@ -281,9 +286,14 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         self.next_tick_at_s = self._find_next_at_s(at_s)
         self._reported_at_s = at_s
         ended, origins = take_records(self._records, at_s)
+        self._num_ended += len(ended)
+        if at_s - self._counted_at_s > REPORT_PERIOD_S / 2:
+            self._rate_per_s = self._num_ended / (at_s - self._counted_at_s)
+            self._num_ended = 0
+            self._counted_at_s = at_s
         report = DeviceReport(
             name=node.identity.name,
-            emulated=node.identity.slowdown > 1 or node.identity.has_emulated_link,
+            emulated=node.is_emulated,
             nodes=node.collect_telemetry(at_s)[:3],
             links=tuple(node.peers.up.list_link_views(at_s)) if node.peers.up is not None else (),
             ended=ended,
@@ -295,6 +305,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             release=self._releases.view,
             condition=node.condition,
             routes=self._report_routes(at_s),
+            rate_per_s=self._rate_per_s,
         )
         for policy in self._policies.held:
             policy.read(report, at_s)
@@ -352,7 +363,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """
         balance = self._ledger.balance
         has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._releases.rollout.candidate else FREE_DEBT)
-        if has_room and not (report.ended and self._num_omitted):
+        if self._is_free or (has_room and not (report.ended and self._num_omitted)):
             return report
         # A whole report also tells how many requests were left out before it.  Without room, one may go after each pause.
         if report.ended and (has_room or at_s >= self._details_at_s):

@@ -208,6 +208,12 @@ class DelayLine:
             self.released.clear()
             self.released.extend(kept)
 
+    def flush(self) -> None:
+        """Release all messages now, in their order."""
+        with self._changed:
+            while self._heap:
+                self.released.append(heapq.heappop(self._heap)[2])
+
     @property
     def is_done(self) -> bool:
         """Whether no message about a request waits."""

@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from drlctl.controller.history import History, Point
+from drlctl.agents.learned.bundle import pack_bundle
+from drlctl.controller.history import RECENT_S, History
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.page.explanation import explain
 from drlctl.controller.page.routes import make_page_routes
@@ -22,8 +23,9 @@ from drlctl.monitoring.http_status import HttpStatus
 from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.runtime.messages import FitJob, RoundRecord
 from drlctl.workflows.jobs.site_job import SiteJob
+from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import page
-from tests.drlctl.world import device_of, released, rule_bundle, supervised
+from tests.drlctl.world import device_of, released, rule_bundle, supervised, true_model
 
 HOSTILE_NAME = "<img src=x onerror=alert(1)>"
 
@@ -38,16 +40,22 @@ def browser() -> Iterator[Any]:
 
 
 def test_a_point_has_the_figures_of_its_step() -> None:
-    ended, now_s = supervised()[1].run(0.25)[0], [100.0]
-    history = History(lambda: now_s[0])
+    supervisor, world = supervised()
+    ended, now_s = world.run(0.25)[0], [100.0]
+    history = supervisor.history = History(lambda: now_s[0])
     for status, latency_s, cost, correct in (("ok", 1.0, 1.0, True), ("late", 21.0, 2.0, False), ("deadline", 99.0, 6.0, None)):
         history.add("d", replace(ended, status=status, latency_s=latency_s, correct=correct), cost, None)
     assert [request.ended.status for request in history.missed.list_entries()] == ["late", "deadline"]
-    assert history.list_points() == []
-    now_s[0] = 102.0
-    assert history.list_points() == [
-        Point(at_s=100, num_requests=3, num_missed=2, num_labelled=2, num_wrong=1, p50_s=11.0, p95_s=20.0, cost=3.0, is_drifting=False)
-    ]
+    (device,) = supervisor.devices.values()
+    for now_s[0] in (100.5, 101.5, 102.5):
+        supervisor.tick(world.now_s)
+        device.report = replace(device.report, rate_per_s=7.0, nodes=device.report.nodes[:1])
+    first, second = history.points
+    assert (first.num_requests, first.num_missed, first.num_labelled, first.num_wrong) == (3, 2, 2, 1)
+    assert first.latencies_s == pytest.approx([11.0, 20.8])
+    assert [(action.place, number) for action, number in first.actions] == [("edge", 3)]
+    assert (first.uplink_bytes_per_s, second.uplink_bytes_per_s) == (400_000, 0)
+    assert (second.rate_per_s, second.num_requests) == (7.0, 0)
 
 
 @pytest.mark.slow
@@ -59,9 +67,35 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
     explained = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies)
     best = explained.candidates[0]
     assert best.is_chosen
-    assert best.parts_s == pytest.approx(explained.parts_s, abs=0.002)
-    assert (explained.decider, best.preference is None) == (("the policy", False) if slowdown == 1 else ("the queue price (drift)", True))
+    assert best.parts_s == pytest.approx(explained.request.ended.parts_s, abs=0.002)
+    assert (explained.decider, best.preference is None) == (
+        ("the policy", False) if slowdown == 1 else ("the queue-price heuristic (drift)", True)
+    )
     assert {"device", "edge", "cloud"} <= {candidate.choice.place for candidate in explained.candidates}
+
+
+def test_predicted_and_measured_costs_agree_while_a_violated_slo_has_a_high_price() -> None:
+    supervisor, world = supervised()
+    world.run(0.25)
+    request = supervisor.history.latest[-1]
+    seen = replace(request.origin.observation, deadline_s=0.001, prices=(99.0, 0.0, 0.0))
+    candidates = explain(request._replace(origin=replace(request.origin, observation=seen)), supervisor.loaded.policies).candidates
+    (chosen,) = (each for each in candidates if each.is_chosen)
+    measured = supervisor.loaded.comparers[seen.model].compute_cost(replace(request.ended, status="late", deadline_s=0.001))
+    assert chosen.cost == pytest.approx(measured, abs=0.03)
+    assert chosen.total > 50 * measured
+
+
+@pytest.mark.parametrize("has_labels", [True, False])
+def test_candidates_are_sorted_whatever_the_agent_prefers_and_accuracy_needs_labels(has_labels: bool) -> None:
+    model = true_model()
+    model = replace(model, expected_error=tuple(error * has_labels for error in model.expected_error))
+    supervisor = Supervisor(released(pack_bundle(make_bundle(cost_model=model, scale=5.0))), Metrics(lambda: True))
+    device_of(supervisor, b"first").run(0.25)
+    explained = explain(supervisor.history.latest[-1], supervisor.loaded.policies)
+    totals = [each.total for each in explained.candidates]
+    assert totals == sorted(totals)
+    assert {each.has_labels for each in explained.candidates} == {has_labels}
 
 
 def test_the_choice_of_a_rule_is_explained_without_preferences_of_a_network() -> None:
@@ -86,6 +120,7 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
     def run(seconds: float) -> None:
         world.run(seconds)
         supervisor.devices[Sender(b"first").device_id].heard_at_s = 1e12  # the world's time is virtual, and the device must not seem silent
+        supervisor.tick(world.now_s)
 
     with contextlib.closing(
         HttpStatus("127.0.0.1:0", NodeHealth(), "secret", more=make_page_routes(supervisor, lambda: is_ready[0], tmp_path))
@@ -100,19 +135,22 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
         tab.wait_for_selector("#state:text('Healthy')")
         assert tab.locator(".node h3").all_inner_texts() == [HOSTILE_NAME, "edge", "cloud"]
         tab.wait_for_selector("#why .chosen:has-text('edge')")
+        ended = supervisor.history.latest[-1].ended
+        assert f"Completed in {ended.latency_s * 1e3:.0f} ms; its SLO was {ended.deadline_s * 1e3:.0f} ms" in tab.inner_text("#why")
 
         world.slowdowns = {"uplink": 10}
         run(4)
         tab.wait_for_selector("#state:text('Drift')")
         assert "320 kbit/s" in tab.inner_text(".link.warn")
         tab.click(f"#requests button[value='{world.number}']")
-        tab.wait_for_selector("#why b:text('the queue price (drift)')")
+        tab.wait_for_selector("#why b:text('the queue-price heuristic (drift)')")
         assert "device" in tab.inner_text("#why .chosen")
         tab.wait_for_selector("#latency path[d^='M']", state="attached")
-        assert tab.is_hidden("#wrong")
+        assert tab.is_hidden("#correct")
         for correct in (True, True, True, False):
             supervisor.history.add(HOSTILE_NAME, replace(supervisor.history.requests.list_entries()[-1].ended, correct=correct), 1.0)
-        tab.wait_for_selector("#wrong .figure:has-text('1 of 4')")
+        tab.wait_for_selector("#correct .figure:has-text('75% of 4')")
+        assert tab.is_hidden("#controls")
         assert tab.is_hidden("#training")
         record = RoundRecord(round=1, tau=7, tau_by="policy", at_s=1.0, clients=(), loss=1.0, compute_s=1.0, transfer_s=0.0, waiting_s=0.0)
         SiteJob(job=FitJob(model="net"), initial_loss=2.0, rounds=(record, replace(record, round=2))).save(tmp_path)
@@ -125,7 +163,7 @@ def test_the_page_in_a_browser(browser: Any, tmp_path: Path) -> None:
         world.tiers = ("device", "edge")
         run(1)
         tab.wait_for_selector("#notices:has-text('does not reach the cloud')")
-        assert "not reached" in tab.inner_text(".node.bad")
+        assert "unreachable" in tab.inner_text(".node.bad")
         world.num_links = 1
         run(1)
         tab.wait_for_selector(".node.bad", state="detached")
@@ -146,4 +184,4 @@ def test_a_devices_traffic_is_in_bytes_per_second() -> None:
     for link_bytes in ((3000, 0), (1000, 500)):
         supervisor.history.add(world.name, replace(ended, link_bytes=link_bytes), 1.0)
     snapshot = take_snapshot(supervisor)
-    assert snapshot.devices[0].sent_bytes_per_s == pytest.approx((4000 / snapshot.recent_s, 500 / snapshot.recent_s))
+    assert snapshot.devices[0].sent_bytes_per_s == pytest.approx((4000 / RECENT_S, 500 / RECENT_S))

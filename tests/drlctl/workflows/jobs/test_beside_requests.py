@@ -65,11 +65,13 @@ def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> 
         until(lambda: (run / "weights.safetensors").exists(), 300)
         until(lambda: client.infer(examples.images[0]).version != load_manifest(first).version)
         answers = client.infer_batch(examples.images)
+        points = running.read_snapshot()["points"]
         running.process.terminate()
         errors = running.process.communicate()[1].decode()
     assert np.mean([answer.answer == str(label) for answer, label in zip(answers, examples.labels, strict=True)]) > 0.6
     assert running.process.returncode == 0
-    assert re.search(r"\d+ requests, 0 without an answer in time; wrong answers", errors), errors
+    assert any(point["num_labelled"] for point in points)
+    assert not any(point["num_missed"] for point in points)
     assert re.search(r"\d+ rounds of 100.0 local steps, test loss", errors), errors
     network = compact_mlp()
     network.load_state_dict(load_file(run / "weights.safetensors"), strict=True)

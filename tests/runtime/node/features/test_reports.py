@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.messages import Decided, DeviceReport, Rollout
+from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.node.features.reports import DeviceReports
 from drlctl.runtime.protocol.events import ConnectionChanged
+from drlctl.runtime.protocol.policy import RequestLimits
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, sent, submit, tick
 
 
@@ -69,3 +71,16 @@ def test_an_idle_device_does_not_keep_held_requests_until_its_next_minute() -> N
         device.handle(received(Rollout(), at_s=second, source="controller"))
         reports += sent(pass_time(device, second, second + 0.5), "controller")
     assert sum(len(report.ended) for report in reports) == 6
+
+
+def test_the_load_is_reported_although_a_traffic_budget_leaves_out_the_requests() -> None:
+    device = make_device(controller=True, upstream=False, limits=RequestLimits(goals=Goals(traffic_bytes=2e9)))
+    reports = []
+    for number in range(4, 800):
+        at_s = number / 4
+        device.ledger.charge_traffic(1e6)
+        device.handle(submit(number, at_s))
+        device.handle(computed(number, at_s, at_s + 0.1, [LOGITS]))
+        device.handle(received(Rollout(), at_s=at_s + 0.1, source="controller"))
+        reports += sent(device.handle(tick(at_s + 0.1)), "controller")
+    assert (reports[-1].ended, reports[-1].rate_per_s) == ((), pytest.approx(4))
