@@ -132,7 +132,8 @@ class DeviceReport(Tagged, kw_only=True):
     """Number of earlier requests that were left out of all reports because of the traffic budget."""
     condition: Condition = Condition()
     rate_per_s: Amount = 0.0
-    """The recent rate of ended requests, including those that reports leave out."""
+    """The recent arrival rate, including requests that reports leave out."""
+    num_in_flight: Count = 0
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

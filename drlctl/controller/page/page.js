@@ -107,7 +107,7 @@ function node(device, tier, index) {
     html("h3", "", svg("svg", { viewBox: "0 0 24 24" }, svg("path", { d: ICONS[tier] })), [device.name, device.routes[0]?.[0] || tier, tier][index]),
     // Utilisation is computed from the reported requests, so it is unknown while a device saves traffic.
     !device.is_idle && [html("div", "", `${percent(device.busy[index])} utilised `, index && small("by this device")), meter(device.busy[index])],
-    seen && small(device.is_idle && !index ? "saves traffic: reports less often" : `${seen.num_waiting} queued, backlog ${time(seen.backlog_s)}`),
+    seen && small(device.is_idle && !index ? "saves traffic: reports less often" : `${index ? `${seen.num_waiting} queued` : `${device.num_in_flight} in flight`}, backlog ${time(seen.backlog_s)}`),
     label);
 }
 
@@ -304,6 +304,10 @@ function drawTimeline({ points: all, recent, devices }) {
 
   const onTime = (point) => (point.num_requests ? 1 - point.num_missed / point.num_requests : null);
   figure("attainment", recent.num_requests && percent(onTime(recent)), recent.num_requests && `${recent.num_missed} of ${recent.num_requests} late or failed`);
+  // In overload, late requests give way to new ones. They count as misses only when they end.
+  const numInFlight = devices.reduce((sum, device) => sum + device.num_in_flight, 0);
+  const isBacklog = numInFlight > 10 + 2 * recent.rate_per_s * recent.slo_s;
+  find("#attainment .figure").append(small(html("span", isBacklog ? "bad" : "", `${numInFlight} in flight, not yet counted`)));
   chart("attainment", [onTime], percent, linear(1), { ...axis, labels: [`${span / 60} min ago`, "now"] });
 }
 

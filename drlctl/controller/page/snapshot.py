@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 
 import msgspec
@@ -79,9 +79,9 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     history = supervisor.history
     policies = supervisor.loaded.policies
     recent, recent_s = history.list_recent()
-    by_device: dict[str, list[Request]] = {}
+    by_device = defaultdict(list)
     for request in recent:
-        by_device.setdefault(request.device, []).append(request)
+        by_device[request.device].append(request)
     devices = list(supervisor.devices.copy().values())
     problems = supervisor.find_problems(time.monotonic())
     worst = shorten_problems(problems)
@@ -92,7 +92,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         rollout=supervisor.view,
         problems=worst,
         goals=[goal.describe() for goal in supervisor.goals if goal.worst.state == "met"],
-        devices=[_build_view(device, by_device.get(device.name, ()), recent_s) for device in shown],
+        devices=[_build_view(device, by_device[device.name], recent_s) for device in shown],
         num_devices=len(devices),
         num_faulty=len({problem.machine for problem in problems} & supervisor.drift.keys()),  # `drift` has an entry for every device
         routes=map_routes(supervisor, recent),

@@ -12,7 +12,7 @@ from drlctl.fronts.http.api import InferenceApi
 from drlctl.fronts.http.device import LocalDevice
 from drlctl.fronts.http.pages import forward, make_page_routes
 from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
-from drlctl.monitoring.http_status import CONTROLS, Health, PagesConfig, Routes
+from drlctl.monitoring.http_status import CONTROLS, Health, PagesConfig
 from drlctl.runtime.node.process import NodeLoop
 
 RELEASE_S = 60.0
@@ -27,10 +27,9 @@ class HttpFront:
 
     def __init__(self, config: PagesConfig, health: Health, controller: str = "", controls: str = "") -> None:
         self._api = InferenceApi()
+        routes = dict(make_page_routes(controller, "controls.js" if controls else "try.js"))
         if controls:
-            routes: Routes = {**make_page_routes(controller, "controls.js"), CONTROLS: partial(self._control, controls)}
-        else:
-            routes = make_page_routes(controller, "try.js")
+            routes[CONTROLS] = partial(self._control, controls)
         self._server = config.serve(health, routes, self._api.respond)
         self.address = self._server.address
 

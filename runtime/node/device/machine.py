@@ -61,6 +61,8 @@ class DeviceMachine:
         self.node = node
         self.edges = edges
         self.assigner = assigner
+        self.num_arrivals = 0
+        """Valid requests, also refused ones, since the reports last measured their rate."""
         self.requests = cast(dict[int, DeviceRequest], node.pipeline.requests)
         self.ledger = ledger or Ledger()
         self._limiter = LossLimiter(node, self.ledger)
@@ -226,6 +228,7 @@ class DeviceMachine:
         except InvalidInput as exc:
             self._refuse(caller, submit, Failed("bad_input", str(exc)))
             return
+        self.num_arrivals += 1
         request.gap_s = self.observer.count_arrival(event.at_s)
         refusal = self.intake.find_refusal()
         while refusal is None and (limit := self.intake.find_limit(request)) is not None:

@@ -187,7 +187,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
     def __init__(self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, config: NodeConfig) -> None:
         self.outbox = Outbox()
         self._node = device.node
-        self._ledger = device.ledger
+        self._device = device
         self._edges = device.edges
         self._releases = releases
         self._policies = policies
@@ -202,8 +202,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         self._reported: object = None
         """The state in the last report. A resting device reports a change at once."""
         self._rate_per_s = self._counted_at_s = 0.0
-        self._num_ended = 0
-        """Requests since `_counted_at_s`, when `_rate_per_s` was measured."""
+        """The arrival rate, and when it was measured."""
         self._num_omitted = 0
         """Ended requests that were left out to save traffic. The next report with requests tells their number."""
         self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
@@ -286,10 +285,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         self.next_tick_at_s = self._find_next_at_s(at_s)
         self._reported_at_s = at_s
         ended, origins = take_records(self._records, at_s)
-        self._num_ended += len(ended)
         if at_s - self._counted_at_s > REPORT_PERIOD_S / 2:
-            self._rate_per_s = self._num_ended / (at_s - self._counted_at_s)
-            self._num_ended = 0
+            self._rate_per_s = self._device.num_arrivals / (at_s - self._counted_at_s)
+            self._device.num_arrivals = 0
             self._counted_at_s = at_s
         report = DeviceReport(
             name=node.identity.name,
@@ -306,6 +304,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             condition=node.condition,
             routes=self._report_routes(at_s),
             rate_per_s=self._rate_per_s,
+            num_in_flight=len(self._device.requests),
         )
         for policy in self._policies.held:
             policy.read(report, at_s)
@@ -327,7 +326,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     def view_goals(self, at_s: float) -> GoalViews:
         """The state of each of the device's goals."""
-        views = [*accounts.view_goals(self._ledger.balance), *self._auditor.view_goal()]
+        views = [*accounts.view_goals(self._device.ledger.balance), *self._auditor.view_goal()]
         note = "reports have only a sample of the requests" if at_s - self._omitted_at_s < IDLE_PERIOD_S else ""
         return tuple(replace(view, note=view.note or note) if view.name == "traffic_bytes" else view for view in views)
 
@@ -361,7 +360,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
         While the budget has room, every report is whole. The trial of a candidate needs all reports, so it may run into more debt.
         """
-        balance = self._ledger.balance
+        balance = self._device.ledger.balance
         has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._releases.rollout.candidate else FREE_DEBT)
         if self._is_free or (has_room and not (report.ended and self._num_omitted)):
             return report

@@ -97,7 +97,7 @@ def test_the_timeline_follows_the_controls_on_real_links_and_under_a_traffic_bud
         tab.wait_for_selector("#actions text:text('edge-only')")
         tab.click("#controls :text-is('0.1')")
         wait_for("edge", 1, 25_000)
-        assert "emulated" in tab.inner_text("#emulated")
+        tab.wait_for_selector("#emulated:text('emulated')")
         tab.click("#controls :text-is('Cut')")
         wait_for("device", 0, 0)
         tab.reload()

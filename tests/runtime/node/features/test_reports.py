@@ -84,3 +84,11 @@ def test_the_load_is_reported_although_a_traffic_budget_leaves_out_the_requests(
         device.handle(received(Rollout(), at_s=at_s + 0.1, source="controller"))
         reports += sent(device.handle(tick(at_s + 0.1)), "controller")
     assert (reports[-1].ended, reports[-1].rate_per_s) == ((), pytest.approx(4))
+
+
+def test_the_load_includes_unfinished_and_refused_requests() -> None:
+    device = make_device(controller=True, upstream=False, max_in_flight=4)
+    for number in range(10):
+        device.handle(submit(number, 2.0, deadline_s=60))
+    (report,) = sent(device.handle(tick(2.0)), "controller")
+    assert (report.rate_per_s, report.num_in_flight) == (5, 4)
