@@ -14,6 +14,7 @@ from functools import lru_cache
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.controller.page.explanation import explain
 from drlctl.controller.page.snapshot import take_snapshot
@@ -30,7 +31,7 @@ def make_page_routes(supervisor: Supervisor, is_ready: Callable[[], bool], site:
 
     @lru_cache(maxsize=1)
     def encode_event(_period: float) -> bytes:  # all viewers share it
-        snapshot = msgspec.structs.replace(take_snapshot(supervisor), training=read_latest_job(site))
+        snapshot = replace(take_snapshot(supervisor), training=read_latest_job(site))
         return b"retry: 1000\ndata: " + msgspec.json.encode(snapshot) + b"\n\n"
 
     async def stream_events() -> AsyncGenerator[bytes]:
