@@ -131,6 +131,9 @@ class DeviceReport(Tagged, kw_only=True):
     num_omitted: Count = 0
     """Number of earlier requests that were left out of all reports because of the traffic budget."""
     condition: Condition = Condition()
+    rate_per_s: Amount = 0.0
+    """The recent arrival rate, including requests that reports leave out."""
+    num_in_flight: Count = 0
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:
