@@ -217,7 +217,7 @@ def roll_with_kills(site: Site, versions: list[Version], num_orders: int, rng: r
         present = folder.read(folder.find_present()).release.versions["net"]
         new = rng.choice([version for version in versions if version.name != present])
         is_back = number % 3 == 2 and bool(folder.state().earlier)
-        arguments = "rollback" if is_back else f"release {new.folder} {'--trial' if number % 4 == 0 else '--no-trial'}"
+        arguments = "rollback" if is_back else f"release {new.folder} {'--canary' if number % 4 == 0 else '--no-canary'}"
         before = folder.read_last_order()
         ordering = threading.Thread(target=site.order, args=(arguments,))
         ordering.start()
@@ -242,7 +242,7 @@ def roll_onto_full_disk(site: Site, new: Version) -> None:
             path.unlink()
     filler = site.disk / "filler"
     filler.write_bytes(bytes(shutil.disk_usage(site.disk).free - 20_000))
-    ordering = threading.Thread(target=site.order, args=(f"release {new.folder} --no-trial",))
+    ordering = threading.Thread(target=site.order, args=(f"release {new.folder} --no-canary",))
     ordering.start()
     status = site.until(lambda status: any("No space left" in problem for problem in status.problems))
     print(f"status says: {next(problem for problem in status.problems if 'No space left' in problem)}")
@@ -272,7 +272,7 @@ def roll_with_damage(site: Site, present: Version, new: Version) -> None:
     site.kill("controller", publish_damaged)
     site.until(lambda _: "is refused" in ReleaseFolder(site.site).state().view.news)
     print(f"the controller says: {ReleaseFolder(site.site).state().view.news}")
-    site.order(f"release {new.folder} --no-trial")
+    site.order(f"release {new.folder} --no-canary")
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
 """Three shops fine-tune the head of ResNet-18 while they answer requests, with the commands of docs/train/network.md.
 
-    python -m benchmarks.shops PHOTOS [--per-product 8] [--no-trial]
+    python -m benchmarks.shops PHOTOS [--per-product 8] [--no-canary]
 
 PHOTOS has the folders train, val and test, each with a subfolder of JPEG files for each product.  Two of the three shops sell a product,
 and each has half of its pictures in `train`.  The edge has some of `val`, to quantise the model.  Requests are pictures of `test`.
@@ -276,7 +276,7 @@ def main() -> None:
     parser.add_argument("photos", type=Path)
     parser.add_argument("--per-product", type=int, help="train on at most so many pictures of each product")
     parser.add_argument("--deadline-s", type=float, help="of the requests, for a busy host [default: the device's, 2 s]")
-    parser.add_argument("--no-trial", action="store_true", help="release without the trial, which takes seven minutes")
+    parser.add_argument("--no-canary", action="store_true", help="release without the canary, which takes seven minutes")
     given = parser.parse_args()
     if "DRLCTL_IS_DEVICE" not in os.environ:  # the namespaces do not reach the hub, so they use this host's cache of it
         snapshot_download(command("drlctl models add")[2].removeprefix("hf://"), allow_patterns=["*.json", "*.safetensors"])
@@ -294,7 +294,7 @@ def main() -> None:
         for host in list(SHOPS.values())[1:]:
             network.add_device(host, UPLINK_MBIT)
         tills = {shop: Till(network, shop, pictures[number :: len(SHOPS)], query) for number, shop in enumerate(SHOPS)}
-        seen = story(Hosts(network, work), stack, tills, ["--no-trial"] if given.no_trial else [])
+        seen = story(Hosts(network, work), stack, tills, ["--no-canary"] if given.no_canary else [])
     print(f"the host's load is {os.getloadavg()[2]:.1f} on {os.cpu_count()} cores")
     statements = about_requests(seen) | about_the_job(seen, work, num_classes)
     for statement, is_true in statements.items():

@@ -120,7 +120,7 @@ def evaluate(
 ) -> Summary:
     """Compare policies on the same simulated episodes, as `drlctl evaluate --simulated` does.
 
-    `policies`: names of heuristics, by default all fast ones.  `own`: name -> a class of your own, as `Policy` describes it.
+    `policies`: names of heuristics, by default all fast ones.  `own`: name -> a custom `Policy` class.
     `bundle`: the folder of a trained policy, which takes part as `learned`.  `model`: as for `train`.
     `reference`: the policy with which the others are compared; by default the tuned queue price, else greedy, else the first.
     The run gets a folder in `out`, for `drlctl report`.  Raises InvalidInput for an unknown name, InvalidBundle, and what `train` raises.
@@ -141,7 +141,7 @@ def evaluate(
 def simulate(scenario: AnyScenario, policy: str | Path | HeuristicFactory, *, seed: int = 0, profile: AnyProfile = None) -> list[Record]:
     """Run one episode in the event-driven simulator, and return a record of each request in the order of their arrival.
 
-    `policy`: the name of a heuristic, the Path of a bundle, or a class of your own.  The same seed gives all policies the same requests.
+    `policy`: the name of a heuristic, the Path of a bundle, or a custom policy class.  The same seed gives all policies the same requests.
     Raises as `evaluate`.
     """
     chosen, measured = resolve(scenario, profile)

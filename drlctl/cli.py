@@ -77,6 +77,8 @@ class Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the words of the command line.  `ctx` is typer's context."""
+        if {"--trial", "--no-trial"} & set(args):
+            ctx.fail("--trial and --no-trial are now --canary and --no-canary")
         if any("--site" in parameter.opts and getattr(parameter, "is_flag", False) for parameter in self.params):
             args = [part for word in args for part in (word.split("=", 1) if word.startswith("--site=") else [word])]
         return super().parse_args(ctx, args)
@@ -88,9 +90,7 @@ def _call(command: Callable[[], object]) -> object:
             return command()
     except (typer.Exit, typer.Abort, BrokenPipeError):  # typer ends quietly if the reader of stdout has gone, as in `| head`
         raise
-    except (KeyboardInterrupt, Terminated) as exc:
-        raise typer.Exit(report_error(exc)) from None
-    except Exception as exc:
+    except (Exception, KeyboardInterrupt, Terminated) as exc:
         if _is_usage(exc):
             raise
         raise typer.Exit(report_error(exc)) from exc
@@ -100,7 +100,7 @@ def _get_name(module: Any) -> str:
     return str(module.__name__.rpartition(".")[2])
 
 
-def _is_usage(exc: Exception) -> bool:
+def _is_usage(exc: BaseException) -> bool:
     """Whether this is a usage error, which typer prints itself.  It may come from click or from typer's own copy of click."""
     return hasattr(exc, "exit_code") and hasattr(exc, "format_message")
 

@@ -32,7 +32,7 @@ SHIFT_PIXELS = 1
 def perturb(name: PerturbationName, picture: np.ndarray, rng: np.random.Generator) -> np.ndarray:
     """Apply a perturbation.  Raises InvalidTensor unless the picture is uint8 [..., H, W]."""
     if picture.dtype != np.uint8 or picture.ndim < 2:
-        raise InvalidTensor(f"perturbations need uint8 pictures [..., H, W], got {picture.dtype}{list(picture.shape)}; use 'none'")
+        raise InvalidTensor(f"perturbations need uint8 images [..., H, W], got {picture.dtype}{list(picture.shape)}; use 'none'")
     match name:
         case "none":
             return picture
@@ -56,16 +56,16 @@ class InputsConfig(Config, kw_only=True):
     """Repetition of inputs.  By default every picture is drawn independently and uniformly."""
 
     zipf_exponent: Annotated[float, msgspec.Meta(ge=0, le=10)] | None = None
-    """Popularity of pictures: the one of rank r is drawn with a probability proportional to r^-exponent. Default: all are equally likely.
+    """Zipf popularity: the image of rank r is drawn with a probability proportional to r^-exponent. Default: all are equally likely.
 
     The ranks are drawn anew for each episode.  Source: Breslau et al., "Web caching and Zipf-like distributions: evidence and
     implications", INFOCOM 1999, who found exponents of 0.64 to 0.83 in web proxies' traces."""
     frames_per_picture: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] = 1.0
-    """Mean number of consecutive requests with the same picture (geometric), like a camera in front of a still scene."""
+    """Mean number of consecutive requests with the same image (geometric), like a camera in front of a still scene."""
     perturbation: PerturbationName = "none"
-    """Synthetic change of pictures, for inputs that are similar but not identical."""
+    """Synthetic perturbation of images, for inputs that are similar but not identical."""
     perturbed_fraction: Fraction = 1.0
-    """Share of the requests whose picture is changed."""
+    """Share of the requests whose image is perturbed."""
     stream: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
     """Name of the video stream that the requests are frames of. The frame filter ignores requests without one."""
 

@@ -24,7 +24,7 @@ class JobConfig(Config, kw_only=True):
     """
 
     taus: tuple[AtLeastOne, ...] = TAUS
-    """Local steps per round (tau) that a policy chooses from, in rising order. `drlctl evaluate` also runs each of them unchanged."""
+    """Aggregation frequencies (tau local steps per round) to choose from, ascending. `drlctl evaluate` also runs each as a fixed tau."""
     num_recordings: Annotated[int, msgspec.Meta(ge=1, le=100)] = 8
     """Runs with changing taus to which `drlctl profile` fits the convergence model. They are recorded without emulation."""
     held_out_tau: AtLeastOne = 10

@@ -29,7 +29,7 @@ class Objective(Config, kw_only=True):
     miss: NotNegative = 1.0
     """Cost of a missed deadline."""
     error: NotNegative = 2.0
-    """Cost of a wrong answer."""
+    """Cost of a wrong prediction."""
     energy_per_joule: NotNegative = 0.2
     """Cost of a joule that the device consumes (modelled). With a table of measured energies, of every joule in the table."""
     uplink_per_byte: NotNegative = 0.0
@@ -39,7 +39,7 @@ class Objective(Config, kw_only=True):
     memory_per_byte: NotNegative = 0.0
     """Cost of a byte of peak memory on the tiers that computed."""
     loss_drop: NotNegative = 0.0
-    """Reward for a decrease by 1 of the loss of the training job beside the requests."""
+    """Reward per unit of loss reduction in the training job that runs alongside inference."""
     wan_per_byte: NotNegative = 0.0
     """Cost of a byte that the edge sends to the cloud."""
 
@@ -55,15 +55,15 @@ class Quantities(Protocol[Value_co]):
 
     @property
     def latency_s(self) -> Value_co:
-        """Time from the arrival until the client had the answer; at least the deadline without an answer, also if refused at once."""
+        """Time from arrival until the client had the response.  A failed request counts at least its deadline, even if rejected at once."""
 
     @property
     def miss(self) -> Value_co:
-        """1 if there was no answer by the deadline."""
+        """1 if there was no response by the deadline."""
 
     @property
     def error(self) -> Value_co:
-        """1 if the answer was wrong or there was none; in predictions the probability of that.
+        """1 if the prediction was wrong or the request failed; in the cost model's estimates, the probability of that.
 
         An answer that the device sent in time but that reached the client late is a miss, and it may still be right.
         """
@@ -86,7 +86,7 @@ class Quantities(Protocol[Value_co]):
 
     @property
     def wan_bytes(self) -> Value_co:
-        """Bytes sent to the cloud; 0 after a miss, because their number comes with the answer."""
+        """Bytes sent to the cloud; 0 after a miss, because their number comes with the response."""
 
 
 class JobProgress(NamedTuple):

@@ -67,7 +67,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     | `costs` | the sums of `miss`, `error`, `uplink_bytes` and `energy_joules` of the ended requests, for constrained learning |
     | `decision`, `request_id` | the decision of this step and its request |
     | `observation` | the next request's observation in physical units, an `Observation`; None after the last one |
-    | `is_success` | share of the episode's ended requests that were answered in time |
+    | `is_success` | SLO attainment: share of the episode's finished requests that were on time |
     | `waited_s` | time for which the live workload waited for this decision; 0 if it came in time, and in the simulator |
     | `error` | the reason of a truncation |
 

@@ -33,8 +33,8 @@ class Techniques(Config, kw_only=True):
     codecs: tuple[str, ...] = ("identity",)
     """Codecs that a decision may choose for the tensors on the links. `identity` must be among them."""
     picture_codecs: tuple[str, ...] = ("jpeg20", "webp1", "webp30")
-    """Formats in which the device may encode a picture before it sends it: avif, jpeg or webp with a quality of 1 to 100. `webp30/2` also
-    halves both sides. They have no effect on models whose input is no picture. A site replaces the default by jpeg75 and webp30."""
+    """Formats in which the device may encode an image before it sends it: avif, jpeg or webp with a quality of 1 to 100. `webp30/2` also
+    halves both sides. They have no effect on models whose input is not an image. A site replaces the default by jpeg75 and webp30."""
     early_exit: bool = False
     """Whether a request may leave the network at the first exit that is confident enough, at any time. That is lossy."""
     cascade_below: Fraction = 0.0
@@ -48,7 +48,7 @@ class Techniques(Config, kw_only=True):
         for name in self.codecs:
             find_codec(name)
             if is_for_pictures(name):
-                raise ValueError(f"{name!r} in techniques.codecs is a codec for pictures; move it to techniques.picture_codecs")
+                raise ValueError(f"{name!r} in techniques.codecs is a codec for images; move it to techniques.picture_codecs")
         for name in self.picture_codecs:
             if not is_for_pictures(name):
                 raise ValueError(f"techniques.picture_codecs must have names like webp30, jpeg75 or avif50/2, got {name!r}")
@@ -66,9 +66,9 @@ class TrainingConfig(Config, kw_only=True):
     num_envs: AtLeastOne | None = None
     """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 250,000 decisions."""
     varied_share: Fraction = 0.5
-    """Share of the training episodes with other rates, delays, losses and loads than the scenario's. With 0, any other link is drift."""
+    """Domain randomisation: share of training episodes with varied bandwidth, delay, loss and load. With 0, any other link is drift."""
     settings: dict[str, Any] = {}
-    """Settings of the learning algorithm that are not its defaults, like `learning_rate`. A wrong name prints all."""
+    """Hyperparameter overrides, such as `learning_rate`. An unknown name lists all."""
 
 
 class EvaluationConfig(Config, kw_only=True):
@@ -79,7 +79,7 @@ class EvaluationConfig(Config, kw_only=True):
     num_requests: AtLeastOne = 200
     """Requests in an episode."""
     keep_awake: bool | None = None
-    """Whether idle-priority processes keep the processors busy during measurements. Default: only on a virtual machine."""
+    """Whether idle-priority processes keep the CPUs busy during measurements. Default: only on a virtual machine."""
     max_repeats: Count = 6
     """Most episodes that may be repeated because of steal time. 0 also disables the repetition of a disturbed profile."""
 
@@ -113,12 +113,12 @@ class SiteConfig(Config, kw_only=True):
     """Whether edges announce themselves by mDNS, so that devices find them at new addresses without the controller.
     Both need the extra `mdns`."""
     traces_url: Annotated[str, msgspec.Meta(pattern=r"^(https?://.+)?$")] = ""
-    """Receiver to which each device sends OpenTelemetry traces (OTLP over HTTP), like http://127.0.0.1:4318.
+    """Collector to which each device sends OpenTelemetry traces (OTLP over HTTP), like http://127.0.0.1:4318.
     Devices need the extra `otel`. Default: no traces."""
     max_traces_per_s: AtLeastOne = 5
-    """Most traces of a device in a second: failed requests first, then the slowest."""
+    """Maximum traces per second and device: failed requests first, then the slowest."""
     max_drift: Annotated[float, msgspec.Meta(gt=1, le=1e9)] = 2.0
-    """Factor between measured and expected times from which the queue price decides in place of a bundle; 1e9 for never."""
+    """Ratio of measured to expected times at which the queue-price heuristic takes over from a trained policy; 1e9 for never."""
 
 
 class Scenario(Config, kw_only=True):
@@ -141,7 +141,7 @@ class Scenario(Config, kw_only=True):
     background: BackgroundConfig = BackgroundConfig()
     """Requests that other users send to the edge."""
     goals: Goals = NO_GOALS
-    """The share of requests in time, graceful degradation, and budgets."""
+    """Target SLO attainment, graceful degradation, and budgets."""
     objective: Objective = Objective()
     """Weights of the cost, which policies minimise within the goals."""
     queue_factors: QueueFactors | None = None
@@ -301,9 +301,9 @@ class Scenario(Config, kw_only=True):
 
 
 def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settings: Sequence[str] | None = None) -> Scenario:
-    """Load a shipped scenario by name, or a TOML file by path.  Paths in the file are relative to its folder.
+    """Load a built-in scenario by name, or a TOML file by path.  Paths in the file are relative to its folder.
 
-    With `extends = "congested"`, a file needs only the keys that differ from this shipped scenario.  `settings` then change further keys,
+    With `extends = "congested"`, a file needs only the keys that differ from this built-in scenario.  `settings` then change further keys,
     as in `override_settings`.
 
     A file may come from somebody else.  So it can use only files in its own folder, and those that `allow` or

@@ -37,13 +37,13 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
     All episodes end together, after a step for each request.  By default the next step ignores its actions, and starts new episodes.
     With `autoreset_mode="SameStep"`, the last step does that, and `infos["final_obs"]` has the batch of the last observations.
 
-    Every request takes one step here.  That includes those that the device answers or refuses without a decision, which `OffloadEnv`
+    Every request takes one step here.  That includes those that the device serves or rejects without a decision, which `OffloadEnv`
     leaves out.  The action has no effect on them.
 
     | infos | Contents, arrays `(N,)` |
     |---|---|
     | `num_ended` | requests that ended in this step |
-    | `num_answered` | those of them that were answered in time |
+    | `num_answered` | those of them that were on time |
     | `costs` | a dictionary with the sums of their `miss`, `error`, `uplink_bytes` and `energy_joules` |
     | `loss_drop` | decrease of the training job's loss in this step |
     | `job_reward` | the part of the reward for `loss_drop` |

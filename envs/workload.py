@@ -46,12 +46,12 @@ class WorkloadConfig(Config, kw_only=True):
     timeout_s: Positive = 30.0
     """On a site, the time after which a request without a deadline of its own fails. If `deadline_s` is longer, that applies."""
     max_similarity: Fraction = 1.0
-    """Limit for what can be rebuilt of a picture from the data that leave the device, as a structural similarity (SSIM). 0 keeps everything
-    on the device, 1 is no limit. A release or `drlctl profile --privacy` measures the cuts; until then they exceed every limit."""
+    """Privacy limit: highest structural similarity (SSIM) of an image reconstructed from the data that leave the device. 0 keeps everything
+    on the device, 1 is no limit. Partition points exceed every limit until a release or `drlctl profile --privacy` has measured them."""
     allow_lossy: tuple[str, ...] = ()
     """Lossy techniques allowed at any time: variants such as `int8-160`, `exits`, codecs such as `webp30` or `fp16-codec`, or `all`."""
     inputs: InputsConfig = InputsConfig()
-    """Pictures that the requests carry."""
+    """Images that the requests carry."""
     arrivals: FilePath = ""
     """Measured arrival times to replay: a CSV file, maybe gzipped, with seconds or ISO timestamps in its first column. Each device begins
     at a random line. All gaps are scaled by one factor, so that the mean rate is that of the keys above.

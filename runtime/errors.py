@@ -148,7 +148,7 @@ class WrongContent(PeerError):
 
 
 class PeerLost(PeerError, ConnectionError):
-    """A peer ended or does not answer."""
+    """A peer exited or does not respond."""
 
     exit_code = 69
 

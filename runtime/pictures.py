@@ -83,7 +83,7 @@ def is_picture(shape: tuple[int, ...], dtype: str) -> bool:
 def check_size(what: object, num_bytes: int) -> None:
     """Raise InvalidDataset if `num_bytes` is more than MAX_BYTES.  Call it before reading pictures."""
     if num_bytes > MAX_BYTES:
-        raise InvalidDataset(f"{what} has {num_bytes} bytes of pictures, at most {MAX_BYTES} are allowed; use fewer or smaller pictures")
+        raise InvalidDataset(f"{what} has {num_bytes} bytes of images, at most {MAX_BYTES} are allowed; use fewer or smaller images")
 
 
 def find_pictures(folder: Path, pattern: str = "*") -> list[Path]:
@@ -95,7 +95,7 @@ def find_all_pictures(folder: Path) -> list[Path]:
     """Sorted picture files in a folder and below.  Raises InvalidDataset if there are none."""
     found = find_pictures(folder, "**/*")
     if not found:
-        raise InvalidDataset(f"{folder} has no pictures, which are files with the suffix {', '.join(sorted(SUFFIXES))}")
+        raise InvalidDataset(f"{folder} has no images, which are files with the suffix {', '.join(sorted(SUFFIXES))}")
     return found
 
 
@@ -149,7 +149,7 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
                     " range, or add the model with another --scale: 1 for 0 to 255, 0.00392157 for 0 to 1"
                 )
         if not {len(self.mean), len(self.std)} <= {1, channels}:
-            raise InvalidConfig(f"the network's pictures have {channels} channels, got the mean {self.mean} and the std {self.std}")
+            raise InvalidConfig(f"the network's images have {channels} channels, got the mean {self.mean} and the std {self.std}")
 
     def compute_affine(self) -> tuple[np.ndarray, np.ndarray]:
         """Gain and offset that turn levels into the network's values, each float32 [1, C or 1, 1, 1]."""
@@ -547,7 +547,7 @@ def _convert_errors(name: str) -> Iterator[None]:
             reason = f"expected one of the formats {', '.join(FORMATS)}"
         else:
             reason = str(exc)
-        raise InvalidPicture(f"{name} is not a picture that can be read: {reason}") from exc
+        raise InvalidPicture(f"{name} is not a readable image: {reason}") from exc
 
 
 def _check_pixels(image: Image.Image, max_pixels: int) -> None:

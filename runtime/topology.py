@@ -67,24 +67,24 @@ class TierConfig(Config, kw_only=True):
     """ONNX Runtime's execution providers in the order in which they are tried, such as `["cuda", "openvino:GPU"]`. The CPU is the last.
     Default: the one that measures fastest for each variant, and the CPU on emulated tiers."""
     cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
-    """Requests that the node computes at the same time. Default: as many as the cores that it may use, and 1 on emulated tiers."""
+    """Concurrent requests on the node. Default: as many as the cores that it may use, and 1 on emulated tiers."""
     threads: AtLeastOne = 4
-    """Most threads for a request that is alone on the node, which uses them while that measures faster. With 1 it needs less memory."""
+    """Maximum threads for a request that is alone on the node, which uses them while that measures faster. With 1 it needs less memory."""
     max_waiting: AtLeastOne = 1024
-    """Computations that may wait for a worker. A further one is refused with `overload`.
+    """Maximum queue length. Further work is rejected with `overload`.
 
     Requests that wait in a device's dispatcher count only towards `max_in_flight`.
     """
     max_input_bytes: AtLeastOne = 256 << 20
-    """Total size of the inputs of unfinished requests. A further request is refused with `overload`."""
+    """Total size of the inputs of unfinished requests. A further request is rejected with `overload`."""
     cache: CacheConfig | None = None
-    """Result cache: answers for inputs that come again. Default: no cache."""
+    """Response cache for repeated inputs. Default: no cache."""
     filter: FilterConfig | None = None
-    """Device only: frame filter, which repeats the last answer for a frame that has not changed. Default: no filter."""
+    """Device only: frame filter, which repeats the last response for a frame that has not changed. Default: no filter."""
     tenancy: TenancyConfig = ONE_TENANT
     """Tenants that share the node."""
     batching: BatchingConfig = NO_BATCHING
-    """Batches of requests that run together."""
+    """Dynamic batching."""
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -131,15 +131,15 @@ class LinkConfig(Config, kw_only=True):
     emulated: bool = True
     """Whether rate, delay, jitter and loss are emulated. If false, the real network is used as it is."""
     rate: RateConfig = ConstantRate()
-    """Rate away from the device."""
+    """Upstream bandwidth, away from the device."""
     down_rate: RateConfig = ConstantRate()
-    """Rate towards the device."""
+    """Downstream bandwidth, towards the device."""
     delay_s: Annotated[float, msgspec.Meta(ge=0, lt=10)] = 0.0
     """One-way propagation delay, in each direction."""
     jitter_s: Annotated[float, msgspec.Meta(ge=0, lt=10)] = 0.0
     """Largest additional delay of a message. It is drawn uniformly between 0 and this."""
     loss: Annotated[float, msgspec.Meta(ge=0, le=0.2)] = 0.0
-    """Share of the packets that are lost, in each direction. TCP repeats them, so that makes payloads slower."""
+    """Packet loss rate, in each direction. TCP retransmits, so loss slows transfers down."""
 
 
 class NodeGroup(Config, kw_only=True):
@@ -148,9 +148,9 @@ class NodeGroup(Config, kw_only=True):
     count: Annotated[int, msgspec.Meta(ge=1, le=MOST_DEVICES)] = 1
     """Number of nodes in the group. The first has the table's name, the next ones `NAME-1`, `NAME-2` and so on."""
     time_factor: Annotated[float, msgspec.Meta(ge=1e-3, le=1e3)] = 1.0
-    """Computations take this many times as long as on the usual machine. Live, that is emulated."""
+    """Computations take this many times as long as on the tier's default machine. Live, that is emulated."""
     cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
-    """Requests that each computes at the same time. Default: as the usual machine."""
+    """Concurrent requests on each. Default: the tier's."""
 
 
 class DeviceGroup(NodeGroup, kw_only=True):
@@ -195,32 +195,32 @@ class Topology(Config, kw_only=True, dict=True):
     """
 
     device: TierConfig = TierConfig()
-    """Usual machine that has the requests."""
+    """Defaults for devices, where requests originate."""
     edge: TierConfig = TierConfig()
-    """Usual machine between device and cloud."""
+    """Defaults for edge servers, between device and cloud."""
     cloud: TierConfig = TierConfig()
-    """Machine above the edge."""
+    """The cloud server, upstream of the edge."""
     uplink: LinkConfig = LinkConfig(emulated=False)
     """Link between device and edge."""
     wan: LinkConfig = LinkConfig(emulated=False)
     """Link between edge and cloud."""
     num_devices: Annotated[int, msgspec.Meta(ge=1, le=MOST_DEVICES)] = 1
-    """Devices that have requests. Each has its own uplink and its own draw of the workload. The requests of all of them count."""
+    """Number of devices. Each has its own uplink and its own draw of the workload. The requests of all of them count."""
     num_edges: Annotated[int, msgspec.Meta(ge=1, le=MOST_EDGES)] = 1
-    """Edges. They are the home edges of the devices in turn."""
+    """Number of edges. They are assigned to devices round-robin, as their home edges."""
     devices: dict[str, DeviceGroup] = {}
-    """Unequal devices by name, in place of `num_devices`."""
+    """Heterogeneous devices by name, instead of `num_devices`."""
     edges: dict[str, EdgeGroup] = {}
-    """Unequal edges by name, in place of `num_edges`. The first gets the background load."""
+    """Heterogeneous edges by name, instead of `num_edges`. The first gets the background load."""
     cloud_uplink: LinkConfig | None = None
     """A further link from each device straight to the cloud, which is one more route. Default: all routes pass an edge."""
     routing: Routing = "price"
-    """The rule by which a device chooses the route for each request. With `home` it keeps one edge until that is lost.
+    """Load-balancing algorithm that picks the route for each request. With `home` a device keeps one edge until that is lost.
     The others use all edges."""
     stretch: Annotated[float, msgspec.Meta(ge=1)] = 1.0
     """Factor by which all times of the scenario are longer than in the system that it describes. It changes nothing; results mention it."""
     telemetry_period_s: Annotated[float, msgspec.Meta(ge=0.005, le=60)] = 0.1
-    """Time between two heartbeats of a node to the tier above."""
+    """Interval between a node's heartbeats to its upstream node."""
     peer_timeout_s: NotNegative = 0.0
     """Silence after which another node counts as lost. If `telemetry_period_s` is longer, it counts from an unanswered heartbeat.
     0 means 3.2 times that period, so three missed heartbeats. A node whose connection closes is lost at once."""
@@ -228,18 +228,18 @@ class Topology(Config, kw_only=True, dict=True):
     """Time without a message from a client after which a device is idle. It then sends heartbeats and reports only once a minute.
     With fewer than eight requests in such a time, it sends less than one of each for a request."""
     hedge: bool = True
-    """Whether a device computes a request itself if the answer from above is overdue. The first of the two answers counts.
+    """Hedged requests: whether a device also runs a request locally if the upstream response is overdue. The first response wins.
     With it, the device also tries refused requests elsewhere, and lets decided requests wait for the end of an outage."""
     max_in_flight: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1024
-    """Unfinished requests that a device accepts. A further one is refused with `overload`."""
+    """Maximum requests in flight on a device. Further ones are rejected with `overload`."""
     decision_budget_s: Positive = 0.02
-    """Time that a device waits for the decision of a class, an agent or an episode's client before it uses the fallback."""
+    """Time that a device waits for the decision of a custom policy or an episode's agent before it uses the fallback."""
     compute_power: ComputePower = ComputePower()
-    """Power of the device's processor. Default: what the energy counters of a site's device measure, else a Raspberry Pi 4."""
+    """Power of the device's CPU. Default: what the energy counters of a site's device measure, else a Raspberry Pi 4."""
     radio_power: RadioPower = RadioPower()
     """Power of the device's radio. Default: an LTE uplink."""
     radio: RadioName | msgspec.UnsetType = msgspec.UNSET
-    """Published radio model to use in place of `radio_power`."""
+    """Published radio model to use instead of `radio_power`."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.radio, msgspec.UnsetType):

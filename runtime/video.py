@@ -131,7 +131,7 @@ def follow_frames(source: str, is_live: bool | None = None) -> Generator[VideoFr
     first = next(frames)
     if is_live is None and first.is_live:
         is_live = True
-        log_state("the video counts as live, so frames may be dropped; --recording answers each once", {})
+        log_state("the video counts as live, so frames may be dropped; --recording processes every frame", {})
     if is_live:
         yield from _keep_newest(source, first, frames)
         return

@@ -61,10 +61,10 @@ def test_answers_stay_right_while_triton_is_frozen_killed_and_replaced(tmp_path:
             num_offloaded = sum(ask() == "edge" for _ in range(60))
             assert count_inferences() - before >= num_offloaded > 40
             triton.send_signal(signal.SIGSTOP)
-            until(lambda: "does not answer in time" in read_problems(), LIMIT_S)
+            until(lambda: "does not respond in time" in read_problems(), LIMIT_S)
             triton.send_signal(signal.SIGCONT)
             until(lambda: "fallen back" not in read_problems(), LIMIT_S)
         until(lambda: "cannot be reached" in read_problems(), LIMIT_S)
         with run_triton({"net": other}, port):
-            until(lambda: "its answers differ" in read_problems(), LIMIT_S)
+            until(lambda: "its outputs differ" in read_problems(), LIMIT_S)
             until(lambda: ask() == "edge", LIMIT_S)

@@ -146,7 +146,7 @@ def test_a_device_with_a_refused_edge_and_controller_answers_alone(digits_model:
             with asker(node.address) as old:
                 old.send([OLDER + PING])
                 until(lambda: old.dealer.recv() == [NOTICE])
-            assert "a client or a node below: it runs an older version" in session.status().upgrades[0]
+            assert "a client or a downstream node: it runs an older version" in session.status().upgrades[0]
 
 
 @pytest.mark.live

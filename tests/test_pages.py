@@ -36,7 +36,7 @@ SMALLER = {
     "drlctl train": "-n 256 --set training.num_envs=8 --set queue_factors=[1,0.3,6]",
     "drlctl evaluate .*--simulated": "--episodes 2 --requests 10",
     "drlctl evaluate": "--seeds 1 --requests 5",
-    "drlctl release --bundle": "--no-trial",
+    "drlctl release --bundle": "--no-canary",
     "drlctl fit": "--rounds 1",
     "drlctl study techniques": "--seeds 1 --requests 3",
     "python examples/train_sb3": "--timesteps 640 --num-envs 8",
@@ -121,7 +121,7 @@ def test_the_readme_and_each_next_line(reader: Reader) -> None:
             reader.run(command)
     reader.run("drlctl infer photo.jpg")  # `drlctl up` prints this next command only on a terminal
     answers = [output for command, output in reader.outputs.items() if "photo.jpg" in command]
-    assert [re.search(r"answer\W+(\w+)", output)[1] for output in answers] == ["green", "green"]
+    assert [re.search(r"(?:answer|prediction)\W+(\w+)", output)[1] for output in answers] == ["green", "green"]
 
 
 @pytest.mark.skipif("DRLCTL_PAGES" not in os.environ, reason="`make pages` runs it")

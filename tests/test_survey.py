@@ -185,5 +185,5 @@ def test_on_a_site(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
         run("move hall yard", "")
         assert [edge.address for edge in device.status().edges if edge.state == "in use"] == [nodes.addresses["yard"]]
         pytest.importorskip("zeroconf", reason="discovery needs the extra mdns")
-        run("release --set site.discovery=true", "--no-trial")
+        run("release --set site.discovery=true", "--no-canary")
         assert read_site_scenario(site).site.discovery

@@ -261,7 +261,7 @@ class DrlctlSystem:
         printed = self.run("train", "--site", "--overwrite")
         print(printed, file=sys.stderr)
         if "next: drlctl release" in printed:
-            self.run("release", "--bundle", "runs/train/bundle", "--no-trial")
+            self.run("release", "--bundle", "runs/train/bundle", "--no-canary")
 
 
 System = RivalSystem | DrlctlSystem

@@ -8,8 +8,8 @@ from docs.generate.markdown import page, table
 from drlctl.controller.metrics import REASONS, Metrics
 
 TEXT = """\
-`drlctl serve` has these metrics on its page `/metrics`. [Operate the controller](../deploy/watch.md) shows how to
-collect them, and has examples of alerts. Processor time, memory and open files of the process are there too, as `process_*`."""
+`drlctl serve` exports these Prometheus metrics at `/metrics`. [Monitoring](../deploy/watch.md) shows how to
+scrape them, and has example alerts. The process's CPU time, memory and open files are exported as `process_*`."""
 
 REASONS_TEXT = """\
 `drlctl_decisions_total` counts what the devices did. `by` is `policy` if the model's policy decided, and else `fallback`."""
@@ -21,7 +21,7 @@ def controller_metrics_page() -> str:
     metrics.set_policies({"": ""})
     families = [family for family in metrics.registry.collect() if family.name.startswith("drlctl_")]
     return page(
-        "Metrics of the controller",
+        "Controller metrics",
         TEXT,
         table(("metric", "type", "labels", "meaning"), map(_row, families)),
         "## Decisions by reason",

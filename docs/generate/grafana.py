@@ -43,10 +43,10 @@ def _of_devices(only: str = "") -> str:
 NOT_OK = '{result!="ok"}'
 
 PANELS = (
-    Panel("Processes that do not answer", "short", {"": 'count(up{job="drlctl"} == 0) or vector(0)'}, "stat"),
+    Panel("Processes down", "short", {"": 'count(up{job="drlctl"} == 0) or vector(0)'}, "stat"),
     Panel("Requests", "reqps", {"": f"sum({_of_devices()})"}, "stat"),
     Panel("Missed", "percentunit", {"": f"sum({_of_devices(NOT_OK)}) / sum({_of_devices()})"}, "stat"),
-    Panel("95% answered within", "s", {"": _within(0.95, "drlctl_device_latency_seconds")}, "stat"),
+    Panel("p95 latency", "s", {"": _within(0.95, "drlctl_device_latency_seconds")}, "stat"),
     Panel("Requests by result", "reqps", {"{{result}}": f"sum by (result) ({_of_devices()})"}),
     Panel("Latency", "s", {f"{share:.0%} within": _within(share, "drlctl_device_latency_seconds") for share in (0.5, 0.95, 0.99)}),
     Panel("Computed on", "reqps", {"{{place}}": f"sum by (place) ({_rate('drlctl_device_decisions_total')})"}),
@@ -56,17 +56,17 @@ PANELS = (
         {"{{model}} {{variant}} exit {{exit}}": f"sum by (model, variant, exit) ({_rate('drlctl_device_decisions_total')})"},
     ),
     Panel("Decided by", "reqps", {"{{decided_by}}": f"sum by (decided_by) ({_rate('drlctl_device_decisions_total')})"}),
-    Panel("Reasons of the decisions", "reqps", {"{{by}}: {{reason}}": f"sum by (by, reason) ({_rate('drlctl_decisions_total')})"}),
-    Panel("Policy in use", "short", {"{{model}} {{digest}}": "drlctl_policy_info"}),
-    Panel("Cost of a request", "short", {"": f"sum({_rate('drlctl_request_cost_sum')}) / sum({_rate('drlctl_request_cost_count')})"}),
+    Panel("Decisions by reason", "reqps", {"{{by}}: {{reason}}": f"sum by (by, reason) ({_rate('drlctl_decisions_total')})"}),
+    Panel("Active policy", "short", {"{{model}} {{digest}}": "drlctl_policy_info"}),
+    Panel("Cost per request", "short", {"": f"sum({_rate('drlctl_request_cost_sum')}) / sum({_rate('drlctl_request_cost_count')})"}),
     Panel("Drift: measured time over expected time", "short", {"{{part}}": "drlctl_drift_ratio"}),
     Panel("Backlog", "s", {"{{name}}": _named("drlctl_node_backlog_seconds")}),
-    Panel("Waiting requests", "short", {"{{name}}": _named("drlctl_node_waiting_requests")}),
-    Panel("Rate of the link up", "Bps", {"{{name}}": _named("drlctl_node_upstream_bytes_per_second")}),
-    Panel("Delay of the link up", "s", {"{{name}}": _named("drlctl_node_upstream_delay_seconds")}),
-    Panel("Reaches the node above", "bool_yes_no", {"{{name}}": _named("drlctl_node_upstream_up")}),
+    Panel("Queued requests", "short", {"{{name}}": _named("drlctl_node_waiting_requests")}),
+    Panel("Upstream bandwidth", "Bps", {"{{name}}": _named("drlctl_node_upstream_bytes_per_second")}),
+    Panel("Upstream delay", "s", {"{{name}}": _named("drlctl_node_upstream_delay_seconds")}),
+    Panel("Upstream reachable", "bool_yes_no", {"{{name}}": _named("drlctl_node_upstream_up")}),
     Panel("Events", "cps", {"{{event}}": f"sum by (event) ({_rate('drlctl_node_events_total')}) > 0"}),
-    Panel("Processor time", "percentunit", {"{{instance}}": _rate("process_cpu_seconds_total")}),
+    Panel("CPU time", "percentunit", {"{{instance}}": _rate("process_cpu_seconds_total")}),
     Panel("Memory", "bytes", {"{{instance}}": "process_resident_memory_bytes"}),
 )
 

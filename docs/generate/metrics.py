@@ -8,10 +8,10 @@ from drlctl.experiments.results.metrics import METRICS, Metric
 
 COST = """\
 The cost of a request is the sum of these terms. Each is a quantity times its weight, which the scenario's `[objective]` table sets.
-Policies minimise the mean cost, and the reward of the environments is minus the cost. A request without an answer pays for a missed
-deadline and for a wrong answer."""
+Policies minimise the mean cost, and the reward of the environments is minus the cost. A failed request pays for a missed
+deadline and for a wrong prediction."""
 
-JOB_QUANTITIES = {"loss": "Minus the decrease of the loss of the training job that runs beside the requests."}
+JOB_QUANTITIES = {"loss": "Minus the loss reduction of the training job that runs alongside inference."}
 """Term of the training job -> its quantity, which is a function and has no docstring."""
 
 METRICS_TEXT = """\

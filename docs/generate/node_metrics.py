@@ -6,15 +6,15 @@ from docs.generate.markdown import page, table
 from drlctl.monitoring.node_metrics import EVENTS, NODE_METRICS, NodeMetric
 
 TEXT = """\
-`drlctl join --http HOST:PORT` has these metrics on its page `/metrics`. [Operate the controller](../deploy/watch.md)
-shows how to collect them. They are at most one second old. Processor time, memory and open files of the process are there too, as
+`drlctl join --http HOST:PORT` exports these Prometheus metrics at `/metrics`. [Monitoring](../deploy/watch.md)
+shows how to scrape them. They are at most one second old. The process's CPU time, memory and open files are exported as
 `process_*`."""
 
 
 def node_metrics_page() -> str:
     """docs/reference/node-metrics.md."""
     return page(
-        "Metrics of a node",
+        "Node metrics",
         TEXT,
         table(("metric", "type", "labels", "meaning"), map(_row, NODE_METRICS)),
         "## Events",

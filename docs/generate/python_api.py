@@ -51,7 +51,7 @@ with drlctl.up("classifier.onnx", settings=["workload.deadline_s=300ms"]) as cli
     ),
     Section(
         "Train and compare",
-        "These functions do what the commands do. A scenario is the name of a shipped one, the path of a TOML file, or a `Scenario`.",
+        "These functions mirror the commands. A scenario is the name of a built-in one, the path of a TOML file, or a `Scenario`.",
         """\
 import drlctl
 
@@ -85,7 +85,7 @@ print(f"cost of the episode: {cost:.1f}")
     Section(
         "Requests",
         """\
-`Client` and `AsyncClient` send pictures or arrays to a running system, for example that of `drlctl up`:
+`Client` and `AsyncClient` send images or arrays to a running system, for example that of `drlctl up`:
 
 ```python
 import drlctl
@@ -94,19 +94,19 @@ with drlctl.Client() as client:
     print(client.infer("photo.jpg").answer)
 ```
 
-[Ask from Python](../deploy/ask-from-python.md) has all inputs and errors.""",
+[Python client](../deploy/ask-from-python.md) lists all inputs and errors.""",
         "",
         (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.Answer),
     ),
     Section(
         "ONNX Runtime",
-        "[One changed line](../deploy/ask-from-python.md#offload-an-onnx-runtime-application) offloads an application of ONNX Runtime.",
+        "[One changed line](../deploy/ask-from-python.md#offload-an-onnx-runtime-application) offloads an ONNX Runtime application.",
         "",
         (drlctl.InferenceSession, drlctl.patch_onnxruntime),
     ),
     Section(
         "Stable-Baselines3",
-        "`make_sb3_vec` is the fast simulator for the algorithms of Stable-Baselines3.",
+        "`make_sb3_vec` wraps the fast simulator for Stable-Baselines3.",
         """\
 import drlctl
 from stable_baselines3 import PPO

@@ -44,30 +44,30 @@ class FoundObject(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
-    """The answer to one request.  It equals only itself, so compare the fields that matter to you."""
+    """The response to one request.  It compares by identity, so compare its fields instead."""
 
     answer: str | None
-    """Name of the most likely class.  None for a model that is no classifier."""
+    """Name of the predicted class.  None unless the model is a classifier."""
     confidence: float | None
     """Probability of the most likely class."""
     classes: tuple[ClassScore, ...]
-    """The most likely classes, at most 5.  For a model with several labels, all that are more likely than not."""
+    """The top 5 classes.  For a multi-label model, all that are more likely than not."""
     objects: tuple[FoundObject, ...]
-    """The objects that a detector has found, the most likely first."""
+    """The detected objects, by descending confidence."""
     tensors: dict[str, np.ndarray]
-    """The model's outputs by name.  A detector's answer to a picture has them only with the option `tensors`."""
+    """The model's outputs by name.  For an image sent to a detector, they are included only with the option `tensors`."""
     notes: tuple[str, ...]
-    """The parts of the input that the model did not get, such as the sides of a cropped picture."""
+    """The parts of the input that the model did not get, such as the sides of a cropped image."""
     model: str
-    """Name of the model that was asked."""
+    """Name of the requested model."""
     exact: bool
     """Whether the full model computed the response from this input, without any lossy technique."""
     produced_by: str
     """`full model`, or the lossy techniques, such as `int8-160, webp30`, `exit 0` or `cache-similar`.  Empty if there is no response."""
     version: str
-    """The version of `model`.  All nodes that computed the answer have that one."""
+    """The version of `model`, which is the same on all nodes that ran the request."""
     computed_on: str
-    """The tiers that computed the answer, such as `edge` or `device+cloud`.  Empty if the answer was reused, or if there is none."""
+    """The tiers that ran the request, such as `edge` or `device+cloud`.  Empty for a cached response or a failed request."""
     emulated: bool
     """Whether the device's times are emulated."""
     outcome: Outcome
@@ -80,9 +80,9 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
 
 
 class RequestFailed(DrlctlError):
-    """The device has ended a request without an answer.  `answer.outcome` has the status, the decision and the times.
+    """The request failed.  `answer.outcome` has the status, the decision and the timings.
 
-    For an input that the device refused it is also an InvalidInput, and for a node that was lost also a PeerLost.
+    It is also an InvalidInput if the device rejected the input, and a PeerLost if a node was lost.
     """
 
     def __init__(self, answer: Answer) -> None:
@@ -94,11 +94,11 @@ class RequestFailed(DrlctlError):
 
 
 class DeadlineMissed(RequestFailed, TimeoutError):
-    """There was no response by the caller's deadline or the site's timeout, or the nodes saw that there would be none."""
+    """The request missed the caller's deadline or the site's timeout, or was dropped because it would have."""
 
 
 class Overloaded(RequestFailed):
-    """A node had no room for the request, or its queue was too long for the deadline.  Send fewer, or try again later."""
+    """A node was at capacity, or its queue was too long for the deadline.  Reduce the load, or retry later."""
 
 
 class InputRefused(RequestFailed, InvalidInput):
@@ -149,7 +149,7 @@ def read_answer(
             outcome=outcome,
         )
     except (LookupError, ValueError) as exc:
-        raise MalformedMessage(f"the device's answer does not fit the outputs of {manifest.model}: {exc}") from exc
+        raise MalformedMessage(f"the device's response does not fit the outputs of {manifest.model}: {exc}") from exc
     if outcome.status not in ANSWERED:
         raise _ERRORS[outcome.status](answer)
     return answer

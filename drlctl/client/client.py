@@ -39,9 +39,9 @@ MAX_REPEATS = 2
 
 
 class Client:
-    """A connection to the device of a running system.  Any number of threads may share it.
+    """A thread-safe connection to the device of a running site.
 
-    It connects at its first request, and again after the device has restarted.
+    It connects on the first request, and reconnects if the device restarts.
     `address`: the device's address; by default the device that runs on this host.
     `keys`: the folder with your key, if it is not the default one of `drlctl join`.
     """
@@ -61,12 +61,12 @@ class Client:
         return manifest
 
     def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
-        """Send a request and wait for the answer.
+        """Send a request and wait for the response.
 
         `data`: a path, the bytes of a file, a PIL image, a camera's array uint8 [height, width, 3] of any size, the model's own
         tensor, or a dict of such tensors by name.
-        Raises InvalidInput for data or options that do not fit, DeadlineMissed, Overloaded, RequestFailed for other requests without
-        an answer, and PeerLost if the device is not reached.
+        Raises InvalidInput for invalid data or options, DeadlineMissed, Overloaded, RequestFailed for other failed
+        requests, and PeerLost if the device is unreachable.
         """
         with ExitStack() as scope:
             return self._begin(data, check_options(options), scope)()
@@ -74,10 +74,10 @@ class Client:
     def infer_batch(
         self, batch: Iterable[Data] | Path, *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
     ) -> list[Answer]:
-        """Send a request for each item of a list, row of an array or image of a folder (sorted), and return the answers in order.
+        """Send a request for each item of a list, row of an array or image of a folder (sorted), and return the responses in order.
 
-        `in_flight`: number of requests that are under way at once.  Each deadline counts from the time when its request begins.
-        An item is read only when its turn comes.  Raises the first error of `infer`, and then cancels the other requests.
+        `in_flight`: number of concurrent requests.  Each deadline counts from the start of its request.
+        Items are read lazily.  Raises the first error of `infer`, and then cancels the other requests.
         """
         options = check_options(options)
         answers = []
@@ -147,7 +147,7 @@ class Client:
                 request = self._submitter.prepare(data, options, model, 0.0).omit_outputs()
 
     def close(self) -> None:
-        """Close the connection.  Requests that are under way are cancelled, and raise PeerLost."""
+        """Close the connection.  Requests in flight are cancelled, and raise PeerLost."""
         self._submitter.close()
 
     def __enter__(self) -> Self:
@@ -158,14 +158,14 @@ class Client:
 
 
 class AsyncClient:
-    """`Client` for asyncio, with the same arguments.  It reads files and resizes pictures in threads, so the event loop never waits."""
+    """`Client` for asyncio, with the same arguments.  It reads files and resizes images in threads, so the event loop never waits."""
 
     def __init__(self, address: str = "", keys: str | Path | None = None) -> None:
         self._submitter = Submitter(address, keys)
 
     @property
     def is_connected(self) -> bool:
-        """Whether the device is reached now."""
+        """Whether the device is currently reachable."""
         return self._submitter.is_connected
 
     async def describe(self, model: str = "", version: str = "", *, fresh: bool = False) -> Manifest:
@@ -181,7 +181,7 @@ class AsyncClient:
         return await asyncio.wrap_future(asking)
 
     async def infer(self, data: Data, **options: Unpack[RequestOptions]) -> Answer:
-        """Send a request and wait for the answer, with the arguments and errors of `Client.infer`.
+        """Send a request and wait for the response, with the arguments and errors of `Client.infer`.
 
         Do not change the data until it returns.  If its task is cancelled, the nodes stop working on the request.
         """
@@ -192,7 +192,7 @@ class AsyncClient:
     async def infer_batch(
         self, batch: Iterable[Data] | Path, *, in_flight: int = BATCH_IN_FLIGHT, **options: Unpack[RequestOptions]
     ) -> list[Answer]:
-        """Send a request for each item, and return the answers in order.  Arguments and errors are those of `Client.infer_batch`."""
+        """Send a request for each item, and return the responses in order.  Arguments and errors are those of `Client.infer_batch`."""
         options = check_options(options)
         answers = []
         under_way: deque[Callable[[], Awaitable[Answer]]] = deque()
@@ -228,7 +228,7 @@ class AsyncClient:
         return wait
 
     async def aclose(self) -> None:
-        """Close the connection.  Requests that are under way are cancelled, and raise PeerLost."""
+        """Close the connection.  Requests in flight are cancelled, and raise PeerLost."""
         await asyncio.to_thread(self._submitter.close)
 
     async def __aenter__(self) -> Self:

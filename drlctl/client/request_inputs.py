@@ -75,7 +75,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
                 return _from_colours(first, manifest, bgr)
             return _from_image(_to_image(first, bgr), manifest, is_drawing)
     if bgr:
-        raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of pictures; got {_describe(first)}")
+        raise InvalidTensor(f"`bgr` is for a camera's array, uint8[height, width, 3], and a model of images; got {_describe(first)}")
     return RequestInput([_fit_tensor(*each, manifest) for each in zip(given, _choose_types(manifest, first), strict=True)])
 
 
@@ -161,7 +161,7 @@ def _from_picture_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
 
 def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
     """A picture in memory is resized here, as nodes resize a PNG file.  It is sent as pixels, uint8 [1, C, H, W]."""
-    _check_takes_pictures(manifest, "pictures")
+    _check_takes_pictures(manifest, "images")
     if is_drawing:
         return RequestInput([load_drawing(image, manifest.input)])
     upright = convert_picture(image, "L" if manifest.input.shape[1] == 1 else "RGB")
@@ -199,7 +199,7 @@ def _describe_crop(frame: Frame, width: int, height: int) -> tuple[str, ...]:
         return ()
     share = frame.compute_seen_share(width, height)
     if share < 0.995:
-        return (f"the model saw only the centre, {share:.0%} of the picture",)
+        return (f"the model saw only the centre, {share:.0%} of the image",)
     return ()
 
 
@@ -243,7 +243,7 @@ def _fit_tensor(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
         if manifest.pictures is None:
             hint = ""
         else:
-            hint = "; or give a picture as uint8[height, width, 3], and several to `infer_batch`"
+            hint = "; or give an image as uint8[height, width, 3], and several to `infer_batch`"
         raise InvalidTensor(f"input {own.name!r} of the model must be {own}, got {_describe(tensor)}{hint}")
     return to_message(fitted)
 

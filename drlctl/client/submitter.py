@@ -47,40 +47,40 @@ ASK_AGAIN_S = 1.0
 
 
 class RequestOptions(TypedDict, total=False):
-    """The keywords of `infer` and `infer_batch`.  All are optional."""
+    """The keyword arguments of `infer` and `infer_batch`.  All are optional."""
 
     model: str
     """One of the device's models; by default the one that was its first when the client connected."""
     version: str
-    """Fail unless this version of the model answers; by default the client follows the device's releases."""
+    """Pin the model version, and fail if it is not served; by default the client follows the device's releases."""
     deadline_s: Positive | None
     """A hard deadline, from the call until the device has the response.  By default the site's latency SLO and timeout apply."""
     stream: str
-    """Name of the camera whose next frame this is.  A device with a frame filter repeats its answer to a frame that has not changed."""
+    """Name of the video stream that this frame belongs to.  A frame filter reuses the last response for an unchanged frame."""
     frame_at_s: NotNegative | None
     """Time of the frame in its stream, such as in a video file; by default the time of its arrival.  The frame filter uses it."""
     tenant: str
-    """The tenant whose share of the nodes the request uses; by default the first."""
+    """The tenant whose quota the request uses; by default the first."""
     max_similarity: Fraction
-    """Privacy limit, 0 to 1: how much of the picture may be rebuilt from what leaves the device.  With 0, nothing leaves it."""
+    """Privacy limit (SSIM, 0 to 1): how well the image may be reconstructed from what leaves the device.  With 0, nothing leaves it."""
     decision: str
-    """Like 'int8 x1 d2-e5'; by default the system decides."""
+    """Force a decision, such as 'int8 x1 d2-e5' (variant, exit, partition points); by default the policy decides."""
     exact: bool
-    """Demand an exact response, whatever losses the site allows.  It may then be late.  Implies `fresh`."""
+    """Require an exact response, even if the site allows lossy optimisations.  It may then be late.  Implies `fresh`."""
     fresh: bool
-    """Use no cached result."""
+    """Bypass the caches."""
     tensors: bool
-    """Get a detector's output tensors beside its objects.  They can have megabytes, so by default a picture gets only its objects."""
+    """Return a detector's raw output tensors too.  They can take megabytes, so by default an image gets only its objects."""
     duplicates: bool
-    """Get all confident boxes of a picture, unclipped, to remove the duplicates yourself."""
+    """Return all confident boxes of an image, unclipped and without non-maximum suppression."""
     label: str
-    """Name of the right class, if you know it.  The live page then shows the share of wrong answers."""
+    """Ground-truth class name, if you know it.  The dashboard uses it to measure accuracy."""
     bgr: bool
     """The channels of a camera's array are in OpenCV's order: blue, green, red."""
     index: int
     """The example to take from a file of arrays."""
     ink: bool | None
-    """Prepare a picture as a drawing of a digit; by default only for models of the data set `digits`."""
+    """Prepare an image as a drawing of a digit; by default only for models of the data set `digits`."""
 
 
 class ServedModel(msgspec.Struct, frozen=True):
@@ -133,7 +133,7 @@ def prepare_request(
     sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
     wants_objects = manifest.is_detector and sent.picture_size is not None and not options.get("tensors")
     if options.get("duplicates") and not wants_objects:
-        raise InvalidInput("`duplicates` needs a detector and a picture, and excludes `tensors`")
+        raise InvalidInput("`duplicates` needs a detector and an image, and excludes `tensors`")
     try:
         submit = Submit(
             request_id=0,
@@ -265,7 +265,7 @@ class Submitter:
 
     @property
     def is_connected(self) -> bool:
-        """Whether the device is reached now."""
+        """Whether the device is currently reachable."""
         return self._connection is not None and self._connection.is_connected
 
     def send(self, request: PreparedRequest, codec: str = IDENTITY) -> Future[Reply]:

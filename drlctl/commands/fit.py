@@ -26,6 +26,7 @@ from drlctl.commands.fit_options import (
     refuse_between,
 )
 from drlctl.commands.options import (
+    CanaryOption,
     JsonOption,
     NameOption,
     OutOption,
@@ -41,6 +42,7 @@ from drlctl.console.output import ProgressLine, note, show
 if TYPE_CHECKING:
     from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
     from drlctl.runtime.models.build import NewVersion
+    from drlctl.site.releases import RolloutMode
     from drlctl.workflows.jobs.own_data import OnClients
 
 
@@ -49,7 +51,7 @@ def command(
     scenario: Annotated[
         str,
         typer.Argument(
-            help="A shipped scenario, or the path of a .toml file [default: this host's site; without one, calm].",
+            help="A built-in scenario, or the path of a .toml file [default: this host's site; without one, calm].",
             show_default=False,
             autocompletion=complete_scenario,
         ),
@@ -61,8 +63,8 @@ def command(
             autocompletion=complete_model,
         ),
     ] = "",
-    head: Annotated[bool, typer.Option("--head", help="Train only the layer that computes the logits.")] = False,
-    freeze: Annotated[int | None, typer.Option(min=1, help="Keep the weights of so many lowest layers [default: none].")] = None,
+    head: Annotated[bool, typer.Option("--head", help="Train only the classification head.")] = False,
+    freeze: Annotated[int | None, typer.Option(min=1, help="Number of lowest layers to freeze [default: none].")] = None,
     classes: Annotated[
         Path | None, typer.Option(help="Text file with the names of the job's classes, one per line [default: those of the model].")
     ] = None,
@@ -73,12 +75,12 @@ def command(
     data: Annotated[
         str,
         typer.Option(
-            help="On a site, the name that its devices have for their data [default: that of the model]. Else the data to divide: digits,"
+            help="On a site, the name of the devices' data set [default: the model's name]. Otherwise the data to partition: digits,"
             " a folder, or a .npz file [default: the scenario's]."
         ),
     ] = "",
     clients: Annotated[
-        int | None, typer.Option(min=1, help="Start so many clients on this host, which divide the data [default: the scenario's].")
+        int | None, typer.Option(min=1, help="Number of clients to start on this host, which split the data [default: the scenario's].")
     ] = None,
     architecture: Annotated[
         str, typer.Option(help="federated, hierarchical, centralised, gossip, split or local [default: the scenario's].")
@@ -87,9 +89,7 @@ def command(
         str, typer.Option(help="FILE.py:Class or module:Class that runs each federated round. Repeat it with --resume [default: none].")
     ] = "",
     rounds: RoundsOption = None,
-    epochs: Annotated[
-        int | None, typer.Option(min=1, help="Passes over a client's data per round, in place of --tau [default: with --model, 1].")
-    ] = None,
+    epochs: Annotated[int | None, typer.Option(min=1, help="Local epochs per round, instead of --tau [default: with --model, 1].")] = None,
     tau: TauOption = "",
     learning_rate: Annotated[
         float | None, typer.Option(min=1e-12, help="Learning rate [default: with --model 0.001, or 0.01 for sgd; else the scenario's].")
@@ -100,23 +100,23 @@ def command(
     release: Annotated[
         bool, typer.Option("--release", help="Roll that version out to the site if it is better, and harms no class or client.")
     ] = False,
-    trial: Annotated[bool, typer.Option("--trial/--no-trial", help="With --release: try it on a quarter of the requests first.")] = True,
+    canary: CanaryOption = True,
     resume: Annotated[Path | None, typer.Option(help="Folder of an interrupted run to continue [default: none].")] = None,
     out: OutOption = Path("runs"),
     name: NameOption = None,
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Train a neural network on the data of the nodes.
+    """Train a neural network on the nodes' data.
 
     On the first machine of a site, or beside `drlctl up`, the devices train its model while they serve.  The site's [fit] has the settings.
-    Each device trains on all of its own data, and measures the accuracy on a part that it holds back.  No example leaves it.
+    Each device trains on its own data, and measures accuracy on a held-out split.  No example leaves it.
 
     With a scenario or --clients, the command starts a cloud, edges and devices on this host, which divide one data set.  It counts the
     bytes that cross the scenario's links.  Energy is modelled; slow tiers and links are emulated, as in the scenario.
 
     The run's folder gets the state dict as weights.safetensors.  A model gets a new version, which is compared with the old one on the
-    held-back data.  Nodes save their state, so --resume continues after a crash, and --resume with --release releases a finished run.
+    held-out data.  Nodes save their state, so --resume continues after a crash, and --resume with --release releases a finished run.
     --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
     from drlctl.experiments.output.terminal import print_grid
@@ -164,16 +164,16 @@ def command(
     if release:
         if trained is None:
             raise typer.BadParameter("this run has trained no model", param_hint="--release")
-        _release(site, *trained, trial=trial)
+        _release(site, *trained, "trial" if canary else "direct")
 
 
-def _release(site: Path, version: TrainedVersion, built: NewVersion, *, trial: bool) -> None:
+def _release(site: Path, version: TrainedVersion, built: NewVersion, mode: RolloutMode) -> None:
     """Roll the version out.  Once it is in use, the model's name points to it, so that the next job starts from it."""
     from drlctl.operate.releasing import follow, release_trained
     from drlctl.runtime.models.registry import register
     from drlctl.runtime.models.spec.zoo import ZOO
 
-    release, order = release_trained(site, version, "trial" if trial else "direct", note)
+    release, order = release_trained(site, version, mode, note)
     note(f"release {release.number}: {release.label}")
     end = follow(site, order, note)
     if end.result == "withdrawn":

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 RoundsOption = Annotated[int | None, typer.Option(min=1, help="Number of training rounds [default: the scenario's].")]
 TauOption = Annotated[
-    str, typer.Option(help="Local steps per round: a number, or adaptive (Wang et al., JSAC 2019) [default: the scenario's].")
+    str, typer.Option(help="Aggregation frequency: local steps per round, or adaptive (Wang et al., JSAC 2019) [default: the scenario's].")
 ]
 JobSeedOption = Annotated[
-    int | None, typer.Option(min=0, help="Seed of the first weights, the partition and the minibatches [default: the scenario's].")
+    int | None, typer.Option(min=0, help="Seed of the initial weights, the partition and the minibatches [default: the scenario's].")
 ]
 
 LEARNING_RATES = {"adamw": 1e-3, "sgd": 1e-2}
@@ -48,7 +48,7 @@ _NEEDS: dict[str, tuple[str, Callable[[FitJob], bool]]] = {
 }
 """Key -> (the option or setting without which the key has no effect, a test whether a job has that option or setting)."""
 
-AFTER_THE_JOB = frozenset({"build", "release", "trial", "site"})
+AFTER_THE_JOB = frozenset({"build", "release", "canary", "site"})
 """Options that may also be given for a finished run."""
 ON_MACHINES = frozenset({"site", "client"})
 """Options that choose the devices of a site."""
@@ -197,8 +197,8 @@ def refuse_between(given: Collection[str]) -> None:
             "the run's folder has the settings of its jobs",
             _spell_options(set(given) - {"resume", "strategy", "wide", "as_json", *AFTER_THE_JOB}),
         )
-    if "trial" in given and "release" not in given:
-        raise typer.BadParameter("it has an effect only with --release; leave it out", param_hint="--trial/--no-trial")
+    if "canary" in given and "release" not in given:
+        raise typer.BadParameter("it has an effect only with --release; leave it out", param_hint="--canary/--no-canary")
     if "epochs" in given:
         refuse_beside("--epochs", "a round has epochs or tau steps", _spell_options({"tau"}.intersection(given)))
     for option in _spell_options({"clients", "scenario"}.intersection(given)):

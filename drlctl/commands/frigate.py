@@ -18,7 +18,7 @@ def command(
     address: DeviceOption = "",
     model: Annotated[str, typer.Option(help="The device's detector [default: the one with the name of Frigate's model file].")] = "",
     timeout: Annotated[
-        float, typer.Option(min=0.01, max=9.0, help="Frigate's `request_timeout_ms`, in seconds. Each frame is answered before it.")
+        float, typer.Option(min=0.01, max=9.0, help="Frigate's `request_timeout_ms`, in seconds. Every frame gets a response within it.")
     ] = 0.2,
     tenant: TenantOption = "",
     max_similarity: MaxSimilarityOption = 1.0,
@@ -32,10 +32,10 @@ def command(
         ),
     ] = None,
 ) -> None:
-    """Be a detector for Frigate, through its ZeroMQ plugin.
+    """Serve as a detector for Frigate, through its ZeroMQ plugin.
 
     Frames go to a running device, which decides where they are computed.  Prints one JSON line with its address when it is ready, and
-    runs until SIGTERM.  Frigate gets no objects for a frame without an answer, and that is logged.
+    runs until SIGTERM.  Frigate gets no objects for a failed frame, and that is logged.
     """
     from drlctl.client.client import Client
     from drlctl.fronts.frigate.detector import FrigateConfig

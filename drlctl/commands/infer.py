@@ -37,7 +37,7 @@ def command(
         str,
         typer.Argument(
             metavar="INPUT",
-            help="A picture, a WAV file, a file of numpy.savez with an array for each input, a video file, a stream like rtsp://HOST/PATH,"
+            help="An image, a WAV file, an .npz file with an array for each input, a video file, a stream like rtsp://HOST/PATH,"
             " a camera like /dev/video0, or a folder of images, which gives one JSON line for each.",
         ),
     ],
@@ -46,11 +46,11 @@ def command(
     tenant: TenantOption = "",
     max_similarity: MaxSimilarityOption = 1.0,
     exact: ExactOption = False,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Compute every answer: use neither the frame filter nor a cache.")] = False,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Bypass the frame filter and the caches.")] = False,
     decision: Annotated[
         str,
         typer.Option(
-            help="Decision to carry out, as this command prints it: 'int8 x1 d2-e5' runs variant int8 to exit 1, stages 0 and 1 on the"
+            help="Force a decision, written as this command prints it: 'int8 x1 d2-e5' runs variant int8 to exit 1, stages 0 and 1 on the"
             " device, 2 to 4 on the edge and the rest in the cloud [default: the policy decides]."
         ),
     ] = "",
@@ -58,20 +58,20 @@ def command(
         float | None,
         typer.Option(min=0.001, show_default=False, help="Hard deadline in seconds [default: the site's latency SLO and timeout]."),
     ] = None,
-    index: Annotated[int, typer.Option(min=0, help="Number of the example in a file of arrays, from 0.")] = 0,
+    index: Annotated[int, typer.Option(min=0, help="Index of the example in an .npz file, from 0.")] = 0,
     ink: Annotated[
         bool | None,
         typer.Option(
             "--ink/--no-ink",
-            help="Prepare the picture as a drawing of a digit: bright ink on dark, cropped to the ink, and smoothed [default: only for"
+            help="Prepare the image as a drawing of a digit: bright ink on dark, cropped to the ink, and smoothed [default: only for"
             " models of the data set digits].",
             show_default=False,
         ),
     ] = None,
-    output: Annotated[Path | None, typer.Option(help="File for the answer's tensors, as numpy.savez writes it [default: none].")] = None,
+    output: Annotated[Path | None, typer.Option(help="Save the output tensors to this .npz file [default: none].")] = None,
     rate: Annotated[
         float | None,
-        typer.Option(min=0.001, help="Send the input so often per second, at random times [default: once]."),
+        typer.Option(min=0.001, help="Requests per second, with Poisson arrivals [default: one request]."),
     ] = None,
     count: Annotated[
         int | None,
@@ -81,18 +81,18 @@ def command(
         bool | None,
         typer.Option(
             "--live/--recording",
-            help="Follow a video's newest frames without end, or answer each frame once [default: found out].",
+            help="Follow a live video's newest frames, or process every frame of a recording [default: detected].",
             show_default=False,
         ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Send a picture, arrays or a video through a running system.
+    """Send an image, arrays or a video to a running site.
 
-    Prints the answer, the decision and the time of each step; with --rate, misses and latencies.  Exit code 1 if there is no answer.
+    Prints the prediction, the decision and a latency breakdown; with --rate, misses and latencies.  Exit code 1 if there is no response.
 
-    A video gives one JSON line for each frame, and needs the extra `video`.  Of a stream or a camera, frames are dropped while the last
-    one is under way, and a lost connection is made again.
+    A video gives one JSON line for each frame, and needs the extra `video`.  For a stream or a camera, frames are dropped while the last
+    one is in flight, and a lost connection is reopened.
     """
     from drlctl.client.answers import RequestFailed
     from drlctl.client.client import Client
@@ -112,7 +112,7 @@ def command(
         fresh=fresh,
     )
     if rate is not None and output is not None:
-        raise typer.BadParameter("--rate keeps no answers; leave out one of the two", param_hint="--output")
+        raise typer.BadParameter("--rate saves no responses; leave out one of the two", param_hint="--output")
     options["tensors"] = output is not None
     with Client(address) as client:
         # `_print_frames` and `_summarise` end the command.
@@ -149,10 +149,7 @@ def _print_frames(client: Client, source: str, options: RequestOptions, count: i
             print_line(line)
             totals["failed" if line["status"] not in ANSWERED else "computed" if line["reused"] == "no" else "reused"] += 1
             num_late += line["status"] == "late"
-    note(
-        f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused, {totals['failed']} without an answer;"
-        f" {num_late} delivered late"
-    )
+    note(f"{totals.total()} frames: {totals['computed']} computed, {totals['reused']} reused, {totals['failed']} failed; {num_late} late")
     raise typer.Exit(1 if totals["failed"] else 0)
 
 
@@ -184,10 +181,7 @@ def _summarise(outcomes: Iterable[Outcome], count: int, as_json: bool) -> NoRetu
     if as_json:
         print_json({"requests": number, "missed": num_missed, "p50_s": p50_s, "p95_s": p95_s})
     else:
-        if latencies_s:
-            latency = f"; latency: median {p50_s * 1e3:.1f} ms, p95 {p95_s * 1e3:.1f} ms"
-        else:
-            latency = ""
+        latency = f"; latency: p50 {p50_s * 1e3:.1f} ms, p95 {p95_s * 1e3:.1f} ms" if latencies_s else ""
         print_text(f"{number} requests, {num_missed} missed{latency}")
     raise typer.Exit(0 if latencies_s else 1)
 
@@ -225,11 +219,11 @@ def _show(answer: Answer) -> None:
 
     outcome = answer.outcome
     if answer.answer is not None and answer.confidence is not None:
-        print_text(f"answer      {answer.answer}  (confidence {answer.confidence:.1%})")
+        print_text(f"prediction  {answer.answer}  (confidence {answer.confidence:.1%})")
         if others := [f"{one.name} {one.probability:.1%}" for one in answer.classes[1:] if one.probability >= SHOWN_FROM]:
             print_text(f"others      {', '.join(others)}")
     elif outcome.status not in ANSWERED:
-        print_text(f"no answer   {outcome.status}: {outcome.message}")
+        print_text(f"failed      {outcome.status}: {outcome.message}")
     elif answer.classes:
         print_text(f"labels      {', '.join(f'{one.name} {one.probability:.1%}' for one in answer.classes)}")
     for one in answer.objects[:SHOWN_OBJECTS]:
@@ -248,6 +242,8 @@ def _show(answer: Answer) -> None:
         print_text(f"reused      {outcome.reused} on the {outcome.reused_at}")
     if outcome.decision is not None:
         print_text(f"decision    {outcome.decision.label()}  (by the {outcome.decided_by})")
+    if answer.computed_on:
+        print_text(f"ran on      {answer.computed_on}")
     remark = "  (late)" if outcome.status == "late" else ""
     print_text(f"latency     {outcome.latency_s * 1e3:.2f} ms of {outcome.deadline_s * 1e3:g} ms{remark}")
     print_text(f"energy      {outcome.energy_joules * 1e3:.2f} mJ on the device (modelled)")

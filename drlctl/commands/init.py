@@ -46,8 +46,8 @@ def command(
         list[str] | None,
         typer.Argument(
             metavar="[MODEL]... [SCENARIO]",
-            help="Models of the first release: ONNX files, hf://OWNER/NAME or names; and a scenario that describes the site: a .toml"
-            " file or a shipped one [default: the scenario's models; local].",
+            help="Models of the first release: ONNX files, hf://OWNER/NAME or names; and a scenario that configures the site: a .toml"
+            " file or a built-in one [default: the scenario's models; local].",
             show_default=False,
             autocompletion=complete_model,
         ),
@@ -69,14 +69,14 @@ def command(
         typer.Option(
             "--set",
             metavar="KEY=VALUE",
-            help="Key of the description, like topology.edge.cores=2; may be repeated. The site keeps its other settings. KEY= resets"
+            help="Configuration key, like topology.edge.cores=2; may be repeated. The site keeps its other settings. KEY= resets"
             " one [default: none].",
         ),
     ] = None,
     listen: ControllerListenOption = "",
     http: ControllerHttpOption = "",
     node_listen: Annotated[str | None, typer.Option(help="Address of the node [default: as in `drlctl join`].")] = None,
-    node_http: Annotated[str | None, typer.Option(help="HOST:PORT of the node's pages [default: as in `drlctl join`].")] = None,
+    node_http: Annotated[str | None, typer.Option(help="HOST:PORT of the node's HTTP endpoints [default: as in `drlctl join`].")] = None,
     provider: ProviderOption = None,
     backend: BackendOption = None,
     backend_token: BackendTokenOption = None,
@@ -86,8 +86,8 @@ def command(
 ) -> None:
     """Start a site: the controller and a node on this machine.
 
-    It prints the line with which other machines join, and runs until Ctrl-C.  The site's whole state is one folder, which also keeps the
-    options.  So `drlctl init` alone starts the site again, also from a copy of that folder on another host.
+    It prints the join commands for other machines, and runs until Ctrl-C.  The site's whole state is one folder, which also keeps the
+    options.  So `drlctl init` alone restarts the site, also from a copy of that folder on another host.
     """
     from drlctl.operate import services
     from drlctl.runtime.errors import SystemFailure
@@ -165,10 +165,10 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
     print_text(f"The site runs, {how}. Its state is in {folder}")
     note(*read_site_scenario(folder).topology.describe_emulation())
     print_text("Settings: `drlctl release --describe` prints them")
-    print_text(f"Live page: {format_page_address(members)} with any name, and the password in {folder / 'keys' / 'http.token'}")
+    print_text(f"Dashboard: {format_page_address(members)} (any user name; the password is in {folder / 'keys' / 'http.token'})")
     for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 and not describe_disk(folder, "") else ():
         print_text()
         print_text(f"On the {tier}{', if you have one' if tier == 'cloud' else ''}, within {VALID_HOURS:g} hours:")
         print_join_line(issue_token(folder, tier, VALID_HOURS * 3600)[0] + options)
     print_text()
-    print_text("`drlctl token new` prints the line for a further machine, and `drlctl status` shows all.")
+    print_text("`drlctl token new` prints the join command for another machine, and `drlctl status` lists all.")

@@ -15,6 +15,7 @@ from drlctl.commands.options import (
     BackendCaOption,
     BackendOption,
     BackendTokenOption,
+    ExitWithParentOption,
     MachineNameOption,
     NodeDataOption,
     ProviderOption,
@@ -43,9 +44,7 @@ def command(
     service: ServiceOption = False,
     image: Annotated[
         bool,
-        typer.Option(
-            "--image", help="Prepare a card that will be copied: each copy joins at its first start. Give a token with enough uses."
-        ),
+        typer.Option("--image", help="Prepare a disk image for cloning: each copy joins on first boot. Use a token with enough uses."),
     ] = False,
     name: MachineNameOption = "",
     controller: Annotated[
@@ -53,7 +52,7 @@ def command(
     ] = "",
     address: Annotated[
         str | None,
-        typer.Option(metavar="HOST", help="Server only: name or address under which the tier below reaches it [default: found out]."),
+        typer.Option(metavar="HOST", help="Server only: name or address at which downstream nodes reach it [default: detected]."),
     ] = None,
     listen: Annotated[
         str | None, typer.Option(help="Address of the node [default: tcp://0.0.0.0:7002; on a device tcp://127.0.0.1:7001].")
@@ -61,7 +60,7 @@ def command(
     http: Annotated[
         str | None,
         typer.Option(
-            help="HOST:PORT of /metrics and the other pages, and on a device for requests; '' for none. Other hosts need HTTPS and the"
+            help="HOST:PORT for /metrics, health checks and, on a device, inference requests; '' for none. Other hosts need HTTPS and the"
             " token [default: on a device 127.0.0.1:8000, else none]."
         ),
     ] = None,
@@ -77,14 +76,14 @@ def command(
         Path | None,
         typer.Option(help="Folder for its keys, settings and models [default: $DRLCTL_MACHINE or ~/.local/share/drlctl/machine]."),
     ] = None,
-    exit_with_parent: Annotated[bool, typer.Option("--exit-with-parent", help="Stop when stdin is closed.")] = False,
+    exit_with_parent: ExitWithParentOption = False,
 ) -> None:
-    """Make this machine a part of a site, and run its node.
+    """Join this machine to a site, and run its node.
 
-    The machine makes a key, and gets its settings, the keys of its peers, the models and the policy from the controller.  It keeps them
-    and its options, so later `drlctl join` alone starts it, also while the controller is away.  A device only connects outwards.
+    The machine creates a key, and gets its settings, the keys of its peers, the models and the policy from the controller.  It keeps them
+    and its options, so later `drlctl join` alone starts it, even while the controller is down.  A device needs no inbound port.
 
-    With the token of a client or a trainer, it only makes your key, and ends.
+    With a client or trainer token, it only creates your key, and exits.
 
     With --data, a device trains on these data in the jobs that a trainer of the site has signed.  `--data ''` ends that.
     """

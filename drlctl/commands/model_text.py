@@ -50,7 +50,7 @@ def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     _print_description(built, wide)
     _print_variants(built, wide, has_labels=not is_unlabelled)
     print_text()
-    print_text("difference: the largest of any output value to that of the untouched model, at any cut")
+    print_text("difference: the largest deviation of any output value from the original model, at any partition point")
     _print_lossy_choices(built, wide, has_labels=not is_unlabelled)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
@@ -77,7 +77,7 @@ def _print_remarks(built: Built) -> None:
     for note in built.notes:
         print_text(f"note: {note}")
     if any(setting.origin == ASSUMED for setting in built.settings):
-        print_text("note: check the assumed settings; the comparison cannot show whether they are those of the training")
+        print_text("note: check the assumed settings; drlctl cannot verify that they match the model's training")
     for warning in built.warnings:
         print_text(f"warning: {warning}")
 
@@ -108,7 +108,7 @@ def _print_lossy_choices(built: Built, wide: bool, *, has_labels: bool = True) -
         if each.flaw:
             print_text(f"note: graceful degradation does not use {name}, because {each.flaw}")
     print_text()
-    print_text("Responses are exact unless you allow losses, with an option of up, init or release.")
+    print_text("Responses are exact unless you enable lossy optimisations, with an option of up, init or release.")
     print_text("To degrade only the responses that would be late:  --degrade")
     example = next(iter(built.lossy_choices.values())).techniques[0]
     print_text(f"To allow a technique at any time:  --set 'workload.allow_lossy=[\"{example}\"]'")
@@ -132,7 +132,7 @@ def _plot_agreement(points: dict[str, tuple[float, float]]) -> None:
 def _print_heading(built: Built) -> None:
     """Print the name, stages, version and folder of a model."""
     *early, num_stages = built.exit_ends
-    stages = f"cut into {num_stages} stages" if num_stages > 1 else "one stage"
+    stages = f"split into {num_stages} stages" if num_stages > 1 else "one stage"
     exits = f", with early exits after {', '.join(map(str, early))}" if early else ""
     print_text(f"{built.name}: {stages}{exits}; version {built.version}")
     print_text(built.directory)
@@ -183,7 +183,7 @@ def print_entry(entry: Entry, wide: bool) -> None:
     if spec is not None:
         print_text(f"training  {_describe_training(spec)}")
     if entry.manifest is None:
-        print_text(f"built     no; `drlctl models build {entry.name}` builds it, `drlctl models split {entry.name}` shows its cuts")
+        print_text(f"built     no; `drlctl models build {entry.name}` builds it, `drlctl models split {entry.name}` partitions it")
         return
     print_text(f"version   {entry.version}")
     print_text(f"built     {entry.directory}")
@@ -201,7 +201,7 @@ def _describe_training(spec: ModelSpec) -> str:
         return f"{spec.fit.epochs} epochs on {spec.dataset}"
     if not spec.dataset:
         return "none"
-    measured = "accuracy" if spec.has_labels else "agreement with the network's own answers"
+    measured = "accuracy" if spec.has_labels else "agreement with the full model"
     return f"none; {measured} measured on {spec.dataset}"
 
 
@@ -269,4 +269,4 @@ def print_split(split: Split, wide: bool, *, every: bool) -> None:
     header = ("cut", "bytes", "operations before", "FLOPs before", "exit", "tensors")
     print_table(header, (_format_cut_row(cut) for cut in shown), wide=wide, prose="tensors")
     print_text()
-    print_text(f"{len(split.cuts)} possible cuts, {len(chosen)} chosen; cut 0 is the input, and the last exit's head follows the last cut")
+    print_text(f"{len(split.cuts)} possible partition points, {len(chosen)} chosen; 0 is the input, and the final head follows the last")

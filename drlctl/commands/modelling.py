@@ -16,11 +16,11 @@ NameOption = Annotated[
     str, typer.Option(help="Name of the model in scenarios and commands [default: a trained network's own, else ARCHITECTURE@FOLDER].")
 ]
 WeightsOption = Annotated[
-    str, typer.Option(help="Parameters of the factory's network: safetensors, or a state dict of torch.save [default: none].")
+    str, typer.Option(help="Weights of the factory's network: safetensors, or a state dict of torch.save [default: none].")
 ]
 ResizeOption = Annotated[
     int | None,
-    typer.Option(min=1, help="Shorter side of pictures before the crop [default: as published, else the input's; 8/7 of it to fine-tune]."),
+    typer.Option(min=1, help="Shorter side of images before the crop [default: as published, else the input's; 8/7 of it to fine-tune]."),
 ]
 MeanOption = Annotated[
     str, typer.Option(help="Mean of each channel, of values in 0..1 [default: as published, else ImageNet's; 0 for grey].")
@@ -51,32 +51,32 @@ def add_command(
     data: Annotated[
         str,
         typer.Option(
-            help="Labelled data: pictures or WAV files in one folder per class, or arrays in a file of numpy.savez. The accuracy is"
+            help="Labelled data: images or WAV files in one folder per class, or arrays in an .npz file. The accuracy is"
             " measured [default: none]."
         ),
     ] = "",
     unlabelled: Annotated[
         str,
         typer.Option(
-            help="Data without labels: a folder of pictures or WAV files, or arrays in a file of numpy.savez. Lossy choices are"
+            help="Unlabelled data: a folder of images or WAV files, or arrays in an .npz file. Lossy optimisations are"
             " tested on them [default: none]."
         ),
     ] = "",
     example: Annotated[
-        str, typer.Option(help="One or more inputs, a file of numpy.savez or numpy.save: only cuts and times are found [default: none].")
+        str, typer.Option(help="Example inputs in an .npz or .npy file, used only to find partition points and timings [default: none].")
     ] = "",
     shape: Annotated[
         str,
         typer.Option(
             "--input",
             help="Shape of a typical input, batch first; several like 1x16,mask=1x16:int64 [default: that of the data or the ONNX file;"
-            " 1x3x224x224 for pictures].",
+            " 1x3x224x224 for images].",
         ),
     ] = "",
     dtype: Annotated[str, typer.Option(help="Data type of a factory's first input: float32, int64, ...")] = "float32",
     weights: WeightsOption = "",
     fit: Annotated[
-        str | None, _make_setting("How pictures get the input's size: crop, stretch, letterbox, or pad (right and below)")
+        str | None, _make_setting("How images are fitted to the input size: crop, stretch, letterbox, or pad (right and bottom)")
     ] = None,
     resize: ResizeOption = None,
     padding: Annotated[int | None, _make_setting("Grey level of the padding", min=0, max=255)] = None,
@@ -84,25 +84,25 @@ def add_command(
         str | None,
         _make_setting("Pillow's nearest, bilinear, bicubic or lanczos; opencv for cv2.resize; draft decodes large JPEG files smaller"),
     ] = None,
-    bgr: Annotated[bool | None, _make_setting("Order of the colours: blue first, as in OpenCV, or red first", "--bgr/--rgb")] = None,
-    scale: Annotated[float | None, _make_setting("Factor on levels of 0..255 before --mean and --std; mostly 1/255, or 1")] = None,
+    bgr: Annotated[bool | None, _make_setting("Channel order: BGR, as in OpenCV, or RGB", "--bgr/--rgb")] = None,
+    scale: Annotated[float | None, _make_setting("Scale of pixel values (0..255) before --mean and --std; usually 1/255 or 1")] = None,
     mean: MeanOption = "",
     std: StdOption = "",
-    sampling_rate: Annotated[int | None, _make_setting("Samples per second of the sounds that the network takes", min=1)] = None,
+    sampling_rate: Annotated[int | None, _make_setting("Sampling rate of the network's audio input, in Hz", min=1)] = None,
     standardise: Annotated[
-        bool | None, _make_setting("Give each sound the mean 0 and the variance 1", "--standardise/--no-standardise")
+        bool | None, _make_setting("Normalise each audio clip to zero mean and unit variance", "--standardise/--no-standardise")
     ] = None,
     answer: Annotated[
-        str | None, _make_setting("Kind of answer: class, labels (several), boxes, map, sequence, embedding or tensors")
+        str | None, _make_setting("Prediction type: class, labels (multi-label), boxes, map, sequence, embedding or tensors")
     ] = None,
-    output: Annotated[str | None, _make_setting("Name of the output that has the answer; for boxes several, like scores,boxes")] = None,
+    output: Annotated[str | None, _make_setting("Name of the output that has the prediction; for boxes several, like scores,boxes")] = None,
     scores: Annotated[str | None, _make_setting("What a classifier returns: logits or probabilities")] = None,
     classes: Annotated[Path | None, _make_setting("Text file with the names of the classes, one per line")] = None,
     boxes: Annotated[
         str | None, _make_setting("Layout of a detector's outputs, such as yolov8, yolox, rt-detr or ssd.  An unknown name lists all")
     ] = None,
-    min_confidence: Annotated[float | None, _make_setting("Less likely objects are left out", min=0, max=1)] = None,
-    max_overlap: Annotated[float | None, _make_setting("Largest IoU of two objects of a class", min=0, max=1)] = None,
+    min_confidence: Annotated[float | None, _make_setting("Confidence threshold for detections", min=0, max=1)] = None,
+    max_overlap: Annotated[float | None, _make_setting("IoU threshold of non-maximum suppression", min=0, max=1)] = None,
     exits: Annotated[bool, typer.Option("--exits", help="The outputs are early exits and the last one, the shallowest first.")] = False,
     variants: VariantsOption = "",
     variant: Annotated[
@@ -112,15 +112,15 @@ def add_command(
             " May be repeated [default: none]."
         ),
     ] = None,
-    epochs: Annotated[int, typer.Option(min=0, help="Epochs of further training on --data.")] = 0,
+    epochs: Annotated[int, typer.Option(min=0, help="Epochs of fine-tuning on --data.")] = 0,
     name: NameOption = "",
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Add your own trained network.
 
-    The network is cut into stages, quantised and measured, but not trained.  At every cut, its outputs are compared with those of your
-    untouched model.  Preprocessing and the meaning of the outputs come from the options, else from the model's configuration and
+    The network is split into stages, quantised and profiled, but not trained.  Each partition point is verified against your
+    original model.  Preprocessing and the meaning of the outputs come from the options, else from the model's configuration and
     metadata, else they are assumed.  The command prints each setting with its origin.
     """
     from drlctl.commands import model_text
@@ -178,18 +178,18 @@ def build_command(
             help="An architecture of the zoo, or package.module:factory; the current folder is searched too.", autocompletion=complete_model
         ),
     ],
-    data: Annotated[str, typer.Option(help="Training data: a folder of pictures, or digits [default: the zoo model's own].")] = "",
+    data: Annotated[str, typer.Option(help="Training data: a folder of images, or digits [default: the zoo model's own].")] = "",
     weights: WeightsOption = "",
     freeze: Annotated[
         float | None,
         typer.Option(
-            min=0, max=1, show_default=False, help="Share of the pretrained network, from its input on, that is not trained [default: 0.5]."
+            min=0, max=1, show_default=False, help="Fraction of the pretrained network to freeze, counted from its input [default: 0.5]."
         ),
     ] = None,
     exits: Annotated[int, typer.Option(min=0, help="Number of early exits to add, spread evenly over the operations.")] = 0,
     shape: Annotated[
         str,
-        typer.Option("--input", help="Shape of the input, batch first, to which pictures are resized [default: the architecture's]."),
+        typer.Option("--input", help="Shape of the input, batch first, to which images are resized [default: the architecture's]."),
     ] = "",
     resize: ResizeOption = None,
     mean: MeanOption = "",
@@ -197,16 +197,16 @@ def build_command(
     name: NameOption = "",
     epochs: Annotated[int | None, typer.Option(min=1, show_default=False, help="Epochs of training [default: the architecture's].")] = None,
     variants: VariantsOption = "",
-    flip: Annotated[bool, typer.Option("--flip", help="Train on mirrored pictures too, for photographs but not for digits.")] = False,
+    flip: Annotated[bool, typer.Option("--flip", help="Augment with horizontal flips, which suits photographs but not digits.")] = False,
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Build a model, on your own data if you like.
+    """Build a model, optionally on your own data.
 
-    The network is trained, compressed, cut into stages and measured.  Without --data, one of your models is built again, and one of the
+    The network is trained, compressed, split into stages and measured.  Without --data, one of your models is rebuilt, and one of the
     zoo if it is not built yet.  With --weights, the network is fine-tuned with a new last layer for your classes.
 
-    With --exits, a request leaves at the first exit whose answer is confident enough.  The thresholds are calibrated on the validation
+    With --exits, a request leaves at the first exit whose prediction is confident enough.  The thresholds are calibrated on the validation
     split to save the most time for at most 0.5 points of accuracy; the output has their effect on the test split.
     """
     from drlctl.commands import model_text

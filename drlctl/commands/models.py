@@ -51,7 +51,7 @@ def show_command(
 ) -> None:
     """Show the stages, exits and variants of a model.
 
-    For each variant: the bytes at every cut, the time of every stage, and the accuracy at every exit.
+    For each variant: the bytes at every partition point, the time of every stage, and the accuracy at every exit.
     """
     from drlctl.commands import model_text
     from drlctl.workflows.modelling.models import show_model
@@ -78,15 +78,15 @@ def split_command(
         ),
     ] = "",
     dtype: Annotated[str, typer.Option(help="Data type of the input: float32, uint8, ...")] = "float32",
-    max_stages: Annotated[int | None, typer.Option(min=1, help="Largest number of stages [default: the model's, or 8].")] = None,
-    every: Annotated[bool, typer.Option("--all", help="Show every possible cut, not only the chosen ones.")] = False,
+    max_stages: Annotated[int | None, typer.Option(min=1, help="Maximum number of stages [default: the model's, or 8].")] = None,
+    every: Annotated[bool, typer.Option("--all", help="Show every possible partition point, not only the chosen ones.")] = False,
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Find the places where a network can be cut.
+    """Find a network's partition points.
 
-    Nothing is trained or kept.  --json has every cut.  A factory is called without arguments and returns a torch.nn.Module.  Logits of
-    equal shape from different depths are exits; other outputs are one answer.
+    Nothing is trained or saved.  --json lists all points.  A factory is called without arguments and returns a torch.nn.Module.  Logits of
+    equal shape from different depths are exits; other outputs form one prediction.
     """
     from drlctl.commands import model_text
     from drlctl.workflows.modelling.splitting import split_network

@@ -11,18 +11,18 @@ from drlctl.console.output import note, print_json, print_text
 
 
 def command(
-    source: Annotated[str, typer.Argument(help="Name of the edge that has the service.")],
-    target: Annotated[str, typer.Argument(help="Name of the running edge that gets it.")],
+    source: Annotated[str, typer.Argument(help="Name of the edge to drain.")],
+    target: Annotated[str, typer.Argument(help="Name of the running edge that takes over.")],
     wait: Annotated[float, typer.Option(min=0.0, help="Seconds to wait until all devices have left SOURCE.")] = 10.0,
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Move an edge's devices to another edge.
 
-    The devices change over to TARGET, while SOURCE finishes their
+    The devices switch to TARGET, while SOURCE finishes their
     requests.  The exit code is 1 if a device stays.  To undo a move, move back.
 
-    Run it on the controller's host.  The move is a release, so it lasts through restarts.
+    Run it on the controller's host.  The move is a release, so it survives restarts.
     """
     from drlctl.operate.site_move import move_in_site
     from drlctl.site.folder import find_site_dir

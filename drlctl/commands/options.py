@@ -26,12 +26,12 @@ def _resolve_model(context: typer.Context, target: str) -> str:
 
 
 ScenarioArgument = Annotated[
-    str, typer.Argument(help="A shipped scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
+    str, typer.Argument(help="A built-in scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
 ]
 ScenarioOrSiteArgument = Annotated[
     str,
     typer.Argument(
-        help="A shipped scenario, or the path of a .toml file [default: congested]. With --site, the site's folder [default: $DRLCTL_SITE,"
+        help="A built-in scenario, or the path of a .toml file [default: congested]. With --site, the site's folder [default: $DRLCTL_SITE,"
         " else ~/.local/share/drlctl/site].",
         show_default=False,
         autocompletion=complete_scenario,
@@ -44,7 +44,7 @@ SiteOption = Annotated[
 ]
 ControllerListenOption = Annotated[str, typer.Option("--listen", help="Address of the controller [default: tcp://0.0.0.0:7003].")]
 ControllerHttpOption = Annotated[
-    str, typer.Option("--http", help="HOST:PORT of the live page and /metrics, with HTTPS [default: 0.0.0.0:7103].")
+    str, typer.Option("--http", help="HOST:PORT of the dashboard and /metrics, with HTTPS [default: 0.0.0.0:7103].")
 ]
 HostsOption = Annotated[
     list[str] | None,
@@ -58,7 +58,7 @@ MachineNameOption = Annotated[
     str, typer.Option("--name", help="Name of this machine in the site, when it joins [default: the host's name].")
 ]
 ServiceOption = Annotated[
-    bool, typer.Option("--service", help="Install systemd units, with sudo, that run it now and after each boot, and then return.")
+    bool, typer.Option("--service", help="Install systemd units (with sudo) that start it now and at every boot, and then exit.")
 ]
 AllowPolicyOption = Annotated[
     list[str] | None,
@@ -107,7 +107,7 @@ BackendOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="[MODEL=]URL",
-        help="Server of the Open Inference Protocol, such as Triton or KServe, that computes whole models for this node. May be repeated;"
+        help="Open Inference Protocol server, such as Triton or KServe, that runs whole models for this node. May be repeated;"
         " '' for none [default: none].",
     ),
 ]
@@ -118,18 +118,18 @@ BackendCaOption = Annotated[
 DeviceOption = Annotated[
     str, typer.Option("--address", help="Address of the device, as it prints it when it starts [default: the one that runs on this host].")
 ]
-TenantOption = Annotated[str, typer.Option("--tenant", help="Tenant whose share of the nodes requests use [default: the first].")]
-ExactOption = Annotated[bool, typer.Option("--exact", help="Demand exact responses, whatever losses the site allows.")]
+TenantOption = Annotated[str, typer.Option("--tenant", help="Tenant whose quota the requests use [default: the first].")]
+ExactOption = Annotated[bool, typer.Option("--exact", help="Require exact responses, even if the site allows lossy optimisations.")]
 MaxSimilarityOption = Annotated[
     float,
     typer.Option(
         "--max-similarity",
         min=0,
         max=1,
-        help="How much of a picture may be rebuilt from what leaves the device; with 0, nothing leaves it.",
+        help="Privacy limit: highest SSIM of an image reconstructed from what leaves the device; with 0, nothing leaves it.",
     ),
 ]
-SeedOption = Annotated[int, typer.Option("--seed", min=0, help="Seed of requests, links, pictures and learning.")]
+SeedOption = Annotated[int, typer.Option("--seed", min=0, help="Seed of requests, links, images and learning.")]
 ProfileOption = Annotated[
     Path | None,
     typer.Option(
@@ -156,12 +156,13 @@ SetOption = Annotated[
     typer.Option(
         "--set",
         metavar="KEY=VALUE",
-        help="Change a key of the scenario, like workload.rate_per_s=20; may be repeated. A wrong key prints the allowed ones"
-        " [default: none].",
+        help="Override a scenario key, like workload.rate_per_s=20; may be repeated. An unknown key lists the valid ones [default: none].",
     ),
 ]
+CanaryOption = Annotated[bool, typer.Option("--canary/--no-canary", help="Test the release on 25% of the requests before promoting it.")]
+ExitWithParentOption = Annotated[bool, typer.Option("--exit-with-parent", help="Stop when stdin is closed.")]
 SloOption = Annotated[str, typer.Option(help="Latency SLO, such as 300ms [default: workload.deadline_s].")]
-OnTimeOption = Annotated[str, typer.Option(help="Share of the requests that must meet the SLO, such as 99% [default: goals.in_time].")]
+OnTimeOption = Annotated[str, typer.Option(help="Target SLO attainment, such as 99% [default: goals.in_time].")]
 TrafficOption = Annotated[
     str, typer.Option(help="Traffic budget of each device for 30 days or goals.period_s, such as 2GB [default: goals.traffic_bytes].")
 ]
@@ -170,7 +171,7 @@ DegradeOption = Annotated[
     bool | None, typer.Option(help="Serve a lossy variant where the full model would miss the SLO or a budget [default: goals.degrade].")
 ]
 TimestepsOption = Annotated[
-    int | None, typer.Option("--n-timesteps", "-n", min=1, help="Number of decisions to learn from [default: the scenario's].")
+    int | None, typer.Option("--n-timesteps", "-n", min=1, help="Number of training timesteps, one per decision [default: the scenario's].")
 ]
 RayOption = Annotated[
     str,
@@ -184,10 +185,10 @@ OwnPolicyOption = Annotated[
     str,
     typer.Option(
         "--policy",
-        help="Policy that decides without a bundle: a rule's name, module:Class, FILE.py:Class or AGENT.zip [default: the generalist].",
+        help="Policy to use without a bundle: a heuristic, module:Class, FILE.py:Class or AGENT.zip [default: the pretrained policy].",
     ),
 ]
-OutOption = Annotated[Path, typer.Option("--out", help="Folder in which the run gets a folder of its own.")]
+OutOption = Annotated[Path, typer.Option("--out", help="Parent folder of the run's folder.")]
 NameOption = Annotated[str | None, typer.Option("--name", help="Name of the run's folder [default: scenario and time].")]
 
 

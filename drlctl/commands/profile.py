@@ -29,22 +29,22 @@ def command(
         typer.Option(help="File of the profile [default: profiles/MODEL.json]. With --site, a folder [default: profiles/MODEL.site]."),
     ] = None,
     privacy: Annotated[
-        bool, typer.Option("--privacy", help="Also measure how well an attacker reconstructs the input at every cut; takes minutes.")
+        bool, typer.Option("--privacy", help="Also run a reconstruction attack at every partition point; takes minutes.")
     ] = False,
     table: Annotated[
         Path | None,
         typer.Option(
             "--from",
-            help="Make the profile from a table of measurements in place of measuring: a CSV file, or a .toml file that describes one"
+            help="Make the profile from a table of measurements instead of measuring: a CSV file, or a .toml file that describes one"
             " (docs/reference/measured-tables.md). --model then chooses a model of the table, or names it [default: measure].",
         ),
     ] = None,
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Measure a model on device, edge and cloud.
+    """Profile a model on device, edge and cloud.
 
-    The profile has the time of each stage on each tier, the bytes at each cut, the links, accuracy and leakage.  The simulator is then
+    The profile has each stage's time on each tier, the tensor sizes, the links, accuracy and leakage.  The simulator is then
     calibrated on live requests.  Other scenarios can use the profile too.  The scenario gives the speeds of emulated tiers, the links,
     the codecs, and the training job, if any, to whose convergence a model is fitted.
 
@@ -147,7 +147,7 @@ def _print_variants(profile: Profile, wide: bool) -> None:
         rows.append((name, *times, f"{info.accuracy['test'][-1]:.1%}", f"{info.size_bytes / 1e6:.2f}" if info.size_bytes else "-"))
     print_table(("variant", *(f"{tier} ms" for tier in places), "accuracy", "MB on disk"), rows, wide=wide)
     if all(accuracy == 1 for info in profile.variants.values() for accuracy in info.accuracy["test"]):
-        print_text("every answer counts as right, as it does without labels")
+        print_text("without labels, every prediction counts as correct")
 
 
 def _profile_from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:

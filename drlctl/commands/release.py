@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from drlctl.commands.options import (
+    CanaryOption,
     DegradeOption,
     EnergyOption,
     JsonOption,
@@ -27,7 +28,7 @@ def command(
         list[str] | None,
         typer.Argument(
             help="ONNX files, hf://OWNER/NAME, or the names or folders of built models. Each replaces the site's model of that name, or is"
-            " added. A scenario file replaces the site's description.",
+            " added. A scenario file replaces the site's configuration.",
             metavar="[MODEL]... [SITE.toml]",
             autocompletion=complete_model,
         ),
@@ -35,20 +36,20 @@ def command(
     bundle: Annotated[
         Path | None,
         typer.Option(
-            help="Trained policy [default: the present one; for a new model, the generalist].",
+            help="Trained policy [default: the current one; for a new model, the pretrained policy].",
             autocompletion=complete_bundle,
         ),
     ] = None,
     policy: Annotated[
         str,
         typer.Option(
-            help="What decides for each MODEL, or for all: generalist, a rule such as greedy, or a module:Class, FILE.py:Class or AGENT.zip"
-            " that the devices allow with `drlctl join --allow-policy` [default: the present one].",
+            help="Policy for each MODEL, or for all: generalist (pretrained), a heuristic, or a module:Class, FILE.py:Class or AGENT.zip"
+            " that the devices allow with `drlctl join --allow-policy` [default: the current one].",
             autocompletion=complete_policy,
         ),
     ] = "",
     remove: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="A model that the site no longer serves; may be repeated [default: none].")
+        list[str] | None, typer.Option(metavar="NAME", help="Model to stop serving; may be repeated [default: none].")
     ] = None,
     slo: SloOption = "",
     on_time: OnTimeOption = "",
@@ -57,24 +58,22 @@ def command(
     degrade: DegradeOption = None,
     settings: Annotated[
         list[str] | None,
-        typer.Option(
-            "--set", metavar="KEY=VALUE", help="Change a key of the description; may be repeated. KEY= resets it [default: none]."
-        ),
+        typer.Option("--set", metavar="KEY=VALUE", help="Set a configuration key; may be repeated. KEY= resets it [default: none]."),
     ] = None,
-    describe: Annotated[bool, typer.Option("--describe", help="Only print the site's description, a scenario file.")] = False,
-    trial: Annotated[bool, typer.Option("--trial/--no-trial", help="Try it on a quarter of the requests first.")] = True,
+    describe: Annotated[bool, typer.Option("--describe", help="Only print the site's configuration, as TOML.")] = False,
+    canary: CanaryOption = True,
     wait: WaitOption = True,
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Roll out models, a policy or settings to a site.
 
-    Run it on the controller's host.  The nodes fetch the release while they serve.  When they all hold it, a quarter of the requests
-    tries it.  It is withdrawn if failures or cost rise, and then the exit code is 1.  Ctrl-C ends only the waiting.
+    Run it on the controller's host.  The nodes download the release while they serve.  Once they have it, a canary gets 25% of the
+    requests.  If failures or cost rise, it is rolled back and the exit code is 1.  Ctrl-C stops waiting, but not the rollout.
 
-    It prints the settings that change.  Limits, weights and the settings of nodes have no trial.
+    It prints the settings that change.  Limits, cost weights and node settings take effect without a canary.
 
-    Without a change, it lists the releases.  `drlctl rollback` goes back.
+    Without a change, it lists the releases.  `drlctl rollback` restores the previous one.
     """
     from drlctl.agents.heuristics.tuned import TUNED_NAMES
     from drlctl.agents.learned.bundle import load_bundle
@@ -93,8 +92,8 @@ def command(
     has_change = models or bundle or policy or remove or settings
     if describe and (has_change or as_json):
         raise typer.BadParameter("it prints TOML and changes nothing, so give it alone", param_hint="--describe")
-    if remove and trial and (change.models or bundle or policy):
-        raise typer.BadParameter("a removal has no trial; release the rest first, or give --no-trial", param_hint="--remove")
+    if remove and canary and (change.models or bundle or policy):
+        raise typer.BadParameter("a removal has no canary; release the rest first, or give --no-canary", param_hint="--remove")
     if bundle and policy:
         raise typer.BadParameter("a model has one policy; give either --bundle or --policy", param_hint="--policy")
     site = site or find_site_dir()
@@ -119,7 +118,7 @@ def command(
         site,
         folders,
         policies,
-        "trial" if trial else "direct",
+        "trial" if canary else "direct",
         remove or (),
         description=change.scenario,
         settings=change.settings,

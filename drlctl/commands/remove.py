@@ -11,13 +11,13 @@ from drlctl.console.output import note
 
 
 def command(
-    name: Annotated[str, typer.Argument(help="Name of the machine or person, as `drlctl status` or `drlctl token list` shows it.")],
+    name: Annotated[str, typer.Argument(help="Name of the machine or user, as `drlctl status` or `drlctl token list` shows it.")],
     site: SiteOption = None,
 ) -> None:
-    """Remove a machine or a person from its site, everywhere.  Run it on the controller's host.
+    """Remove a machine or a user from its site, everywhere.  Run it on the controller's host.
 
-    All other machines end their connections with it, the controller tells it nothing more, and its token is revoked.
-    The command waits 10 s for their confirmation.  If one is missing, the exit code is 1, and that machine hears of it when it is back.
+    All other machines disconnect from it, the controller stops updating it, and its token is revoked.
+    The command waits 10 s for their confirmation.  If one is missing, the exit code is 1, and that machine is updated when it reconnects.
     The removed machine keeps the models that it has.
     """
     from drlctl.operate.removing import wait_for_confirmation

@@ -13,16 +13,16 @@ from drlctl.console.output import note, print_json
 
 def command(
     to_backup: Annotated[
-        bool, typer.Option("--to-backup", help="After a restore: let the machines give up the changes that the backup lacks.")
+        bool, typer.Option("--to-backup", help="After a restore: make the machines discard changes that the backup lacks.")
     ] = False,
     wait: WaitOption = True,
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Go back to a site's previous release, with its settings.
+    """Roll back to a site's previous release, with its settings.
 
-    Run it on the controller's host.  During a rollout or after a failed one, it gives the new release up.
-    Each further call goes back one more, up to five.
+    Run it on the controller's host.  During a rollout or after a failed one, it abandons the new release.
+    Each further call goes back one more release, up to five.
     """
     from drlctl.site.description import list_changes, read_description
     from drlctl.site.folder import find_site_dir

@@ -12,7 +12,7 @@ from drlctl.console.output import note, print_json, print_table, print_text
 if TYPE_CHECKING:
     from drlctl.site.releases import Order
 
-WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Follow the rollout to its end.")]
+WaitOption = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait for the rollout to finish.")]
 
 
 def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:

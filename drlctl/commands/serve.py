@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.commands.options import ControllerHttpOption, ControllerListenOption, HostsOption, SiteOption
+from drlctl.commands.options import ControllerHttpOption, ControllerListenOption, ExitWithParentOption, HostsOption, SiteOption
 from drlctl.console.completion import complete_bundle
 from drlctl.console.output import print_line
 
@@ -23,11 +23,11 @@ def command(
     listen: ControllerListenOption = "",
     http: ControllerHttpOption = "",
     address: HostsOption = None,
-    exit_with_parent: Annotated[bool, typer.Option("--exit-with-parent", help="Stop when stdin is closed.")] = False,
+    exit_with_parent: ExitWithParentOption = False,
 ) -> None:
     """Run a site's controller with a trained policy, and no node.
 
-    BUNDLE is released with its model and without a trial; the site is made if there is none.  `drlctl token new` prints the line with
+    BUNDLE is released with its model and without a canary; the site is created if needed.  `drlctl token new` prints the command with
     which a machine joins.  Each device gets the policy, and decides with it.
 
     The controller prints one JSON line with its addresses when it is ready, and runs until SIGTERM.

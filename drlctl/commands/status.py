@@ -31,12 +31,12 @@ def command(
             help="Address of a node or controller, as it prints it; may be repeated [default: this host's, and their controller]."
         ),
     ] = None,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Go on until Ctrl-C, with the requests of the last 10 s.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh until Ctrl-C, showing the last 10 s of requests.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show a running system on one screen, and what is down.
+    """Show the status and health of a running site.
 
-    That is its nodes, links, queues, models, decisions and controller.  The first lines say what does not work, and then the exit code
+    It covers nodes, links, queues, models, decisions and the controller.  Problems are listed first; if there are any, the exit code
     is 1.  With --json and --watch, each line is a JSON value with the counts since the start.
     """
     from drlctl.operate.status import Questions

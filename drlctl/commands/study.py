@@ -86,7 +86,7 @@ def levels(
     """Compare the six levels of edge intelligence.
 
     The levels differ in where a network is trained and where it infers: from the cloud alone to each device alone.  The scenario's network
-    is trained live in the cloud, by cloud and edge, by the edge, and by each device; then every level answers the same pictures.  The
+    is trained live in the cloud, by cloud and edge, by the edge, and by each device; then every level classifies the same images.  The
     table has accuracy, offloaded bytes, path length, latency, energy (modelled), privacy and WAN traffic.
     """
     from drlctl.envs.scenario import load_scenario
@@ -112,7 +112,7 @@ def fit(
     wide: WideOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Compare every architecture and technique of training.
+    """Compare all training architectures and techniques.
 
     Each is a job of `drlctl fit` on the same nodes, with the same network and data.  Plain federated learning always takes part.
     `drlctl fit --resume` continues an interrupted study.
@@ -130,7 +130,7 @@ def fit(
 @app.command()
 def video(
     source: Annotated[
-        str, typer.Argument(help="A folder with the pictures of one camera; or with the extra `video` a video file, a stream or a camera.")
+        str, typer.Argument(help="A folder with the images of one camera; or with the extra `video` a video file, a stream or a camera.")
     ],
     model: Annotated[
         list[str],
@@ -139,10 +139,10 @@ def video(
         ),
     ],
     scenario: ScenarioArgument = "local",
-    target: Annotated[float, typer.Option(min=0.01, max=1.0, help="Least accuracy: F1 score against the golden setting.")] = 0.9,
+    target: Annotated[float, typer.Option(min=0.01, max=1.0, help="Minimum accuracy: F1 score against the golden setting.")] = 0.9,
     cost: Annotated[Literal["energy", "bytes", "compute"], typer.Option(help="Cost to minimise.")] = "bytes",
     tier: Annotated[Literal["device", "edge", "cloud"], typer.Option(help="Tier on which the detector runs.")] = "edge",
-    count: Annotated[int, typer.Option(min=1, help="Largest number of frames to use.")] = 400,
+    count: Annotated[int, typer.Option(min=1, help="Maximum number of frames to use.")] = 400,
     settings: SetOption = None,
     out: OutOption = Path("runs"),
     name: NameOption = None,
@@ -151,7 +151,7 @@ def video(
 ) -> None:
     """Find the cheapest frame rate and resolution for your detector.
 
-    Live nodes answer every frame at four resolutions.  The golden setting is the first model on every frame in full resolution, and
+    Live nodes process every frame at four resolutions.  The golden setting is the first model on every frame in full resolution, and
     accuracy is agreement with its objects, so you need no labels.  The first half of the frames chooses a setting, and the second tests it.
     """
     from drlctl.envs.scenario import load_scenario

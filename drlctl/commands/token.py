@@ -13,7 +13,7 @@ from drlctl.console.output import note, print_json, print_table
 
 VALID_HOURS = 24.0
 
-app = typer.Typer(help="Make, list and revoke tokens for machines and people.", no_args_is_help=True)
+app = typer.Typer(help="Create, list and revoke join tokens for machines and users.", no_args_is_help=True)
 
 
 def print_join_line(token: str) -> None:
@@ -26,14 +26,14 @@ def print_join_line(token: str) -> None:
 def new_command(
     tier: Annotated[
         Literal["device", "edge", "cloud", "client", "trainer"],
-        typer.Argument(help="Tier of the machine that joins, or role of the person. A client sends requests. A trainer also runs `fit`."),
+        typer.Argument(help="Tier of the machine that joins, or role of the user. A client sends requests. A trainer also runs `fit`."),
     ] = "device",
     hours: Annotated[float, typer.Option(min=0.0, max=87600.0, help="Time after which the token expires.")] = VALID_HOURS,
     uses: Annotated[int, typer.Option(min=1, help="Number of machines that may join with it.")] = 1,
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Print the line with which a machine or a person joins.  Run it on the controller's host.
+    """Print a join command for a machine or a user.  Run it on the controller's host.
 
     Whoever has the token can join, so treat it as a password.  The controller keeps only its public part.
     """
@@ -51,7 +51,7 @@ def new_command(
 
 @app.command("list")
 def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
-    """Show the tokens.  Those of machines are forgotten a week after they have expired."""
+    """List the tokens.  Machine tokens are deleted a week after they expire."""
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import format_utc_minute, read_members
 
@@ -77,7 +77,7 @@ def revoke_command(
     token: Annotated[str, typer.Argument(help="The token, or its id in `drlctl token list`.")],
     site: SiteOption = None,
 ) -> None:
-    """Let no further machine join with a token.  Those that have joined stay, until `drlctl remove`."""
+    """Revoke a token.  Machines that have already joined stay until `drlctl remove`."""
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import edit_members, get_token_id
     from drlctl.site.tokens import decode_token

@@ -33,7 +33,7 @@ def command(
     scenario: Annotated[
         str,
         typer.Argument(
-            help="A shipped scenario, or the path of a .toml file.  The default is the scenario of --bundle.  With --model alone it is"
+            help="A built-in scenario, or the path of a .toml file.  The default is the scenario of --bundle.  With --model alone it is"
             " `local`, which runs at the real speed of this host.  Otherwise it is `congested`.",
             show_default=False,
             autocompletion=complete_scenario,
@@ -57,7 +57,7 @@ def command(
     policy: OwnPolicyOption = "",
     http: Annotated[
         str,
-        typer.Option(help="HOST:PORT for requests and of the live page; port 0 is a free one. Other hosts need HTTPS and the token."),
+        typer.Option(help="HOST:PORT for requests and the dashboard; port 0 is a free one. Other hosts need HTTPS and the token."),
     ] = "127.0.0.1:0",
     logs: Annotated[Path | None, typer.Option(help="Folder for the logs of the processes [default: ~/.local/state/drlctl/logs].")] = None,
     workload: Annotated[
@@ -67,14 +67,14 @@ def command(
 ) -> None:
     """Run a site on this host: controller, device, edge and cloud.
 
-    The scenario is the site's description, and says what is emulated.  The device decides with --bundle or --policy, or else with the
-    generalist, which comes with drlctl.  `drlctl infer`, `status`, `release` and the other commands of a site find it.
+    The scenario is the site's configuration, and says what is emulated.  The device decides with --bundle or --policy, or else with the
+    pretrained policy.  `drlctl infer`, `status`, `release` and the other site commands find it automatically.
 
-    A process that crashes starts again.  Ctrl-C or SIGTERM stops the site and deletes it.  If stdout is no terminal, it gets one JSON line
+    Crashed processes are restarted.  Ctrl-C or SIGTERM stops the site and deletes it.  If stdout is not a terminal, it gets one JSON line
     with the addresses when they are ready.
 
     If the scenario has a training job, a folder in --out gets its weights.  If the job trains the served model, as in `train-and-serve`,
-    each better version is released while requests go on.
+    each better version is released without interrupting requests.
     """
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.envs.scenario import override_settings
@@ -108,11 +108,11 @@ def command(
     logs = (logs or get_log_dir()).absolute()
     with contextlib.ExitStack() as stack:
         folder = stack.enter_context(occupy_temporary_site())
-        note(f"decisions by {bundle or policy or 'the generalist, which comes with drlctl'}; logs in {logs}")
+        note(f"decisions by {bundle or policy or 'the pretrained policy'}; logs in {logs}")
         nodes = stack.enter_context(launch_site(chosen, policies, chooser=policy, http=http, folder=folder, logs=logs))
         note(*chosen.topology.describe_emulation())
         if find_site_dir().absolute() != folder:
-            note(f"other commands mean the site that runs in {find_site_dir()}; for this one, set DRLCTL_SITE={folder}")
+            note(f"other commands use the site that runs in {find_site_dir()}; for this one, set DRLCTL_SITE={folder}")
         stack.enter_context(attend_job(chosen, nodes, tau, folder, out, sends_workload=workload))
         keep_running(nodes.processes.values(), lambda: _print_ready(chosen, nodes, folder, logs))
         note("stopping")

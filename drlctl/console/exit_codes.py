@@ -25,18 +25,16 @@ from drlctl.runtime.host.signals import Terminated
 from drlctl.runtime.newer_data import UPGRADE
 from drlctl.runtime.text import make_printable_block
 
-OK = 0
 FAILURE = 1
-USAGE = 2
 INTERNAL = SystemFailure.exit_code
 
 EXIT_CODES: dict[int, str] = {
-    OK: "done",
-    FAILURE: "failed, or a check found a fault; the message names it",
-    USAGE: "wrong command line; --help shows what is allowed",
-    65: "a bundle, profile, picture, decision or model that cannot be used",
-    69: "a node or controller does not answer, or an extra is not installed",
-    INTERNAL: "a node did not start, or drlctl has a fault",
+    0: "done",
+    FAILURE: "failed, or a check found a problem; the message names it",
+    2: "wrong command line; --help shows what is allowed",
+    65: "a bundle, profile, image, decision or model that cannot be used",
+    69: "a node or controller does not respond, or an extra is not installed",
+    INTERNAL: "a node did not start, or drlctl has a bug",
     76: "a peer does not speak drlctl's protocol, or not this version of it",
     78: "wrong scenario or configuration; the message names the key",
     128 + signal.SIGINT: "interrupted (Ctrl-C)",
@@ -47,7 +45,7 @@ EXIT_CODES: dict[int, str] = {
 _HINTS: tuple[tuple[type[DrlctlError], str], ...] = (
     (PeerLost, "`drlctl up` in another terminal starts a site on this host, and `drlctl status` shows what is down"),
     (InvalidBundle, "`drlctl train SCENARIO` makes a bundle for this scenario"),
-    (InvalidModel, "docs/start/add-a-model.md lists what a network needs to be cut"),
+    (InvalidModel, "docs/start/add-a-model.md lists what a network needs to be partitioned"),
     (MissingExtra, "docs/start/install.md lists the extras, and shows how to get torch without gigabytes of CUDA"),
     (UnknownModel, "`drlctl models list` shows the models"),
     (SystemFailure, "`drlctl doctor` checks this machine"),
@@ -72,7 +70,7 @@ def report(exc: BaseException) -> int:
     if isinstance(exc, OSError):
         return _print_error(f"error: {message}", FAILURE)
     return _print_error(
-        f"error: a fault in drlctl: {type(exc).__name__}: {message}\nfix: DRLCTL_DEBUG=1 prints the traceback; please report it", INTERNAL
+        f"error: a bug in drlctl: {type(exc).__name__}: {message}\nfix: DRLCTL_DEBUG=1 prints the traceback; please report it", INTERNAL
     )
 
 

@@ -17,11 +17,11 @@ REASONS: dict[Reason, str] = {
     "policy": "The policy decided.",
     "drift": "The queue price decided with measured speeds, because the device's drift is beyond `site.max_drift`.",
     "no_decision": "The policy raised an error, or its network gave a value that is not finite.",
-    "bad_decision": "The device could not carry out the decision, or it exceeded a limit on privacy or losses.",
-    "peer_lost": "The request was lost with a node above, and decided again.",
-    "refused": "A server had no time for the request, or gave no valid answer, so the device tried elsewhere.",
-    "overdue": "The answer from above was overdue, and the device's own computation came first, or the request ended without an answer.",
-    "late_decision": "The policy did not answer within `decision_budget_s`.",
+    "bad_decision": "The decision was infeasible, or violated the privacy limit or the limits on lossy optimisations.",
+    "peer_lost": "An upstream node was lost, and the request was retried.",
+    "refused": "A server rejected the request or sent an invalid response, so the device retried elsewhere.",
+    "overdue": "The upstream response was overdue, and the hedged local attempt finished first or the request failed.",
+    "late_decision": "The policy did not respond within `decision_budget_s`.",
     "no_policy": "The device had no policy for the model.",
 }
 """Reason -> its meaning."""
@@ -56,24 +56,24 @@ class Metrics:
     def __init__(self, ready: Callable[[], bool]) -> None:
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
-        decisions = "Decisions that devices have carried out and reported"
+        decisions = "Decisions that devices have executed and reported"
         self.decisions = _ByReason(Counter("drlctl_decisions", decisions, ("by", "reason"), registry=self.registry))
-        self.malformed = Counter("drlctl_malformed", "Messages that are damaged or not for a controller", registry=self.registry)
+        self.malformed = Counter("drlctl_malformed", "Messages that are malformed or not for a controller", registry=self.registry)
         self.undeliverable = Counter(
-            "drlctl_undeliverable", "Answers to clients that were disconnected or too slow", registry=self.registry
+            "drlctl_undeliverable", "Responses to clients that were disconnected or too slow", registry=self.registry
         )
         gauge = Gauge("drlctl_ready", "1 while the controller runs and is not stopping", registry=self.registry)
         gauge.set_function(lambda: float(ready()))
         info = "Always 1; the labels are a model and the digest of its policy in use"
         self._info = Gauge("drlctl_policy_info", info, ("model", "digest"), registry=self.registry)
-        cost = "Cost of the requests that devices have reported; wrong answers count with the profile's error rates"
+        cost = "Cost of the requests that devices have reported; wrong predictions count with the profile's error rates"
         self.cost = Summary("drlctl_request_cost", cost, registry=self.registry)
         drift = "Measured time over the time that the policy expects, of the device where they differ most; NaN if not measured"
         self._drift = Gauge("drlctl_drift_ratio", drift, ("part",), registry=self.registry)
-        self._devices = Gauge("drlctl_devices", "Devices that send reports", registry=self.registry)
+        self._devices = Gauge("drlctl_devices", "Devices that are reporting", registry=self.registry)
         self._problems = Gauge("drlctl_problems", "The problems that `drlctl status` names", ("kind",), registry=self.registry)
         self._goals = Gauge("drlctl_goal_devices", "Devices by their state in each goal", ("goal", "state"), registry=self.registry)
-        tested = "Releases: kept or rolled back after their trial, or refused untested"
+        tested = "Releases: promoted or rolled back after their canary, or rejected without one"
         candidates = Counter("drlctl_candidates", tested, ("result",), registry=self.registry)
         self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}
         self.set_drift(())

@@ -53,6 +53,4 @@ class Starts:
         if at_s - self._doubled_at_s < 2 * IDLE_PERIOD_S:
             yield blame("key", name, f"runs on two machines with one key; run `drlctl remove {name}`, and give each a new token")
         if (number := sum(at_s - each_s < RESTARTS_S for each_s in self._restarted_at_s)) >= MAX_RESTARTS:
-            yield blame(
-                "restarts", name, f"has started again {number} times in {RESTARTS_S / 60:g} minutes; check its log, memory and power"
-            )
+            yield blame("restarts", name, f"has restarted {number} times in {RESTARTS_S / 60:g} minutes; check its log, memory and power")

@@ -137,12 +137,12 @@ class Supervisor:
     def _describe_progress(self, candidate: Candidate) -> str:
         if candidate.trial is None:
             late = [node.name for node in self.holdings.list_lacking(candidate.number)]
-            return f"{candidate.name} is being fetched" + (f": it waits for {_join_names(late)}" if late else "")
-        text = f"{candidate.name} is on trial: {candidate.trial.num_rounds} rounds are measured, and it needs {NUM_PAIRS} to {MAX_PAIRS}"
+            return f"{candidate.name} is being fetched" + (f": waiting for {_join_names(late)}" if late else "")
+        text = f"{candidate.name} is in canary: {candidate.trial.num_rounds} of {NUM_PAIRS} to {MAX_PAIRS} rounds measured"
         if not self.devices:
-            return f"{text}; it waits for a device"
+            return f"{text}; waiting for a device"
         if candidate.silent:
-            return f"{text}; it waits for requests on {_join_names(candidate.silent)}"
+            return f"{text}; waiting for requests on {_join_names(candidate.silent)}"
         return text
 
     @property
@@ -163,7 +163,7 @@ class Supervisor:
                 Problem(
                     "release",
                     "controller",
-                    f"{self._last_verdict}; mend that and run `drlctl release`, or drop it, with any new limits, by `drlctl rollback`",
+                    f"{self._last_verdict}; fix that and run `drlctl release`, or drop it, with any new limits, by `drlctl rollback`",
                 )
             )
         nodes = self.holdings.reports
@@ -185,19 +185,21 @@ class Supervisor:
             return []
         servers = [node.name for node in nodes if node.tier == "edge" or (node.tier == "cloud" and topology.has_direct_route)]
         return [
-            blame("link", name, "is reached by no device; check its firewall and its --address") for name in servers if name not in reached
+            blame("link", name, "is unreachable from devices; check its firewall and --address") for name in servers if name not in reached
         ]
 
     def tell_problems(self, at_s: float) -> None:
         """Put the beginning and the end of each problem into the log and on the page.  The stages of a start are no warnings."""
         before = self._told
         self._told = {(problem.machine, problem.topic): problem.text for problem in self.find_problems(at_s)}
-        self._started |= self.holdings.list_heard() - {machine for machine, _ in self._told}
+        heard = self.holdings.list_heard()
+        self._started |= heard - {machine for machine, _ in self._told}
         for machine, topic in self._told.keys() - before.keys():
             is_starting = machine not in self._started and topic in ("down", "release", "link")
-            self._tell("a problem begins", "problem", self._told[machine, topic], "info" if is_starting else "warning", machine)
+            self._tell("problem detected", "problem", self._told[machine, topic], "info" if is_starting else "warning", machine)
         for machine, topic in before.keys() - self._told.keys():
-            self._tell("a problem ends", "problem", f"{machine}, {topic}", "info", machine)
+            is_back = topic == "down" and machine in heard
+            self._tell("problem resolved", "problem", f"{machine} is back online" if is_back else f"{topic} on {machine}", "info", machine)
 
     # ------------------------------------------------------------ rollouts, questions and reports
 
@@ -385,10 +387,10 @@ class Supervisor:
         """Start the candidate's trial, or put it into use if it needs none.  The nodes already have its models."""
         if candidate.mode == "trial":
             candidate.begin_trial()
-            self._tell("a candidate is on trial", "release", candidate.name)
+            self._tell("canary started", "release", candidate.name)
         else:
             self._use(candidate)
-            self._end(candidate, "in use", "a rollback was ordered" if candidate.mode == "back" else "it needed no trial")
+            self._end(candidate, "in use", "a rollback was ordered" if candidate.mode == "back" else "no canary was needed")
 
     def _withdraw(self) -> None:
         if self._candidate is not None:

@@ -25,7 +25,7 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
     for kind, fault in report.condition.faults.items():
         yield blame(kind, name, fault)
     if report.release.error:
-        yield blame("release", name, f"cannot load a release: {report.release.error}; mend that, or run `drlctl rollback`")
+        yield blame("release", name, f"cannot load a release: {report.release.error}; fix that, or run `drlctl rollback`")
     if isinstance(report, NodeReport):  # this short report has no policy, goals or links
         return
     if report.policy is not None and report.policy.failure:

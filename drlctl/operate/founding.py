@@ -91,13 +91,13 @@ def plan_release(
             given = name_models(change_description("", change.scenario, change.settings), released)
             if differing := list_values(given).items() - list_values(before).items():
                 raise InvalidInput(
-                    f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl release SCENARIO` changes its description"
+                    f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl release SCENARIO` changes its configuration"
                 )
         elif change_description(before, None, change.settings) != before:
             return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
         return None
     if keys := select_keys(list_values(change_description("", change.scenario, change.settings)), LABORATORY_KEYS):
-        tell(f"a site has its real requests, machines and data, so only experiments with its description read {', '.join(keys)}")
+        tell(f"a site has its real requests, machines and data, so only experiments with its configuration read {', '.join(keys)}")
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
     models = change.models or (change.scenario and change.scenario.models) or [policy.cost_model.model for policy in policies]
     if not models:
@@ -170,7 +170,7 @@ def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOption
             return None
         member = members.find_member(key) or members.add(name, key, tier or "edge")
         if tier not in (None, member.tier):
-            raise InvalidConfig(f"this machine is the site's {member.tier}, and cannot become its {tier}; to start anew, remove {folder}")
+            raise InvalidConfig(f"this machine is the site's {member.tier}, and cannot become its {tier}; to start over, remove {folder}")
         machine = Machine(
             controller_key=controller_key,
             controller_host=parse_host(from_this_host(members.listen)),

@@ -111,7 +111,7 @@ def _select_topology(topology: Topology, tier: Tier, providers: tuple[str, ...] 
     """The part of the topology that a node reads: of other tiers, only the emulated speed.  `providers`: the operator's choice."""
     for path in list_named_files(topology):
         if path not in list_allowed_names():
-            raise InvalidConfig(f"the site's description names the file {path[:200]!r}, which DRLCTL_ALLOW of this machine does not name")
+            raise InvalidConfig(f"the site's configuration names the file {path[:200]!r}, which DRLCTL_ALLOW of this machine does not name")
     tiers = {name: topology.tier(name) for name in TIERS}
     changes: dict[str, object] = {name: TierConfig(slowdown=one.slowdown, full_model_s=one.full_model_s) for name, one in tiers.items()}
     changes[tier] = replace(tiers[tier], providers=providers or tiers[tier].providers)

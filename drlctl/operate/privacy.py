@@ -96,7 +96,7 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
     engine = Engine(directory)
     manifest = engine.manifest
     if not manifest.dataset:
-        raise UnknownModel(f"{manifest.model!r} was not trained on pictures, so there are none to reconstruct")
+        raise UnknownModel(f"{manifest.model!r} was not trained on images, so there are none to reconstruct")
     spec = spec or AttackSpec()
     _, splits = examples_of(find_spec(manifest.model), dict.fromkeys(SIZES, spec.max_pictures))
     own = splits["train"].array

@@ -162,8 +162,8 @@ def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replac
     if mode != "trial":
         return folder.read(coming).release
     if not may_replace:
-        raise InvalidRelease(f"release {coming} is on its way: wait for its end, or withdraw it with `drlctl rollback`")
-    tell(f"this ends the trial of release {coming}: release its models and policies again if you want them")
+        raise InvalidRelease(f"release {coming} is being rolled out: wait for it to finish, or withdraw it with `drlctl rollback`")
+    tell(f"this ends the canary of release {coming}: release its models and policies again if you want them")
     return folder.read(present).release
 
 
@@ -183,7 +183,7 @@ def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMo
     if not untried:
         return mode
     if has_more:
-        raise InvalidRelease(f"{untried[0]} has no trial; release the rest when that is in use, or give --no-trial")
+        raise InvalidRelease(f"{untried[0]} has no canary; release the rest when that is in use, or give --no-canary")
     return "direct"
 
 
@@ -256,11 +256,11 @@ def _ensure_privacy(
         try:
             from drlctl.operate.privacy import attack_model
 
-            tell(f"measuring what the cuts of {model.model} reveal of a picture, which may take minutes")
+            tell(f"measuring what the partition points of {model.model} reveal of an image, which may take minutes")
             copy = shutil.copytree(folder.get_model_dir(model), Path(name) / "model")
             attack_model(copy, lambda *_: None, variants=missing).store(copy)
         except DrlctlError as exc:
-            tell(f"under a privacy limit, {model.model} stays on the devices, because its cuts cannot be measured: {exc}")
+            tell(f"under a privacy limit, {model.model} stays on the devices, because its partition points cannot be measured: {exc}")
             return model
         return folder.add_model(copy)
 
@@ -294,7 +294,7 @@ def _choose_policies(
         if name in given:
             policy = follow_prices(given[name], scenario, tell)
             if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):
-                tell(f"the policy for {name} has lossy choices that the site's description does not allow, so devices leave them out")
+                tell(f"the policy for {name} has lossy actions that the site's configuration does not allow, so devices leave them out")
         elif name in choosers or name not in base.policies:
             chooser = choosers.get(name, "")
             policy = make_general_policy(measure_reference(folder.get_model_dir(model), scenario, chooser), scenario, chooser)
@@ -317,4 +317,4 @@ def _check_rule(policy: ModelPolicy) -> None:
     try:
         Chooser(policy.chooser, policy.cost_model, policy.bundle.manifest.cost_model)
     except InvalidInput as exc:
-        raise InvalidRelease(f"{exc.__cause__}; give another policy, such as `--policy generalist --no-trial`") from exc
+        raise InvalidRelease(f"{exc.__cause__}; give another policy, such as `--policy generalist --no-canary`") from exc

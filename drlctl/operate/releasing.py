@@ -51,7 +51,7 @@ def release_trained(
     Raises InvalidRelease unless it is better than the version that the site serves and harms no class or client, and like `publish`.
     """
     if not version.comparison.is_better:
-        raise InvalidRelease(f"{version.describe()}; `drlctl release {version.folder}` releases it all the same")
+        raise InvalidRelease(f"{version.describe()}; `drlctl release {version.folder}` releases it anyway")
     releases = ReleaseFolder(site)
     if number := releases.find_present():
         served = releases.read(number).release.versions.get(version.model)
@@ -60,7 +60,7 @@ def release_trained(
     if served not in (None, version.old_version, version.version):
         raise InvalidRelease(
             f"the job was compared with version {version.old_version} of {version.model!r}, but the site serves {served};"
-            f" `drlctl release {version.folder}` releases it all the same"
+            f" `drlctl release {version.folder}` releases it anyway"
         )
     return publish(site, [Path(version.folder)], mode=mode, tell=tell)
 

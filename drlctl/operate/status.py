@@ -77,7 +77,7 @@ class Questions:
                 answer = self._read(name, request_id)
                 if answer is not None:
                     answers[name] = answer
-        silent = {name: Silent(reason=f"{address} does not answer") for name, address in self._addresses.items()}
+        silent = {name: Silent(reason=f"{address} does not respond") for name, address in self._addresses.items()}
         return build_status(silent | answers)
 
     def close(self) -> None:
@@ -93,14 +93,14 @@ class Questions:
             except OtherVersion as exc:
                 return Silent(reason=str(exc.name_peer(split_address(self._addresses[name])[0])), is_refused=True)
             except MalformedMessage as exc:
-                return Silent(reason=f"{self._addresses[name]} answers nonsense: {exc}")
+                return Silent(reason=f"{self._addresses[name]} sent an invalid response: {exc}")
             if getattr(message, "request_id", None) != request_id:
                 continue  # it is late
             if isinstance(message, StatusReport | ControllerReport):
                 return message
             if isinstance(message, Refused):
-                return Silent(reason=f"{name} refuses the question: {message.message}", is_refused=True)
-            return Silent(reason="it is no node")
+                return Silent(reason=f"{name} rejected the status request: {message.message}", is_refused=True)
+            return Silent(reason="it is not a node")
         return None
 
 
@@ -128,7 +128,7 @@ def _judge_process(name: str, report: ProcessReport) -> Iterator[Problem]:
     if isinstance(report, Silent) and report.is_refused:
         yield Problem("down", name, report.reason)
     elif isinstance(report, Silent):
-        yield blame("down", name, f"is DOWN: {report.reason}; see `journalctl -u 'drlctl-*'` or its terminal, and start it again")
+        yield blame("down", name, f"is DOWN: {report.reason}; see `journalctl -u 'drlctl-*'` or its terminal, and restart it")
     elif report.stopping:
         yield blame("down", name, "is stopping; start it again")
     elif isinstance(report, StatusReport):

@@ -203,7 +203,7 @@ def _tabulate_links(nodes: Sequence[StatusReport], *, has_map: bool) -> Grid:
             rate = f"{link.rate_bytes_per_s / 1e6:.3g} MB/s"
             way = f"{link.outstanding_bytes / 1e3:.3g} kB"
             rows.append((f"{names[lower]} to {names.get(upper, upper)}", state, rate, _format_time(link.delay_s), way))
-    return Grid(header=("link", "state", "rate", "delay", "on the way"), rows=tuple(rows))
+    return Grid(header=("link", "state", "rate", "delay", "in flight"), rows=tuple(rows))
 
 
 def _describe_answers(devices: Sequence[StatusReport], since: str) -> list[str]:
@@ -219,7 +219,7 @@ def _describe_answers(devices: Sequence[StatusReport], since: str) -> list[str]:
     if num_failed:
         lines.append(f"missed: {', '.join(f'{number} {reason}' for reason, number in failed.most_common() if number)}")
     if any(numbers):
-        lines.append(f"latency: half {_format_quantile(numbers, 0.5)}, 95% {_format_quantile(numbers, 0.95)}")
+        lines.append(f"latency: p50 {_format_quantile(numbers, 0.5)}, p95 {_format_quantile(numbers, 0.95)}")
     return lines
 
 
@@ -269,9 +269,9 @@ def _describe_controllers(status: SystemStatus) -> list[str]:
             if report.num_devices > 1:
                 lines.append(f"{name}  follows {report.num_devices} devices")
             lines.append(f"{name}  reported decisions since its start: {_format_counts(report.decisions) or 'none yet'}")
-            lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"live page: {report.page}") if text]
+            lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"dashboard: {report.page}") if text]
     if "controller" not in status.processes:
-        lines.append("controller  none was asked; `decided by` shows who decides")
+        lines.append("controller  not queried; `decided by` shows who decides")
     return lines
 
 

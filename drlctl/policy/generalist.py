@@ -116,7 +116,7 @@ def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str],
     )
     if priced.cost_model == own:
         return policy
-    tell(f"the policy for {own.model} was made for other weights or powers, and now decides with those of the site's description")
+    tell(f"the policy for {own.model} was made for other weights or powers, and now decides with those of the site's configuration")
     return priced
 
 
@@ -138,7 +138,7 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     if unused := named - {decision.codec for decision in useful}:
         log.warning("[techniques] has %s, which the policy for %s cannot use within the limits of [workload]", min(unused), profile.model)
     if techniques.early_exit and not any(decision.early_exit for decision in useful):
-        log.warning("techniques.early_exit has no effect on %s, which has no calibrated exits within the allowed losses", profile.model)
+        log.warning("techniques.early_exit has no effect on %s, which has no calibrated exits that the site allows", profile.model)
     if useful:
         return every.restrict(useful)
     return every

@@ -177,7 +177,7 @@ def check_no_files(before: str, after: str) -> None:
         files.discard(scenario.fit.data.source)
     if named := [*files, *select_keys(list_changes(before, after), CODE_AND_FOLDER_KEYS)]:
         raise InvalidConfig(
-            f"a site's description names no files and no code, got {named[0]}; each machine allows its own with `drlctl join`"
+            f"a site's configuration names no files and no code, got {named[0]}; each machine allows its own with `drlctl join`"
         )
 
 
@@ -185,11 +185,11 @@ def _parse_tables(text: str) -> Tables:
     try:
         return BASE | tomllib.loads(text)
     except (ValueError, RecursionError) as exc:
-        raise InvalidConfig(f"the site's description is not valid TOML: {exc}") from exc
+        raise InvalidConfig(f"the site's configuration is not valid TOML: {exc}") from exc
 
 
 def _decode(tables: Tables) -> Scenario:
-    origin = "the site's description"
+    origin = "the site's configuration"
     return decode_scenario(extend_tables(tables, origin), origin)
 
 
@@ -236,7 +236,7 @@ def _remove_key(tables: Any, key: str) -> None:
     """Remove a dotted key, and each table that has no other key."""
     name, _, rest = key.partition(".")
     if not isinstance(tables, dict) or name not in tables:
-        raise InvalidConfig(f"the description has no {key!r} to reset; `drlctl release --describe` prints its keys")
+        raise InvalidConfig(f"the configuration has no {key!r} to reset; `drlctl release --describe` prints its keys")
     if rest:
         _remove_key(tables[name], rest)
     if not rest or not tables[name]:

@@ -33,7 +33,7 @@ def find_device() -> str:
     for folder in filter(is_occupied, devices):
         return format_node_address(folder, machines[folder])
     if not devices and any(map(is_occupied, machines)):
-        raise InvalidConfig("this machine is a server of its site, and only a device takes requests: ask on a device")
+        raise InvalidConfig("this machine is a server of its site, and only a device takes requests: send them from a device")
     raise PeerLost(NOTHING_RUNS)
 
 

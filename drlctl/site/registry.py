@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 REMOVED = "this machine was removed from its site; `drlctl join` with a new token admits it again"
 RESTORED = (
     "knows changes that the controller has lost, and keeps its peers and its release; restore a newer backup, or repeat the removals"
-    " and releases (--no-trial) since this one, and then run `drlctl rollback --to-backup`"
+    " and releases (--no-canary) since this one, and then run `drlctl rollback --to-backup`"
 )
 CONFIRM_S = 10.0
 MAX_NAMED = 8
@@ -135,7 +135,7 @@ class Registry:
             if self.is_ahead(machine.key):
                 yield blame("backup", name, RESTORED)
             elif name in heard and is_overdue and self._confirmed.get(machine.key, self.members.number) != self.members.number:
-                yield blame("membership", name, "has not confirmed the site's last change; see its log, and start it again")
+                yield blame("membership", name, "has not confirmed the site's last change; see its log, and restart it")
         yield from (blame("backup", name, RESTORED) for name in self.members.ahead)
         if fault := describe_disk(self._folder, self._error):
             yield blame("disk", "controller", fault)

@@ -46,14 +46,14 @@ def make_sim(
 
     | argument | meaning |
     |---|---|
-    | `scenario` | the name of a shipped scenario, the path of a TOML file, or a Scenario |
-    | `model` | an ONNX file, hf://OWNER/NAME or a name, in place of the scenario's.  It is profiled once, into the folder `profiles` |
+    | `scenario` | the name of a built-in scenario, the path of a TOML file, or a Scenario |
+    | `model` | an ONNX file, hf://OWNER/NAME or a name, instead of the scenario's.  It is profiled once, into the folder `profiles` |
     | `profile` | the path of a profile, or a Profile.  It determines the model |
     | `split` | the part of the data set that the inputs are drawn from, "validation" or "test" |
     | `decisions` | the actions, in place of the default selection |
     | `shaping` | whether a request is charged when it is decided (the default), or when it ends |
     | `expected_error` | whether a wrong prediction counts by its probability, which is the default in simulators |
-    | `own_price`, `view` | a reward and an observation of your own |
+    | `own_price`, `view` | a custom reward and a custom observation |
 
     Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does not fit.
     """
@@ -82,7 +82,7 @@ def make_sb3_vec(
     | `reward_terms` | minus the cost of these requests by term, before shaping and `reward_scale` |
     | `raw` | the next observation in physical units |
 
-    A training job beside the requests keeps its initial tau, and its progress is not rewarded.
+    A training job alongside inference keeps its initial tau, and its progress is not rewarded.
     Other arguments and errors as for `make_sim`.  It also raises MissingExtra without the extra `train`.
     """
     with needs_extra("train", "an environment of Stable-Baselines3"):
@@ -118,7 +118,7 @@ def make_live(
             raise InvalidInput("`device` chooses among those of a site; give `site` too, or leave it out")
         return make_live_devices(scenario or "congested", profile, **options)[0]
     if scenario or profile or {"split", "decisions"} & options.keys():
-        raise InvalidInput("a site has its own description and measurements; leave out `scenario`, `profile`, `split` and `decisions`")
+        raise InvalidInput("a site has its own configuration and measurements; leave out `scenario`, `profile`, `split` and `decisions`")
     return _attach_to_site(site, device, **options)
 
 

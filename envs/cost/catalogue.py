@@ -76,7 +76,7 @@ def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, sampl
     """
     always = list_always_included(cost_model_all)
     if limit < max(1, len(always)) or samples < 1:
-        raise InvalidInput(f"a catalogue of this model needs limit >= {max(1, len(always))} and samples >= 1, got {limit} and {samples}")
+        raise InvalidInput(f"an action set for this model needs limit >= {max(1, len(always))} and samples >= 1, got {limit} and {samples}")
     return cost_model_all.restrict(_choose_decisions(cost_model_all, limit, samples))
 
 

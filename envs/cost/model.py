@@ -118,11 +118,11 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Deadline of the scenario's workload.  Each observation has its own."""
     # The remaining fields are not in the JSON if they have their defaults, so that bundles keep their digests.
     job: JobTraits | None = None
-    """The training job beside the requests."""
+    """The training job that runs alongside inference."""
     files: FileInputs | None = None
     """None: inputs are tensors."""
     similarity: tuple[float, ...] = ()
-    """[D] structural similarity between a picture and what can be rebuilt of it from the sent data; empty: not measured."""
+    """[D] structural similarity between an image and its reconstruction from the sent data; empty: not measured."""
     joules: tuple[float, ...] = ()
     """[V] energy summed over the tiers in an energy table; empty: use the device's energy, from `compute_power` and `radio_power`."""
     queue_factors: QueueFactors = USUAL_QUEUE_FACTORS
@@ -144,7 +144,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     reference_s: tuple[tuple[str, tuple[float, ...]], ...] = ()
     """Variant -> reference seconds of each stage and then of each head.  Needed to fit the times to the speeds of single stages."""
     has_prices: bool = False
-    """Whether goals add prices to the objective, so that a catalogue needs frugal decisions too."""
+    """Whether goals add prices to the objective, so that the action set needs frugal decisions too."""
     loss_levels: tuple[LossLevel, ...] = ()
     """[D] when the owner allows each decision; empty: at any time."""
 
@@ -498,7 +498,7 @@ def _check_decision(profile: Profile, decision: Decision) -> None:
         raise InvalidDecision(f"exit {decision.exit} does not exist; exits are 0..{len(profile.exit_ends) - 1}")
     end = profile.exit_ends[decision.exit]
     if decision.cuts[1] > end:
-        raise InvalidDecision(f"cuts {decision.cuts} are after exit {decision.exit}, which needs {end} stages")
+        raise InvalidDecision(f"partition points {decision.cuts} are after exit {decision.exit}, which needs {end} stages")
     if decision.codec not in ("identity", *variant.codecs):
         raise InvalidDecision(f"codec {decision.codec!r} was not profiled; the profile has {', '.join(('identity', *variant.codecs))}")
 

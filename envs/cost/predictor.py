@@ -352,7 +352,7 @@ class Predictor:
         return expected
 
     def find_allowed(self, raw: RawState, timeline: Timeline | None = None) -> BoolArray:
-        """bool [N, D]: whether the tiers that the decision needs are reachable, and it keeps the request's limits on privacy and losses.
+        """bool [N, D]: whether the tiers that the decision needs are reachable, and it respects the request's privacy and exactness limits.
 
         `timeline`: the result of the last call, `run(raw)`.  Graceful degradation needs it, and otherwise makes that call.
         """
@@ -376,7 +376,7 @@ class Predictor:
         return self.cost_model.mixture @ prices
 
     def find_sensible(self, raw: RawState, timeline: Timeline) -> BoolArray:
-        """bool [D, N]: the allowed decisions, without detours, blocking and hopeless ones.  At least one allowed decision remains.
+        """bool [D, N]: the action mask: allowed decisions, without detours, blocking and hopeless ones.  At least one remains.
 
         A detour computes a part or encodes on the device, although sending the plain input is faster and costs no more in other respects.
         envs/cost/throughput.py says which decisions block.

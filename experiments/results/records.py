@@ -36,7 +36,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     arrival_s: float
     """Planned arrival since the start of the episode; the same for every policy."""
     example: int | None = None
-    """Index of the picture in the held-out split; None if the size of the split is unknown."""
+    """Index of the image in the held-out split; None if the size of the split is unknown."""
     status: Status
     message: str = ""
     decision: Decision | None = None
@@ -54,12 +54,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     deadline_s: float
     breakdown: Breakdown = Breakdown()
     predicted_latency_s: float | None = None
-    """Prediction of the cost model when the policy decided.  None if the device decided, or if the answer was reused."""
+    """Prediction of the cost model when the policy decided.  None if the device decided, or if the response was reused."""
     simulated_latency_s: float | None = None
     """Latency when the simulator replays the same decisions.  None if the request failed there or was not replayed."""
     simulated_status: Status | None = None
     exit: int | None = None
-    """The exit that answered; lower than the decision's exit if the request left early."""
+    """The exit taken; lower than the decision's exit if the request left early."""
     prediction: int | None = None
     confidence: float | None = None
     correct: bool | None = None
@@ -72,15 +72,15 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     cost: float
     cost_terms: dict[str, float]
     reused: Reused = "no"
-    """Whether the answer came from a cache or the frame filter."""
+    """Whether the response came from a cache or the frame filter."""
     reused_at: Tier | None = None
-    """The tier whose cache or frame filter gave the answer."""
+    """The tier whose cache or frame filter gave the response."""
     job: JobReport | None = None
     """Result of the training job beside the requests; the same in all records of an episode."""
     kept_awake: bool = False
-    """Whether the processors of this machine were kept busy (runtime/host/keep_awake.py)."""
+    """Whether the CPUs of this machine were kept busy (runtime/host/keep_awake.py)."""
     host_steal: float | None = None
-    """Steal time during the episode, as a share of processor time; None if the system does not report it."""
+    """Steal time during the episode, as a share of CPU time; None if the system does not report it."""
     attempts: int = 1
     """How often the episode was run.  If it was repeated because of steal time, the records are from the attempt with less steal time."""
 
@@ -91,12 +91,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def failed(self) -> bool:
-        """Whether it ended without an answer."""
+        """Whether the request failed."""
         return self.status != "ok"
 
     @property
     def missed(self) -> bool:
-        """Whether there was no answer by the deadline."""
+        """Whether there was no response by the deadline."""
         return self.failed or self.latency_s > self.deadline_s > 0
 
 

@@ -222,7 +222,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             raise InvalidDecision(f"exit {decision.exit} of {self.model!r} does not exist; exits are 0..{len(self.exit_ends) - 1}")
         end = self.exit_ends[decision.exit]
         if decision.cuts[1] > end:
-            raise InvalidDecision(f"cuts {decision.cuts} go past exit {decision.exit}, which ends after {end} stages")
+            raise InvalidDecision(f"partition points {decision.cuts} go past exit {decision.exit}, which ends after {end} stages")
         if decision.early_exit and not self.variants[decision.variant].exit_thresholds:
             raise InvalidDecision(f"early_exit needs calibrated thresholds, which {self.model}/{decision.variant} does not have")
         find_codec(decision.codec)
@@ -237,7 +237,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             return  # ONNX Runtime checks the shapes
         want = format_specs(expected)
         if cut == 0 and self.own_inputs:
-            want = ", ".join(map(str, self.own_inputs)) + (f", a picture file, or {want}" if self.pictures else "")
+            want = ", ".join(map(str, self.own_inputs)) + (f", an image file, or {want}" if self.pictures else "")
         raise InvalidTensor(f"cut {cut} of {self.model}/{variant} carries {want}; got {format_specs(specs) or 'nothing'}")
 
     def are_own_inputs(self, specs: Sequence[TensorSpec]) -> bool:

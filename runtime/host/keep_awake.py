@@ -19,7 +19,7 @@ from pathlib import Path
 
 from drlctl.runtime.host.limits import SYSTEM, read_processor_limit
 
-NOTICE = "idle-priority processes keep the processors busy, so that the hypervisor does not take them away"
+NOTICE = "idle-priority processes keep the CPUs busy, so that the hypervisor does not take them away"
 STOP_S = 5.0
 SPINNER = Path(__file__).with_name("spin.py")
 

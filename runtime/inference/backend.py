@@ -198,7 +198,7 @@ class BackendSession:
                 if self._config.quarantine_dir:
                     self._mark.touch()
                     self._is_marked = True
-            raise BackendError(f"its answers differ by {difference.absolute:.1g}; serve the released model there, in float32")
+            raise BackendError(f"its outputs differ by {difference.absolute:.1g}; serve the released model there, in float32")
 
     def _is_stable(self, probe: _Probe) -> bool:
         """Whether the reference outputs stay the same under rounding errors in the input. If not, a correct server may differ too."""

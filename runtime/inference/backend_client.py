@@ -81,13 +81,13 @@ class BackendConnection:
                     socket.socket.shutdown(opened, socket.SHUT_RDWR)
             outputs.add_done_callback(lambda _: self.close())
             raise_if_cancelled()
-            raise BackendError("it does not answer in time") from exc
+            raise BackendError("it does not respond in time") from exc
         except BackendError:
             raise
         except OSError as exc:
             raise BackendError(f"it cannot be reached: {exc}") from exc
         except Exception as exc:  # HTTP, JSON and numpy have errors of many kinds
-            raise BackendError(f"its answer does not follow the Open Inference Protocol: {self._quote(exc)}") from exc
+            raise BackendError(f"its response does not follow the Open Inference Protocol: {self._quote(exc)}") from exc
 
     @property
     def is_open(self) -> bool:
@@ -120,11 +120,11 @@ class BackendConnection:
         with self._http.getresponse() as response:
             if response.status != http.HTTPStatus.OK:
                 raise BackendError(
-                    f"it answers {response.status}: {self._quote(response.read(200).decode(errors='replace'))}", response.status
+                    f"it returned {response.status}: {self._quote(response.read(200).decode(errors='replace'))}", response.status
                 )
             answer = response.read(max_bytes)
             if response.read(1):
-                raise BackendError(f"its answer has more than {max_bytes} bytes", response.status)
+                raise BackendError(f"its response has more than {max_bytes} bytes", response.status)
         return _decode_answer(memoryview(answer), int(response.getheader(JSON_LENGTH, len(answer))))
 
 

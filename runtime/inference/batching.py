@@ -25,7 +25,7 @@ class BatchingConfig(Config, kw_only=True):
     """How a node forms batches. By default it forms none."""
 
     max_batch: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
-    """Most requests that run together. 1 disables batching."""
+    """Maximum batch size. 1 disables batching."""
     max_hold_s: NotNegative = 0.0
     """Time that an idle worker waits for more requests before it starts a batch."""
     max_stretch_s: NotNegative = 0.0

@@ -241,7 +241,7 @@ LAYOUTS = {
     ),
     "yolox": Layout("[1, N, 5 + K] as yolov5, but relative to the cells of a grid", (), _read_yolox, True, (-1, 5)),
     "yolov7": Layout("three grids [1, 3 (5 + K), H, W] after a sigmoid, the finest first", (), _read_yolov7, True, num_unnamed=3),
-    "yolo-nas": Layout("[N, 7]: number of the picture, corners in pixels, probability and class", (), _read_yolo_nas, False),
+    "yolo-nas": Layout("[N, 7]: number of the image, corners in pixels, probability and class", (), _read_yolo_nas, False),
     "rows": Layout("[1, N, 6]: corners in pixels, probability and class", (), _read_rows, False),
     "detr": Layout("logits [1, N, K + 1], the last for no object, and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _read_detr, False, (-1, 1)),
     "rt-detr": Layout("logits [1, N, K] and pred_boxes [1, N, 4]", _DETR_OUTPUTS, _read_rt_detr, False, (-1, 0)),

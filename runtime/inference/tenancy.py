@@ -37,18 +37,18 @@ class TenantConfig(Config, kw_only=True):
     """Share of the worker, relative to the weights of the other tenants with waiting requests.
     It also gives the tenant's share of `max_input_bytes`."""
     rate_s_per_s: Positive | None = None
-    """Compute seconds per second that the tenant may request on average. Default: no limit."""
+    """Rate limit in compute seconds per second. Default: no limit."""
     burst_s: Positive | None = None
-    """Compute seconds that the tenant may request at once. Give it with `rate_s_per_s`."""
+    """Burst size in compute seconds. Give it with `rate_s_per_s`."""
     rate_requests_per_s: Positive | None = None
-    """Requests per second that the tenant may send on average. Default: no limit."""
+    """Rate limit in requests per second. Default: no limit."""
     burst_requests: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] | None = None
-    """Requests that the tenant may send at once. Give it with `rate_requests_per_s`."""
+    """Burst size in requests. Give it with `rate_requests_per_s`."""
     deadline_s: Positive | None = None
     """With `admission`: refuse a request that is expected to take longer than this in the node's queue and worker,
     even if its own deadline is later."""
     max_similarity: Fraction = 1.0
-    """On a device: limit for what can be rebuilt of a picture from the data that leave it, as a structural similarity (SSIM).
+    """On a device: the tenant's privacy limit, the highest SSIM of an image reconstructed from the data that leave it.
     1 is no limit."""
     max_waiting: AtLeastOne | None = None
     """Requests of the tenant that may wait. Default: its share, by weight, of the node's `max_waiting`."""
@@ -68,7 +68,7 @@ class TenancyConfig(Config, kw_only=True):
     tenants: tuple[TenantConfig, ...] = (TenantConfig(name=DEFAULT_TENANT),)
     """Tenants of the node. Requests that name none belong to the first."""
     admission: bool = True
-    """Whether a request that is not expected to meet its deadline is refused, and not computed."""
+    """Admission control: whether to reject a request that is not expected to meet its deadline."""
     credit_s: NotNegative = 0.2
     """Compute seconds that a tenant which used less than its share may catch up on. Each other tenant may wait that much longer, once.
 

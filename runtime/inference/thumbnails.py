@@ -17,7 +17,7 @@ def convert_to_grey(picture: np.ndarray) -> np.ndarray:
     """
     shape = picture.shape
     if len(shape) < 3 or any(extent != 1 for extent in shape[:-3]) or shape[-3] not in (1, 3) or 0 in shape:
-        raise InvalidTensor(f"expected a picture [1, C, H, W] or [C, H, W] with 1 or 3 channels, got {list(shape)}")
+        raise InvalidTensor(f"expected an image [1, C, H, W] or [C, H, W] with 1 or 3 channels, got {list(shape)}")
     planes = picture.reshape(shape[-3:])
     if len(planes) == 1:
         shades: np.ndarray = planes[0].astype(np.float32)

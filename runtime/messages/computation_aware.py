@@ -21,9 +21,9 @@ class StragglerSpec(Config, kw_only=True):
 
     rule: Literal["leave_out", "backup", "coded"] = "coded"
     """`leave_out`: the round ends without them. `backup`: clients that are ready repeat the tasks of others. `coded`: each client trains on
-    several parts of the data and sends one combination, so that the others' answers give the exact sum (gradient coding)."""
+    several parts of the data and sends one combination, so that the others' updates give the exact sum (gradient coding)."""
     tolerated: AtLeastOne = 1
-    """Slow clients that a round does not wait for (s). With `backup` and `coded`, each part of the data is on s + 1 clients."""
+    """Stragglers that a round does not wait for (s). With `backup` and `coded`, each part of the data is on s + 1 clients."""
 
     @property
     def copies(self) -> int:

@@ -55,7 +55,7 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_comparable: bool
     """Whether it ran as predictions assume: decided once, and without cache or batch."""
     correct: bool | None = None
-    """Whether the prediction is right; None without a label."""
+    """Whether the prediction is correct; None without a label."""
     route: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
 
     @property

@@ -28,10 +28,10 @@ class Goals(Config, kw_only=True):
     """What each device must achieve.  If goals conflict, `in_time` yields."""
 
     in_time: Annotated[float, msgspec.Meta(gt=0, lt=1)] | None = None
-    """Share of the requests that get an answer within their deadline, such as 0.99."""
+    """Target SLO attainment: share of the requests that must be on time, such as 0.99. `--on-time` sets it."""
     degrade: bool | None = None
     """Graceful degradation: if the full model cannot meet the SLO or the budgets, serve the best variant, exit or compression that can.
-    Default: your model is exact, and the models that come with drlctl use all techniques at any time."""
+    Default: your model is exact, and the built-in models use all techniques at any time."""
     max_degraded: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
     """Largest share of a device's responses in a period that `degrade` may affect."""
     traffic_bytes: Positive | None = None

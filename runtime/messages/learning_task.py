@@ -63,22 +63,22 @@ class DataSpec(Config, kw_only=True):
 
     A node looks the name up among the data sets that its operator has named (runtime/training/access.py)."""
     partition: Literal["iid", "dirichlet", "own"] = "dirichlet"
-    """Division among clients: at random, or skewed by label (Dirichlet). `own`: nothing is
+    """Partition among clients: IID, or skewed by label (Dirichlet). `own`: nothing is
     divided, because each client has other data under the name `source`. `drlctl fit` sets that on a site."""
     held_back: Annotated[float, msgspec.Meta(gt=0, lt=1)] = 0.2
-    """Share of the examples on which accuracy is measured, unless the data have a part for validation or tests."""
+    """Held-out share of the examples, on which accuracy is measured, unless the data have a validation or test split."""
     alpha: Positive = 0.5
     """Concentration of the Dirichlet distribution. The smaller it is, the more the clients' labels differ."""
     num_clients: AtLeastOne = 8
     """Clients of the job. Each is a device."""
     seed: int = 0
-    """Seed of the division."""
+    """Seed of the partition."""
     classes: tuple[str, ...] = ()
     """Classes of the job, numbered in this order. Default: those of the model."""
     examples_per_client: Count = 0
-    """Most examples of a client, drawn at random from its own. 0: no limit."""
+    """Maximum examples per client, drawn at random from its own. 0: no limit."""
     private: bool = False
-    """Whether examples must stay with their owners. Then `centralised` jobs and copies for slow clients (`stragglers`) are refused."""
+    """Whether examples must stay with their owners. Then `centralised` jobs and copies for slow clients (`stragglers`) are rejected."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

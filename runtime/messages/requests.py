@@ -31,8 +31,8 @@ MAX_LABEL_CHARS = 1000
 class Decision(Tagged, kw_only=True, omit_defaults=True):
     """Where and how one request runs: stages [0,p) on the device, [p,q) on the edge, [q,end) in the cloud.
 
-    `cuts` is (p, q) with 0 <= p <= q <= end, `end` being the number of stages that `exit` needs.
-    Raises InvalidDecision for cuts that no model can have. `Manifest.check` checks the decision against a model.
+    `cuts` has the partition points (p, q) with 0 <= p <= q <= end, `end` being the number of stages that `exit` needs.
+    Raises InvalidDecision for impossible partition points. `Manifest.check` checks the decision against a model.
     """
 
     model: str
@@ -45,7 +45,7 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
     codec: str = "identity"
     """Codec of the tensors on the links (runtime/transport/codecs)."""
     tau: int | None = None
-    """Local steps per round for a training job that runs beside the requests; None: no change."""
+    """Aggregation frequency (local steps per round) of a training job that runs alongside inference; None: no change."""
     route: str = ""
     """Name of the server to which the request goes first; empty: the one that the device has chosen, which is in the observation.
     If that server is lost, the request may take another route."""
@@ -53,7 +53,7 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
     def __post_init__(self) -> None:
         p, q = self.cuts
         if not 0 <= p <= q:
-            raise InvalidDecision(f"cuts must satisfy 0 <= p <= q, got p={p}, q={q}")
+            raise InvalidDecision(f"partition points must satisfy 0 <= p <= q, got p={p}, q={q}")
         if self.exit < 0:
             raise InvalidDecision(f"exit must be >= 0, got {self.exit}")
         if max(len(self.model), len(self.variant), len(self.codec), len(self.route)) > MAX_NAME_CHARS:
@@ -285,7 +285,7 @@ class Breakdown(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Outcome(Tagged, kw_only=True):
-    """The end of one request, successful or not."""
+    """The result of one request, successful or not."""
 
     request_id: int
     status: Status
@@ -294,16 +294,16 @@ class Outcome(Tagged, kw_only=True):
     decision: Decision | None = None
     decided_by: DecidedBy = "nobody"
     latency_s: NotNegative = 0.0
-    """From the intended arrival until the answer or the failure. The way between client and device counts only as in `client_s`."""
+    """From the intended arrival until the response or the failure. The way between client and device counts only as in `client_s`."""
     deadline_s: NotNegative = 0.0
     breakdown: Breakdown = Breakdown()
     exit: int | None = None
-    """Exit that answered; lower than the decision's after an early exit."""
+    """Exit taken; lower than the decision's after an early exit."""
     prediction: int | None = None
     confidence: float | None = None
     """Softmax probability of the prediction."""
     correct: bool | None = None
-    """Whether the prediction is right; None without a label."""
+    """Whether the prediction is correct; None without a label."""
     energy_joules: NotNegative = 0.0
     """Modelled energy of the device: compute above idle, and radio (runtime/energy/model.py)."""
     link_bytes: tuple[int, int] = (0, 0)
@@ -311,19 +311,19 @@ class Outcome(Tagged, kw_only=True):
     down_bytes: tuple[int, int] = (0, 0)
     """Bytes sent down over the uplink and over the wan, headers included."""
     leakage: float = 0.0
-    """Privacy leakage of the data that left the device: 1 for the raw input, 0 for nothing, else as profiled for the cut."""
+    """Privacy leakage of the data that left the device: 1 for the raw input, 0 for nothing, else as profiled."""
     memory_bytes: tuple[int, int, int] = (0, 0, 0)
     """Latest reported peak resident set size per tier."""
     reused: Reused = "no"
-    """Source of an answer that was not computed."""
+    """Source of a reused response."""
     reused_at: Tier | None = None
-    """Tier that had the answer."""
+    """Tier that had the response."""
     tenant: str = ""
     """The tenant that the request named; empty: the nodes' first tenant."""
     batch: tuple[int, int, int] = (0, 0, 0)
     """Size of the batch that the request was computed in, per tier; 0 where nothing was computed."""
     first_decision: Decision | None = None
-    """The decision that `decision` has replaced, because the request was lost with a node above, or overdue."""
+    """The decision that `decision` replaced, because an upstream node was lost or its response was overdue."""
     next_version: Version = ""
     """The version of the model for the client's next request; empty if the version stays the same."""
     route: str = ""

@@ -257,28 +257,28 @@ class Observation(Tagged, kw_only=True):
     neighbours_load: NotNegative = 0.0
     """Seconds of work per second and core that others offered to the edge between two heartbeats. Above 1 its queue grows."""
     radio_idle_s: NotNegative = 0.0
-    """Time since the radio last transmitted a request or an answer; 0 if it has neither promotion nor tail (runtime/energy/radio.py)."""
+    """Time since the radio last transmitted a request or a response; 0 if it has neither promotion nor tail (runtime/energy/radio.py)."""
     trends: Trends = Trends()
     file_bytes: Count = 0
-    """Size of the input if it is a picture file; 0 if it is tensors."""
+    """Size of the input if it is an image file; 0 if it is tensors."""
     max_similarity: Fraction = 1.0
-    """Largest SSIM between the picture and its reconstruction from the data that leave the device. Decisions must not exceed it."""
+    """Largest SSIM between the image and its reconstruction from the data that leave the device. Decisions must not exceed it."""
     job: JobView | None = None
-    """The training job that runs beside the requests; None if there is none."""
+    """The training job that runs alongside inference; None if there is none."""
     version: Version = ""
     """The device's version of the model."""
     tensor_bytes: Count = 0
-    """Size of the input if it is packed, or tensors such as a camera's pixels for a model that takes picture files too; else 0."""
+    """Size of the input if it is packed, or tensors such as a camera's pixels for a model that takes image files too; else 0."""
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
     """Jobs of other devices on edge, wan and cloud (runtime/protocol/peers/contention.py)."""
     route: str = ""
-    """The edge that the device's rule has chosen (runtime/routes.py). The fields above are those of this route."""
+    """The edge that the device's routing has chosen (runtime/routes.py). The fields above are those of this route."""
     routes: tuple[RouteView, ...] = ()
     """All routes, if the device has several. A decision may name any of them."""
     num_other_devices: Count = 0
     """Number of other devices that use the edge, and are not idle."""
     answer_bytes: Count = 0
-    """Expected size of a server's answer."""
+    """Expected size of a server's response."""
     prices: tuple[Price, Price, Price] = NO_PRICES
     """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the cost of a miss (runtime/accounts.py)."""
     input_scale: NotNegative = 1.0

@@ -185,23 +185,23 @@ class LocalSpec(Config, kw_only=True):
     """Local training of a client."""
 
     optimiser: Literal["sgd", "adamw"] = "sgd"
-    """A client's optimiser. AdamW begins anew in each round, because its moments belong to weights that the average has replaced."""
+    """A client's optimiser. AdamW is reset in each round, because its moments belong to weights that the average has replaced."""
     learning_rate: Positive = 0.1
     """Learning rate of the optimiser."""
     weight_decay: NotNegative = 0.0
     """Weight decay of the optimiser."""
     epochs: Count = 0
-    """Passes over a client's examples in each round, in place of tau steps. 0: tau steps."""
+    """Local epochs per round, instead of tau steps. 0: tau steps."""
     momentum: Annotated[float, msgspec.Meta(ge=0, lt=1)] = 0.0
     """Momentum of a client's SGD, kept from round to round. It costs accuracy where the labels of the clients differ.
 
     It must be 0 with the compressor `dgc`, which has a momentum of its own."""
     batch_size: AtLeastOne = 32
-    """Examples in a minibatch."""
+    """Minibatch size."""
     proximal: NotNegative = 0.0
     """Weight mu of the proximal term of FedProx. 0 is FedAvg."""
     max_gradient_norm: NotNegative = 0.0
-    """Largest norm of a gradient, proximal term included. Longer gradients are scaled down. 0: no limit."""
+    """Gradient clipping norm, proximal term included. 0: no clipping."""
     seed: Count = 0
     """Seed of the order of examples and of dropout. Each client adds its own number."""
 
@@ -255,37 +255,37 @@ class FitJob(Config, kw_only=True):
 
     Default: the first model of a site; elsewhere `digits-compact`, of which no new version is built."""
     head_only: bool = False
-    """Transfer learning: train only the layer that computes the logits."""
+    """Transfer learning: train only the classification head."""
     frozen_layers: Count = 0
-    """Transfer learning: number of the model's lowest layers that keep their weights. Clients get them once, and never send them."""
+    """Transfer learning: number of the model's lowest layers to freeze. Clients get them once, and never send them."""
     facts: ModelFacts | None = None
     """What nodes need to know about `model`. drlctl fills it in."""
     data: DataSpec = DataSpec()
-    """Data set and its division among clients."""
+    """Data set and its partition among clients."""
     architecture: Architecture = "federated"
-    """Division of the training. `federated`: the server averages the clients' updates. `hierarchical`: edges average first.
+    """Training architecture. `federated`: the server averages the clients' updates. `hierarchical`: edges average first.
     `centralised`: clients send their examples to the server, which trains. `split`: the device trains the first stages, and the edge
     the others. `gossip`: clients send weights to each other. `local`: every client trains alone."""
     root: Literal["cloud", "edge"] = "cloud"
     """Tier of the server. With `edge`, the cloud takes no part."""
     rounds: AtLeastOne = 20
-    """Most global rounds."""
+    """Maximum number of global rounds."""
     target_accuracy: float | None = None
     """Accuracy on the test split at which the job ends. Each round then waits for the evaluation of the one before. Default: none."""
     local: LocalSpec = LocalSpec()
-    """Training steps of a client."""
+    """Local training on each client."""
     aggregator: str = "fedavg"
-    """Rule by which the server combines updates. `drlctl fit --strategy` puts the name of a custom strategy here."""
+    """Aggregation rule. `drlctl fit --strategy` puts the name of a custom strategy here."""
     compressor: str = "identity"
     """Compression of the updates that clients send."""
     tau: TauSpec = TauSpec()
-    """Local steps per round."""
+    """Aggregation frequency: tau local steps per round."""
     edge_rounds: AtLeastOne = 1
     """`hierarchical` only: averages at the edge per average at the cloud."""
     sample_fraction: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
-    """Share of the clients that are drawn for a round."""
+    """Share of the clients that are sampled for a round."""
     quorum_fraction: Annotated[float, msgspec.Meta(gt=0, le=1)] = 0.5
-    """Share of the drawn clients that must answer before the deadline. With fewer the round fails."""
+    """Share of the sampled clients that must respond before the deadline. With fewer the round fails."""
     round_deadline_s: Positive = 60.0
     """Time limit of a round."""
     join_deadline_s: Positive = 180.0
@@ -297,7 +297,7 @@ class FitJob(Config, kw_only=True):
     secure_aggregation: bool = False
     """`federated` only: the server receives masked updates, and can compute only their sum."""
     stragglers: StragglerSpec | None = None
-    """`federated` only: how a round does without its slowest clients. Default: it waits for all, or for its deadline."""
+    """`federated` only: straggler mitigation. Default: a round waits for all clients, or for its deadline."""
     air: AirSpec | None = None
     """`federated` only: over-the-air aggregation, MODELLED. Default: ordinary uploads."""
     evaluate_every: AtLeastOne = 1
@@ -313,11 +313,11 @@ class FitJob(Config, kw_only=True):
 
     It should be longer than the largest message takes on the link."""
     step_retries: Count = 3
-    """`split` only: repetitions of a message before the edge gives up the device's round."""
+    """`split` only: retries of a message before the edge gives up the device's round."""
     seed: Count = 0
-    """Seed of the first weights that the model has not learned, and of the clients drawn for each round."""
+    """Seed of the initial weights that the model has not learned, and of the clients sampled for each round."""
     folder: str = ""
-    """Folder for the state of the job, below each node's state folder. `drlctl fit` sets it. Default: a restart begins anew."""
+    """Folder for the state of the job, below each node's state folder. `drlctl fit` sets it. Default: a restart loses it."""
     max_claim: Count = 3
     """Largest weight of a client in the average, relative to the others' median, because it may lie about its examples. 0: no limit."""
 

@@ -58,7 +58,7 @@ def ensure_trained_model(name: str, progress: Progress | None = None) -> Path:
     """The directory of a model, built if necessary.  Raises like `ensure_model`, and InvalidInput for a zoo model with random weights."""
     if name in ZOO and not ZOO[name].dataset:
         raise InvalidInput(
-            f"{name} comes with drlctl and has random weights, so its answers mean nothing; "
+            f"{name} comes with drlctl and has random weights, so its predictions mean nothing; "
             f"`drlctl models list` has the names of your own models, such as {name}.onnx"
         )
     return ensure_model(name, progress=progress)

@@ -74,11 +74,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         for url in self.backend.urls.values():
             self._check_backend(url)
         if (self.other_edges or self.finds_edges) and self.tier != "device":
-            raise InvalidConfig(f"only a device has several nodes above; this node is the {self.tier}")
+            raise InvalidConfig(f"only a device has several upstream nodes; this node is the {self.tier}")
         if self.allowed_policies and self.tier != "device":
             raise InvalidConfig(f"only a device decides, and has allowed_policies; this node is the {self.tier}")
         if self.upstream and self.tier == "cloud":
-            raise InvalidConfig(f"a cloud node has no node above it, got upstream {self.upstream!r}")
+            raise InvalidConfig(f"a cloud node has no upstream node, got upstream {self.upstream!r}")
 
     def _check_backend(self, url: str) -> None:
         parts = re.fullmatch(r"(https?)://([\w.-]+|\[[\da-fA-F:]+\])(:\d{1,5})?(/[\w./%~-]*)?", url, re.ASCII)

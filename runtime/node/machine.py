@@ -121,7 +121,7 @@ class NodeMachine:
 
     def _name_sender(self, event: events.NotUnderstood) -> str:
         if event.source == "down":
-            return event.sender or "a client or a node below"
+            return event.sender or "a client or a downstream node"
         above = "edge" if self.identity.tier == "device" else "cloud"
         return f"the {above if event.source == 'up' else event.source} at {split_address(event.sender)[0]}"
 

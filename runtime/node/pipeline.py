@@ -31,7 +31,7 @@ from drlctl.runtime.transport.codecs import PACKED, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_frame_bytes
 
-TOO_LATE = Refusal(reason="wait", message="the request has waited too long to be answered in time")
+TOO_LATE = Refusal(reason="wait", message="the request was queued for too long to meet its deadline")
 
 
 class Pipeline:

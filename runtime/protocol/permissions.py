@@ -98,7 +98,7 @@ class Permissions:
                 return ""
             return f"a controller may not send {type(message).__name__}"
         if source == "up":
-            return f"only nodes below and clients may send {type(message).__name__}"
+            return f"only downstream nodes and clients may send {type(message).__name__}"
         if self._keyring is None:
             return ""
         return self._find_key_refusal(message, sender, self._keyring)

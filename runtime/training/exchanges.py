@@ -66,7 +66,7 @@ def _receive(session: Session, request_id: int, timeout_s: float) -> Received:
     until_s = time.perf_counter() + timeout_s
     while (received := session.receive(max(0.0, until_s - time.perf_counter()))) is None:
         if time.perf_counter() >= until_s:
-            raise PeerLost(f"{session.address} did not answer within {timeout_s:g} s")
+            raise PeerLost(f"{session.address} did not respond within {timeout_s:g} s")
     message, tensors = received
     if isinstance(message, Failure | Refused) and message.request_id == request_id:
         raise (InvalidInput if isinstance(message, Failure) else NotAllowed)(f"{session.address}: {message.message}")

@@ -79,7 +79,7 @@ class TraceRate(Config, kw_only=True, tag_field="kind", tag="trace"):
     """
 
     path: FilePath
-    """Trace file: JSON lines with the lists `t` (s) and `mbps` (Mbit/s); may be gzipped. A relative path counts from the scenario file."""
+    """Trace file: JSON lines with the lists `t` (s) and `mbps` (Mbit/s); may be gzipped. The path is relative to the scenario file."""
     tech: str = ""
     """Use only lines with this `tech`. Default: all."""
     direction: str = ""

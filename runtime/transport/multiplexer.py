@@ -211,7 +211,7 @@ class Multiplexer:
         for request in [request for request in self._sent.values() if now_s > max(request.expires_at_s, request.sent_at_s) + LATE_S]:
             del self._sent[request.submit.request_id]
             self._dealer.look(SILENCE_S, now_s)  # replaces a connection that has been silent for so long
-            request.reply.set_exception(PeerLost(f"{address} did not answer within {request.submit.timeout_s + LATE_S:g} s"))
+            request.reply.set_exception(PeerLost(f"{address} did not respond within {request.submit.timeout_s + LATE_S:g} s"))
 
     def _follow_address(self, now_s: float) -> None:
         if now_s < self._find_at_s:

@@ -177,7 +177,7 @@ class Session:
                 if isinstance(received[0], Refused):
                     raise NotAllowed(f"{self.address}: {received[0].message}")
                 return received
-        raise PeerLost(f"{self.address} did not answer within {timeout_s:g} s")
+        raise PeerLost(f"{self.address} did not respond within {timeout_s:g} s")
 
     def _check_kind(self, answer: Message, kind: type[Answer], hint: str = "") -> Answer:
         if not isinstance(answer, kind):

@@ -115,5 +115,5 @@ def test_perturbations_are_as_small_as_they_say() -> None:
 
 def test_what_is_no_picture_is_refused() -> None:
     """A tensor that is no uint8 image cannot be perturbed."""
-    with pytest.raises(InvalidTensor, match="uint8 pictures"):
+    with pytest.raises(InvalidTensor, match="uint8 images"):
         perturb("noise", np.zeros((1, 8), dtype=np.float32), np.random.default_rng(0))

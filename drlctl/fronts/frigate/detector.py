@@ -148,5 +148,5 @@ class Detector:
             self._missing = (name, time.perf_counter() + ASK_AGAIN_S, str(exc))
             raise
         if not manifest.is_detector:
-            raise InvalidInput(f"{manifest.model} is no detector; add it with --answer boxes")
+            raise InvalidInput(f"{manifest.model} is not a detector; add it with --answer boxes")
         return manifest

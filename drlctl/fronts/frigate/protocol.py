@@ -65,7 +65,7 @@ def to_picture(tensor: np.ndarray, manifest: Manifest) -> np.ndarray:
     """
     values = tensor.squeeze()
     if values.ndim != 3 or 3 not in (values.shape[0], values.shape[2]):
-        raise InvalidTensor(f"expected one colour picture, got {tensor.dtype}{list(tensor.shape)}")
+        raise InvalidTensor(f"expected one colour image, got {tensor.dtype}{list(tensor.shape)}")
     values = values if values.shape[2] == 3 else values.transpose(1, 2, 0)
     if values.dtype == np.uint8:
         return values

@@ -42,7 +42,7 @@ class ReceivedModels:
         write_atomically(self._path, content)
         self._loaded = (file_name, session)
         add = ["drlctl", "models", "add", str(self._path), f"--name={model}", "--answer", "boxes"]
-        details = {"sha256": hashlib.sha256(content).hexdigest(), "to_offload": f"{shlex.join(add)} --unlabelled PICTURES"}
+        details = {"sha256": hashlib.sha256(content).hexdigest(), "to_offload": f"{shlex.join(add)} --unlabelled IMAGES"}
         log_state("Frigate's model is loaded; it runs here, without offloading, if the device lacks it", details, "warning")
 
     def detect(self, tensor: np.ndarray, model_type: str) -> tuple[np.ndarray, int, int]:

@@ -126,7 +126,7 @@ class FrigateServer:
                 self._fail(request.peer, request.otherwise, str(request.work.exception()))
             elif now_s >= request.due_at_s:
                 request.work.cancel()
-                self._fail(request.peer, request.otherwise, "the device has not answered in time")
+                self._fail(request.peer, request.otherwise, "the device timed out")
             else:
                 self._open.append(request)
 

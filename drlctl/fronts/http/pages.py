@@ -47,7 +47,7 @@ async def _forward(controller: str, path: str, request: HttpRequest) -> HttpResp
                 writer.write(b"GET %b HTTP/1.0\r\nHost: localhost\r\n\r\n" % target)
                 first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").splitlines()
         except (OSError, EOFError):
-            return HttpResponse(b"The controller does not answer.\n", 502)
+            return HttpResponse(b"The controller does not respond.\n", 502)
         undo.pop_all()
     kinds = [value.strip() for name, _, value in (line.partition(":") for line in lines) if name.lower() == "content-type"]
     return HttpResponse(_stream_body(reader, writer), int(first.split()[1]), next(iter(kinds), "text/plain"), PAGE_HEADERS)

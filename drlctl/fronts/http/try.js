@@ -12,8 +12,8 @@ const canvas = Object.assign(html("canvas", ""), { hidden: true });
 const result = Object.assign(html("div", ""), { id: "answer", role: "status" });
 const command = html("code", "soft");
 const section = Object.assign(
-  html("section", "", html("div", "heading", html("h2", "", "Try a picture"), models),
-    html("div", "try", html("label", "drop", canvas, "Drop a picture here, or choose one", chooser), result), command),
+  html("section", "", html("div", "heading", html("h2", "", "Try an image"), models),
+    html("div", "try", html("label", "drop", canvas, "Drop an image here, or choose one", chooser), result), command),
   { id: "try" });
 let latest = null;
 

@@ -110,7 +110,7 @@ def check_clients(job: FitJob, clients: Sequence[EnrolledClient]) -> None:
     absent = [client.name for client in clients if client.ready is None]
     quorum = math.ceil(job.quorum_fraction * count_drawn(job.sample_fraction, len(clients)))
     if len(clients) - len(absent) < quorum:
-        raise PeerLost(f"a round needs {quorum} of {len(clients)} clients, but {', '.join(absent)} did not answer; are they running?")
+        raise PeerLost(f"a round needs {quorum} of {len(clients)} clients, but {', '.join(absent)} did not respond; are they running?")
 
 
 def list_doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
@@ -121,8 +121,8 @@ def list_doubts(job: FitJob, clients: Sequence[EnrolledClient]) -> list[str]:
     lines = [f"{name} leaves out {line}" for name, one in ready.items() for line in one.left_out]
     if lacking:
         lines.append(
-            f"no client trains on {len(lacking)} of the {len(is_held)} classes, such as {lacking[0]!r}, so the network learns not to answer"
-            " with them; --classes names the job's classes"
+            f"no client trains on {len(lacking)} of the {len(is_held)} classes, such as {lacking[0]!r}, so the model learns not to predict"
+            " them; --classes names the job's classes"
         )
     claims = {name: one.num_examples for name, one in ready.items()}
     lines += [

@@ -94,5 +94,5 @@ def _begin_with_tau(site: Path, job: FitJob, tau: int, given: Sequence[str]) -> 
     rounds = job.rounds
     if "fit.rounds" not in given and (last := read_site_job(site, job.model)) is not None:
         rounds = max(rounds, math.ceil(rounds * last.epoch_steps / rule.tau))
-    note(f"the released policy decides tau: {rule.tau} at first, and anew at requests to {job.model}; --tau or --epochs overrides it")
+    note(f"the released policy decides tau: {rule.tau} at first, and again at requests to {job.model}; --tau or --epochs overrides it")
     return replace(job, tau=rule, rounds=rounds, local=replace(job.local, epochs=0))

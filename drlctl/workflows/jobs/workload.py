@@ -34,7 +34,7 @@ def send_labelled_workload(scenario: Scenario, device: str) -> Iterator[None]:
         note(f"{scenario.model} has no examples with labels, so you send the requests")
         yield
         return
-    note(f"sending {compute_mean_rate_per_s(scenario.workload):.3g} requests a second with labels; the live page shows the wrong answers")
+    note(f"sending {compute_mean_rate_per_s(scenario.workload):.3g} requests a second with labels; the dashboard tracks accuracy")
     with LabelledWorkload(scenario.workload, model_dir, device) as workload:
         yield
     note(workload.describe())
@@ -67,11 +67,11 @@ class LabelledWorkload:
     def describe(self) -> str:
         """A line of text about the answers of the first and of the last version."""
         shares = [f"{self.num_wrong[version]} of {self.num_answers[version]}" for version in self.num_answers]
-        line = f"{self.num_answers.total() + self.num_unanswered} requests, {self.num_unanswered} without an answer in time"
+        line = f"{self.num_answers.total() + self.num_unanswered} requests, {self.num_unanswered} without a timely response"
         if len(shares) > 1:
-            return f"{line}; wrong answers: {shares[0]} from the first version, {shares[-1]} from the last"
+            return f"{line}; error rate: {shares[0]} from the first version, {shares[-1]} from the last"
         if shares:
-            return f"{line}; wrong answers: {shares[0]}"
+            return f"{line}; error rate: {shares[0]}"
         return line
 
     async def _send_all(self) -> None:

@@ -176,7 +176,7 @@ def compress_model(name: str, variant: str, flops_share: float | None, new_name:
     full_variant = load_manifest(earlier).full_variant
     if measure_deviation(_run_whole(folder, full_variant, inputs), _run_whole(earlier, full_variant, inputs)).relative > TOLERANCE:
         shutil.rmtree(folder)
-        raise InvalidModel(f"the network of {name!r} gives other answers than when it was built; add or build it again first")
+        raise InvalidModel(f"the network of {name!r} gives other outputs than when it was built; add or build it again first")
     after = report(folder, measure_memory=True)
     if variant not in after.variants:
         raise InvalidModel(f"{name} cannot have the variant {variant}: {'; '.join(after.notes)}")

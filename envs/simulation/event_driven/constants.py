@@ -111,6 +111,6 @@ def load_pictures(scenario: Scenario, num_examples: int, split: str, examples: E
         examples = load_sample(ensure_model(scenario.model), split)
     if len(examples.images) != num_examples:
         raise InvalidProfile(
-            f"the profile has {num_examples} pictures of split {split!r}, the model {len(examples.images)}; measure it again"
+            f"the profile has {num_examples} images of split {split!r}, the model {len(examples.images)}; measure it again"
         )
     return examples

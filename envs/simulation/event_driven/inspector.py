@@ -33,7 +33,7 @@ class Pictures:
 
     def picture(self, simulated_input: SimulatedInput) -> np.ndarray:
         """The picture of a request, with its perturbation if it has one."""
-        assert self._examples is not None, "SimulationConstants loads the examples if inspectors need pictures"
+        assert self._examples is not None, "SimulationConstants loads the examples if inspectors need images"
         image: np.ndarray = self._examples.images[simulated_input.example]
         # `picture` is the example's index, or for a perturbed picture -1 minus the request's index.
         if simulated_input.picture >= 0:

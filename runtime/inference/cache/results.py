@@ -60,7 +60,7 @@ class CacheConfig(Config, kw_only=True):
     ttl_s: Positive = 60.0
     """Time after which an entry expires."""
     max_distance: Count | None = None
-    """Most bits in which the sketch of a similar input may differ. Default: only identical inputs are answered from the cache."""
+    """Maximum Hamming distance between the sketches of similar inputs. Default: only identical inputs hit the cache."""
 
 
 class Hit(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,11 +14,11 @@ from drlctl.runtime.pictures import PictureSpec
 SHOWN_CLASSES = 3
 _FITS = {
     "crop": "crop: only the centre is kept",
-    "stretch": "stretch: the whole picture",
-    "letterbox": "letterbox: the whole picture, in the centre",
-    "pad": "pad: the whole picture, at the top left",
+    "stretch": "stretch: the whole image",
+    "letterbox": "letterbox: the whole image, in the centre",
+    "pad": "pad: the whole image, at the top left",
 }
-_ANSWERS = {CLASS: "class: one of several", LABELS: "labels: several can be right", TENSORS: "tensors: as the model returns them"}
+_ANSWERS = {CLASS: "class: one of several", LABELS: "labels: multi-label classification", TENSORS: "tensors: as the model returns them"}
 
 
 class Setting(msgspec.Struct, frozen=True):
@@ -51,7 +51,7 @@ Row = tuple[str, str, str]
 
 def _describe_inputs(manifest: Manifest) -> Iterator[Row]:
     if manifest.pictures is not None:
-        yield "size", "--input", f"pictures of {manifest.frame.width} x {manifest.frame.height} pixels"
+        yield "size", "--input", f"images of {manifest.frame.width} x {manifest.frame.height} pixels"
         yield from _describe_pictures(manifest, manifest.pictures)
     if manifest.sampling_rate_hz:
         yield "sampling_rate_hz", "--sampling-rate", f"{manifest.sampling_rate_hz} Hz, the mean of all channels"
@@ -80,8 +80,8 @@ def _describe_length(manifest: Manifest) -> str:
     shape = manifest.own_inputs[0].shape if manifest.own_inputs else manifest.input.shape
     length = f"{max(manifest.input.shape) / manifest.sampling_rate_hz:.3g} s"
     if shape is None or shape[-1] is None:
-        return f"sounds of any length; examples are measured with {length}"
-    return f"sounds of {length}; longer ones are cut, and shorter ones padded"
+        return f"audio of any length; examples are measured with {length}"
+    return f"audio of {length}; longer clips are truncated, and shorter ones padded"
 
 
 def _describe_outputs(manifest: Manifest) -> Iterator[Row]:

@@ -120,7 +120,7 @@ def _list_files(repository: str, revision: str | None, target: str) -> tuple[set
             snapshot = Path(hub.snapshot_download(repository, revision=revision, local_files_only=True, allow_patterns=needed))
         except FileNotFoundError:
             raise lost from lost.__cause__
-    log.warning("the hub does not answer, so the files of %s come from its cache", target)
+    log.warning("the hub does not respond, so the files of %s come from its cache", target)
     return {path.relative_to(snapshot).as_posix() for path in snapshot.rglob("*") if path.is_file()}, snapshot.name
 
 

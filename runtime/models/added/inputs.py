@@ -50,7 +50,7 @@ def infer_module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions,
         return [_make_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in arrays.items()]
     shape = options.shape or ((1, 3, *picture) if picture else ())
     if not shape:
-        raise InvalidConfig("the input is unknown; give pictures, arrays, or a shape like --input 1x3x224x224, or 1x16000 for sounds")
+        raise InvalidConfig("the input is unknown; give images, arrays, or a shape like --input 1x3x224x224, or 1x16000 for sounds")
     further = [_make_type(name, spec.dtype, spec.shape) for name, spec in options.further_inputs.items()]
     return [_make_type("input", options.dtype, shape), *further]
 
@@ -120,7 +120,7 @@ def infer_pixels_input(types: Sequence[TensorType], options: ModelOptions, size:
     if not can_take_pictures(types):
         got = ", ".join(f"{own.name} {own}" for own in types)
         raise InvalidConfig(
-            f"a network for pictures must have one input like 1x3x224x224 or 1x28x28x1, got {got}; give the data as arrays, in a .npz file"
+            f"a network for images must have one input like 1x3x224x224 or 1x28x28x1, got {got}; give the data as arrays, in a .npz file"
         )
     (own,) = types
     if options.shape and not (own.allows(options.shape) and len(options.shape) == 4):
@@ -165,14 +165,14 @@ def make_picture_spec(settings: Settings, own: TensorType, channels: int) -> Pic
     if own.dtype == "uint8":  # the network takes the pixels as they are
         values |= {"scale": 1.0, "mean": (0.0,), "std": (1.0,)}
     if own.dtype == "uint8" and settings.colours == "bgr" and not is_channels_last(own):
-        raise InvalidConfig(f"--bgr needs another input than {own}, which nodes cannot tell from a decoded picture; give arrays as data")
+        raise InvalidConfig(f"--bgr needs another input than {own}, which nodes cannot tell from a decoded image; give arrays as data")
     for name in ("mean", "std"):
         # One value stands for all channels, so three equal ones also fit a grey picture.
         values[name] = values[name][:1] if len(set(values[name])) == 1 else values[name]
     try:
         pictures = msgspec.convert(values, PictureSpec)
     except msgspec.ValidationError as exc:
-        raise InvalidConfig(f"a setting of the pictures is invalid: {exc}; `drlctl models add --help` has the choices") from exc
+        raise InvalidConfig(f"a setting of the images is invalid: {exc}; `drlctl models add --help` has the choices") from exc
     pictures.check_normalisation(channels)
     return pictures
 

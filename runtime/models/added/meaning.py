@@ -159,7 +159,7 @@ def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Sourc
 
 def _interpret_boxes(sources: list[Source], seen: TrialRun) -> tuple[list[Source], Reading]:
     if seen.size is None:
-        raise InvalidModel("boxes need a network for pictures; give pictures as data, or --answer tensors")
+        raise InvalidModel("boxes need a network for images; give images as data, or --answer tensors")
     known, _ = merge(sources)
     name = known.boxes or _find_layout_by_name(seen) or _find_layout_by_shape(seen, seen.size)
     if name not in LAYOUTS:

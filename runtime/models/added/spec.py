@@ -128,7 +128,7 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
         options = replace(options, settings=replace(options.settings, fit="crop"))
     data = _find_data(options, network)
     if options.epochs and not (options.data and data.has_pictures):
-        raise InvalidConfig("--epochs needs labelled pictures; give them with --data")
+        raise InvalidConfig("--epochs needs labelled images; give them with --data")
     spec, sources, example = _add_inputs(_make_plain_spec(network, options), network, data, options)
     spec, sources = _add_meaning(spec, network, data, options, sources, example)
     settings, origins = merge(sources)
@@ -153,7 +153,7 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
         "a sound as input": (("sampling_rate_hz", "standardise"), spec.sampling_rate_hz > 0),
         "a crop to a smaller input": (("resize",), pictures.fit == "crop" and pictures.resize >= min(spec.input.shape[2:], default=0)),
         "--fit letterbox or pad": (("padding",), pictures.fit in ("letterbox", "pad")),
-        "colour pictures": (("colours",), spec.input.shape[1:2] == (3,)),
+        "colour images": (("colours",), spec.input.shape[1:2] == (3,)),
         "an input of floats": (("scale", "mean", "std"), own.dtype != "uint8"),
         "--answer class or labels": (("scores",), spec.answer in (CLASS, LABELS)),
         "an answer with classes": (("classes",), spec.answer not in ("embedding", TENSORS)),
@@ -270,7 +270,7 @@ def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelO
     # The user's data or options demand pictures.  Published settings only suggest them, and count if there are no data.
     wants_pictures = data.has_pictures or _sets_any(options.settings, (*PICTURE_SETTINGS, "boxes"))
     if wants_pictures and (data.arrays or data.sounds):
-        raise InvalidConfig(f"options for pictures have no effect on {data.source}; give pictures as data, or leave these options out")
+        raise InvalidConfig(f"options for images have no effect on {data.source}; give images as data, or leave these options out")
     may_take_pictures = wants_pictures or (not data.source and _sets_any(known, PICTURE_SETTINGS))
     picture = (known.size or (PICTURE_SIDE, PICTURE_SIDE)) if may_take_pictures else None
     spec = replace(spec, own_inputs=tuple(_find_own_inputs(spec, network, data, options, picture)))

@@ -46,7 +46,7 @@ def make_spec(target: str, options: ModelOptions) -> ModelSpec:
         return _adapt_to_photographs(spec, options)
     if options.weights or options.shape or options.settings != Settings() or options.freeze is not None:
         raise InvalidConfig(
-            "--weights and --input need a folder of pictures with one subfolder per class; --freeze needs --weights; --resize, --mean and"
+            "--weights and --input need a folder of images with one subfolder per class; --freeze needs --weights; --resize, --mean and"
             " --std need one of them"
         )
     dataset = load_dataset(options.data)

@@ -101,7 +101,7 @@ def write_model(
     Raises InvalidModel if a graph answers differently from the untouched model, and for other networks if cuts or variants fail.
     """
     manifest = _describe(spec, original, classes, splits)
-    progress("cutting, and comparing with the untouched model", 0.0)
+    progress("cutting, and comparing with the original model", 0.0)
     variants = _prepare_variants(spec, original, manifest, splits[SPLITS[0]], directory)
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
     if graph is not None:  # else the model is offloaded as a whole
@@ -151,7 +151,7 @@ def _add_worthwhile_exits(spec: ModelSpec, graph: StagedGraph, variants: Checked
     except Exception as exc:  # noqa: BLE001  # the exceptions of onnx and ONNX Runtime have no common base
         variants.notes.append(f"no early exits, because {_format_reason(exc)}")
         return None
-    variants.notes.append(f"early exits were fitted to its own answers: {gain}")
+    variants.notes.append(f"early exits were fitted to its own predictions: {gain}")
     return extended, splits
 
 
@@ -250,7 +250,7 @@ def _add_exact(spec: ModelSpec, original: Original, variants: CheckedVariants, e
     model = original.forms[DENSE].model
     try:
         if not variants.cases:
-            raise InvalidModel("it draws random numbers, so its answers cannot be compared")
+            raise InvalidModel("it draws random numbers, so its outputs cannot be compared")
         return variants.add_exact(stage_as_specified(spec, model, original.convert(example)))
     except Exception as exc:  # the exceptions of onnx and ONNX Runtime have no common base
         if not spec.is_untouched or spec.has_exits:
@@ -313,9 +313,9 @@ def _record_kept_variants(
         notes += spec.notes
     if EXACT not in kept:
         variants.remove(EXACT)
-        notes += (f"without {EXACT}, the answers of {min(kept)} count as the exact ones, although they may differ from your network's",)
+        notes += (f"without {EXACT}, the outputs of {min(kept)} count as the exact ones, although they may differ from your network's",)
     if spec.own_inputs and not spec.is_untouched:
-        notes += ("it takes pictures, but not its module's own tensors, because drlctl has trained the module or a form of it",)
+        notes += ("it takes images, but not its module's own tensors, because drlctl has trained the module or a form of it",)
     written = {}
     for name in kept:
         form = forms[parse_variant(name).form]

@@ -71,7 +71,7 @@ class CheckedVariants:
                 break
             graph = graph.drop_cuts(failed)
         if graph.num_stages < num_stages:
-            self.notes.append(f"{num_stages - graph.num_stages} of {num_stages} cuts are left out, because they change the answer")
+            self.notes.append(f"{num_stages - graph.num_stages} of {num_stages} partition points change the output, and are dropped")
         if reason := self.written[EXACT].unbatched:
             self.notes.append(f"no batches, because {reason}; nodes compute one request at a time")
         return graph
@@ -89,7 +89,7 @@ class CheckedVariants:
         """Write the exact variant as one stage.  `outputs`: a typical answer.  Raises InvalidModel if it differs."""
         written = write_whole(model, self.inputs, tuple(map(make_tensor_spec, outputs)), self.directory, EXACT)
         self._require_faithful(self._check(EXACT, written)[UNCUT])
-        self.notes.append(f"no cuts, batches or further variants, because {reason}; the model is offloaded as a whole")
+        self.notes.append(f"no partitioning, batches or further variants, because {reason}; the model is offloaded as a whole")
 
     def add_lossy(self, name: str, graph: StagedGraph) -> None:
         """Write another variant.  Raises InvalidModel if it fails, or is much worse at a cut."""
@@ -98,7 +98,7 @@ class CheckedVariants:
             raise InvalidModel(f"it fails on an example: {error}")
         limit = LOSSY_FACTOR * differences[UNCUT].relative + LOSSY_TOLERANCE
         if failed := [cut for cut, difference in differences.items() if difference.relative > limit]:
-            raise InvalidModel(f"the cuts {failed} change its answer")
+            raise InvalidModel(f"the partition points {failed} change its output")
 
     def add_resolution(self, name: str, base: str, graph: StagedGraph, side: int, examples: Examples) -> None:
         """Write the variant `base`, whose graph has been checked at every cut, at another resolution.  Raises like `lower_resolution`."""
@@ -135,13 +135,13 @@ class CheckedVariants:
 
     def _require_faithful(self, difference: Deviation) -> None:
         if difference.error:
-            raise InvalidModel(f"the converted graph fails where the untouched model does not: {difference.error}")
+            raise InvalidModel(f"the converted graph fails where the original model does not: {difference.error}")
         if difference.relative > self.tolerance:
             if math.isfinite(difference.absolute):
                 size = f"by up to {difference.absolute:.3g}"
             else:
                 size = "in their shapes or types"
-            raise InvalidModel(f"the outputs of the converted graph differ from those of the untouched model {size}")
+            raise InvalidModel(f"the outputs of the converted graph differ from those of the original model {size}")
 
 
 def attach_variants(manifest: Manifest, variants: dict[str, WrittenVariant]) -> Manifest:

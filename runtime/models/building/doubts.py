@@ -21,7 +21,7 @@ def list_doubts(manifest: Manifest, scores: np.ndarray, labels: np.ndarray | Non
     if assumes_logits and scores.size >= MIN_SCORES and 0 <= scores.min() < scores.max() <= 1:
         found.append(
             "all scores lie between 0 and 1, but are read as logits; if they are probabilities, give --scores probabilities, and"
-            " --answer labels if several can be right"
+            " --answer labels for a multi-label model"
         )
     if labels is not None and len(set(labels.tolist())) > 1:
         found += _diagnose_accuracy(manifest, manifest.reading.expand_scores(scores).argmax(axis=1), labels)

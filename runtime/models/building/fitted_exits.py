@@ -65,7 +65,7 @@ class ExitFitter:
     def fit(self, examples: Examples, cuts: Sequence[int]) -> None:
         """Fit an exit at each of these places."""
         if not cuts:
-            raise InvalidModel("no cut has suitable features")
+            raise InvalidModel("no partition point has suitable features")
         scores, *features = self._observe(examples, cuts)
         self._heads = {cut: _fit_head(values, scores) for cut, values in zip(cuts, features, strict=True)}
 

@@ -22,7 +22,7 @@ def load_dataset(source: str | Path, seed: int = 0) -> Dataset:
     path = Path(source)
     check_exists(path)
     if path.is_file():
-        raise InvalidDataset(f"{path} is a file, but a network is trained on a folder of labelled pictures; give the folder")
+        raise InvalidDataset(f"{path} is a file, but a network is trained on a folder of labelled images; give the folder")
     check_labelled(path)
     found = folder.load(path)
     with needs_extra("train", f"dividing {path}"):
@@ -40,6 +40,6 @@ def check_labelled(path: Path) -> None:
     """Raise InvalidDataset unless a directory has pictures in the subfolders of their classes."""
     if not folder.matches(path):
         raise InvalidDataset(
-            f"{path} has no data set. Pictures with labels need a subfolder for each class;"
+            f"{path} has no data set. Images with labels need a subfolder for each class;"
             " `drlctl models add` takes those without as --unlabelled FOLDER"
         )

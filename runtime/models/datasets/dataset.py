@@ -28,10 +28,10 @@ def _check(name: str, part: Examples, shape: tuple[int, ...], num_classes: int) 
     images = part.array
     labels = part.labels
     if images.size == 0:
-        raise InvalidDataset(f"part {name!r} must have pictures that are not empty, got {list(images.shape)}")
+        raise InvalidDataset(f"part {name!r} must have images that are not empty, got {list(images.shape)}")
     if images.shape[1:] != shape:
-        raise InvalidDataset(f"part {name!r} must have pictures {list(shape)} like 'train', got {list(images.shape[1:])}")
+        raise InvalidDataset(f"part {name!r} must have images {list(shape)} like 'train', got {list(images.shape[1:])}")
     if labels.shape != (len(images),):
-        raise InvalidDataset(f"part {name!r} must have one label for each picture, got {len(images)} pictures and {len(labels)} labels")
+        raise InvalidDataset(f"part {name!r} must have one label for each image, got {len(images)} images and {len(labels)} labels")
     if not 0 <= labels.min() <= labels.max() < num_classes:
         raise InvalidDataset(f"part {name!r} has labels {labels.min()}..{labels.max()}; {num_classes} classes allow 0..{num_classes - 1}")

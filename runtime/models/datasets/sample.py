@@ -170,7 +170,7 @@ def map_folders_to_outputs(folders: Sequence[str], outputs: Sequence[str]) -> li
         )
     if twice := [name for name in folders if outputs.count(name) > 1]:
         raise InvalidDataset(
-            f"several outputs of the network are called {twice[0]!r}, so the pictures in that folder could belong to either;"
+            f"several outputs of the network are called {twice[0]!r}, so the images in that folder could belong to either;"
             " give these outputs different names with --classes, and the folder one of them"
         )
     return [outputs.index(name) for name in folders]
@@ -196,5 +196,5 @@ def _read(pictures: Pictures, spec: ModelSpec, *, as_files: bool) -> Examples:
 def _take_first(examples: Examples, size: int | None, spec: ModelSpec) -> Examples:
     if examples.images.shape[1:] != spec.input.shape:
         got, expected = (list(shape) for shape in (examples.images.shape[1:], spec.input.shape))
-        raise InvalidDataset(f"pictures of {spec.dataset} have the shape {got}, and the network's input has {expected}")
+        raise InvalidDataset(f"images of {spec.dataset} have the shape {got}, and the network's input has {expected}")
     return examples.select_rows(slice(size))

@@ -69,4 +69,4 @@ def _read(file: Path | bytes) -> tuple[int, np.ndarray]:
         with warnings.catch_warnings(action="ignore", category=wavfile.WavFileWarning):  # about metadata
             return wavfile.read(file if isinstance(file, Path) else io.BytesIO(file))
     except Exception as exc:  # scipy raises errors of many kinds for damaged files
-        raise InvalidDataset(f"{_describe_file(file)} is not a sound that can be read: {exc}") from exc
+        raise InvalidDataset(f"{_describe_file(file)} is not a readable audio file: {exc}") from exc

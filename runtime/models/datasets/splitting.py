@@ -38,7 +38,7 @@ def take(examples: Examples, count: int, seed: int) -> tuple[Examples, Examples]
     try:
         rest, taken = train_test_split(everything, test_size=count, stratify=labels, random_state=seed)
     except ValueError as exc:
-        raise InvalidDataset(f"cannot divide {len(labels)} pictures so that {count} of them contain every class: {exc}") from exc
+        raise InvalidDataset(f"cannot divide {len(labels)} images so that {count} of them contain every class: {exc}") from exc
     return examples.select_rows(rest), examples.select_rows(taken)
 
 

@@ -56,7 +56,7 @@ class StagedGraph:
         kept = [cut for cut in range(self.num_stages + 1) if cut not in dropped]
         early = self.exit_ends[:-1]
         if not set(early).isdisjoint(dropped) or kept[-1] <= max(early, default=0):
-            raise InvalidModel(f"the cuts {sorted(dropped)} change the answer, and an exit needs one of them")
+            raise InvalidModel(f"the partition points {sorted(dropped)} change the output, and an exit needs one of them")
         ends = [*map(kept.index, early), len(kept) - 1]
         return StagedGraph(self.model, [self.cuts[cut] for cut in kept], self.exit_outputs, ends, self.declared)
 

@@ -80,9 +80,7 @@ def robust(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Modu
     Raises InvalidConfig if the input is no picture.
     """
     if not is_picture(tuple(trained.example.shape), trained.train.images.dtype.name):
-        raise InvalidConfig(
-            f"a robust variant needs pictures, uint8 [1, C, H, W], and the input has the shape {list(trained.example.shape)}"
-        )
+        raise InvalidConfig(f"a robust variant needs images, uint8 [1, C, H, W], and the input has the shape {list(trained.example.shape)}")
     network = copy.deepcopy(trained.network)
     with use_seed(trained.fit.seed):
         train_network(

@@ -55,7 +55,7 @@ def measure_privacy(
     Raises InvalidInput if the inputs are not pictures.
     """
     if own.ndim != 5 or own.dtype != np.uint8:
-        raise InvalidInput(f"reconstruction needs a model of pictures, uint8 [N, 1, C, H, W], got {own.dtype}{list(own.shape)}")
+        raise InvalidInput(f"reconstruction needs a model of images, uint8 [N, 1, C, H, W], got {own.dtype}{list(own.shape)}")
     own = own[: spec.max_pictures]
     unseen = unseen[:MAX_UNSEEN]
     targets, pictures = (downsample(some[:, 0] / np.float32(WHITE)) for some in (own, unseen))
@@ -90,7 +90,7 @@ def _compute_cut_tensors(engine: Engine, variant: str, cut: int, pictures: np.nd
     def run_to_cut(picture: np.ndarray) -> list[np.ndarray]:
         tensors = engine.run(variant, 0, cut, None, [picture])
         if [tensor.shape for tensor in tensors] != [spec.shape for spec in engine.manifest.variants[variant].cuts[cut]]:
-            raise InvalidInput(f"reconstruction needs tensors of one size, but those at cut {cut} depend on the picture")
+            raise InvalidInput(f"reconstruction needs tensors of one size, but those at cut {cut} depend on the image")
         return [downsample(tensor) if tensor.ndim > 1 and len(tensor) == 1 else tensor.reshape(1, tensor.size) for tensor in tensors]
 
     return [np.concatenate(parts) for parts in zip(*map_in_threads(run_to_cut, pictures), strict=True)]

@@ -185,7 +185,7 @@ class Attacker:
         held = np.arange(len(pictures)) % HELD_OUT_EVERY == HELD_OUT_EVERY - 1
         if np.count_nonzero(~held) < spec.batch_size:
             raise InvalidConfig(
-                f"{np.count_nonzero(~held)} pictures to train on do not fill one batch of {spec.batch_size}; add the model with more"
+                f"{np.count_nonzero(~held)} images to train on do not fill one batch of {spec.batch_size}; add the model with more"
             )
         self._scales = [_measure_scale(tensor) for tensor in tensors]
         scaled = self._standardise(tensors)

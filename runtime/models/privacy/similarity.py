@@ -26,7 +26,7 @@ def nmse(originals: np.ndarray, guesses: np.ndarray, mean: np.ndarray) -> float:
     error = np.mean((originals.astype(np.float64) - guesses) ** 2)
     variance = np.mean((originals.astype(np.float64) - mean) ** 2)
     if variance <= 0:
-        raise InvalidInput("every picture is equal to the mean picture, so there is nothing to reconstruct")
+        raise InvalidInput("every image is equal to the mean image, so there is nothing to reconstruct")
     return float(error / variance)
 
 
@@ -40,7 +40,7 @@ def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
     """
     _check_shapes(originals, guesses)
     if originals.ndim != 4 or min(originals.shape[2:]) < WINDOW:
-        raise InvalidInput(f"SSIM needs pictures [N, C, H, W] of at least {WINDOW} pixels a side, got {list(originals.shape)}")
+        raise InvalidInput(f"SSIM needs images [N, C, H, W] of at least {WINDOW} pixels a side, got {list(originals.shape)}")
     x = originals.astype(np.float64)
     y = guesses.astype(np.float64)
     mean_x = _blur(x)
@@ -69,7 +69,7 @@ def _blur(pictures: np.ndarray) -> np.ndarray:
 
 def _check_shapes(originals: np.ndarray, guesses: np.ndarray) -> None:
     if originals.shape != guesses.shape or not len(originals):
-        raise InvalidInput(f"pictures and guesses must be equally many and of one shape, got {originals.shape} and {guesses.shape}")
+        raise InvalidInput(f"images and guesses must be equally many and of one shape, got {originals.shape} and {guesses.shape}")
 
 
 # ----------------------------------------------------------------

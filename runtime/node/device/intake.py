@@ -72,7 +72,7 @@ class Intake:
         if not is_file:
             manifest.check_tensors(variant, 0, payload.specs)
         if submit.wants_objects and not (manifest.is_detector and (is_file or payload.specs == manifest.inputs)):
-            raise InvalidInput("wants_objects needs a detector, and one picture as a file or as pixels; ask for the tensors instead")
+            raise InvalidInput("wants_objects needs a detector, and one image as a file or as pixels; request the tensors instead")
         if submit.tenant and self._node.identity.tenancy.choose_lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
         if payload.codec != IDENTITY and (is_file or payload.codec != PACKED):

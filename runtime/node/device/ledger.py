@@ -77,7 +77,7 @@ def load_ledger(path: Path) -> Ledger:
         if not accounts.is_sound(ledger.balance) or ledger.balance.period_s <= 0:
             raise InvalidInput(f"{path} has impossible values")
     except InvalidInput as exc:
-        log.warning("the accounts of the goals begin anew: %s", exc)
+        log.warning("the SLO and budget counters are reset: %s", exc)
         return Ledger()
     return ledger
 
@@ -87,4 +87,4 @@ def save_ledger(path: Path, data: dict[str, object]) -> None:
     try:
         write_with_spare(path, encode_json(data))
     except OSError as exc:
-        log.warning("the accounts of the goals are not kept for the next start: %s", exc)
+        log.warning("the SLO and budget counters cannot be saved: %s", exc)

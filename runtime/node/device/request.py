@@ -85,7 +85,7 @@ def check_decision(hosted: HostedModel, decision: Decision, max_similarity: floa
     if similarity > max_similarity:
         counters["over_max_similarity"] += 1
         raise InvalidDecision(
-            f"decision {decision.label()} sends data from which the picture can be rebuilt with an SSIM of {similarity:.2f};"
+            f"decision {decision.label()} sends data from which the image can be reconstructed with an SSIM of {similarity:.2f};"
             f" this request allows at most {max_similarity:.2f} (max_similarity): compute more stages on the device"
         )
     return plan

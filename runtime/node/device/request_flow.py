@@ -25,7 +25,7 @@ from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.identity import Plan
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
 
-NO_ROOM = Failed("overload", "no machine had room for the request in time")
+NO_ROOM = Failed("overload", "no machine had capacity for the request before its deadline")
 MAY_BE_LATE = ("deadline", "overload", "peer_lost")
 """The failures that more time may avoid."""
 
@@ -157,5 +157,5 @@ class RequestFlow:
         # Floats for a user's network are not checked on arrival, because NaN may stand for a missing value.
         has_own_floats = manifest.own_inputs and any(spec.dtype.startswith("float") for spec in request.payload.specs)
         if has_own_floats and is_well_formed(manifest, variant, response.exit, response.outputs):
-            return Failed("bad_input", "the model has no finite answer to these values", response.outputs)
-        return Failed("internal", "the exit's answer has the wrong type or shape, or is not finite")
+            return Failed("bad_input", "the model's output for this input is not finite", response.outputs)
+        return Failed("internal", "the exit's output has the wrong type or shape, or is not finite")

@@ -78,7 +78,7 @@ def inspect_input(job: Inspect) -> Inspection:
         return Inspection(fingerprint)
     picture, *others = tensors
     if others:
-        raise InvalidTensor(f"the frame filter needs inputs of one picture, got {1 + len(others)} tensors")
+        raise InvalidTensor(f"the frame filter needs inputs of one image, got {1 + len(others)} tensors")
     return Inspection(fingerprint, make_thumbnail(picture, job.thumbnail_side))
 
 

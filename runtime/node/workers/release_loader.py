@@ -215,7 +215,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                     return ref
                 case Refused(message=text):
                     raise NotAllowed(text)
-        raise PeerLost(f"{session.address} does not answer")
+        raise PeerLost(f"{session.address} does not respond")
 
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
         if isinstance(job, DropModel):

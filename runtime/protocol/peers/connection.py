@@ -271,7 +271,7 @@ class Connection:
 
     @property
     def _shown_name(self) -> str:
-        return self.name.decode() or "the node above"
+        return self.name.decode() or "the upstream node"
 
     def on_pong(self, pong: Pong, at_s: float) -> bool:
         """Store the node's telemetry. True if the Pong answers a probe."""

@@ -18,10 +18,10 @@ FAILED_SHARE, FALLBACK_SHARE = 0.05, 0.2
 """Shares of the recent requests above which failures, and fallbacks, are reported. Each also needs FEWEST_FAULTS cases."""
 REMEDIES = {
     "failed_late": "their responses were delivered late; raise workload.deadline_s, or add a server",
-    "failed_deadline": "they were late; give them more time, or add a server",
-    "failed_overload": "no machine had time or budget for them; give them more time, send fewer, or add a server",
+    "failed_deadline": "they timed out; raise their deadline, or add a server",
+    "failed_overload": "they were shed for lack of capacity or budget; raise their deadline, reduce the load, or add a server",
     "failed_peer_lost": "a server was lost; check the servers and the network",
-    "failed_bad_input": "the model did not take them; see the errors that the application gets",
+    "failed_bad_input": "the inputs were invalid; see the errors that the application gets",
     "failed_internal": "the model failed; see the node's log, and try `drlctl rollback`",
 }
 FALLBACKS = ("no_decision", "bad_decisions", "decision_timeouts", "decided_again")

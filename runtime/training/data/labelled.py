@@ -119,8 +119,8 @@ def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
 def _make_framing(facts: ModelFacts) -> tuple[Mode, Frame]:
     if facts.pictures is None:
         raise InvalidDataset(
-            f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no pictures; give arrays in a .npz file, or, if it is"
-            " for pictures, add it again with --unlabelled PICTURES"
+            f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no images; give arrays in a .npz file, or, if it is"
+            " for images, add it again with --unlabelled IMAGES"
         )
     _, channels, height, width = facts.input.shape
     return "L" if channels == 1 else "RGB", Frame(height, width, msgspec.convert(facts.pictures, PictureSpec))
@@ -136,7 +136,7 @@ def _read_folder(folder: Path, spec: DataSpec, facts: ModelFacts) -> Labelled:
     files = {file: name for part in parts.values() for file, name in part.items()}
     train = parts["train"]
     if not train:
-        raise InvalidDataset(f"{folder} must have pictures, or WAV files for a model of sounds, each in the subfolder of its class")
+        raise InvalidDataset(f"{folder} must have images, or WAV files for a model of sounds, each in the subfolder of its class")
     if len(train) == len(files):  # the folder has no parts for validation or tests
         train = {file: name for file, name in files.items() if not _is_held_back(bytes(Path(name, file.name)), spec.held_back)}
     files = train | files  # those to train on come first, so that both parts are views of one array

@@ -54,5 +54,5 @@ def find_codec(name: str) -> Codec:
     codec = CODECS.get(name) or find_picture_codec(name)
     if codec is None:
         known = describe_unknown_name("codec", name, CODECS)
-        raise InvalidDecision(f"{known}; pictures also have avif, jpeg and webp with a quality of 1 to 100, such as webp30 or jpeg75/2")
+        raise InvalidDecision(f"{known}; images also have avif, jpeg and webp with a quality of 1 to 100, such as webp30 or jpeg75/2")
     return codec

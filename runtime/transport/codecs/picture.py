@@ -55,7 +55,7 @@ class PictureCodec:
             return read_raw(frame, spec)
         get_parameters(header, Encoded)
         if not is_picture(spec.shape, spec.dtype):
-            raise MalformedMessage(f"expected the specification of a picture, got {spec.dtype}{list(spec.shape)}")
+            raise MalformedMessage(f"expected the specification of an image, got {spec.dtype}{list(spec.shape)}")
         _, channels, height, width = spec.shape
         try:
             return decode_picture(frame, channels, Frame(height, width, _STRETCHED), max_pixels=height * width)

@@ -81,7 +81,7 @@ def test_a_foreign_model_needs_four_commands(tmp_path: Path, run_here: RunHere, 
     assert (tmp_path / "profiles" / "texts.json").is_file()
     with up(tmp_path, scenario, "--bundle", str(tmp_path / "trained" / "bundle"), "--set", "site.max_drift=1e9"):  # a busy host is drift
         asked = run_here("infer", "texts.npz", "--index", "2", "--output", "answer.npz", cwd=tmp_path)
-        assert "answer      sports  (confidence" in asked.stdout
+        assert "prediction  sports  (confidence" in asked.stdout
         assert np.load(tmp_path / "answer.npz")["logits"].argmax() == 2
         described = json.loads(run_here("infer", "texts.npz", "--json", cwd=tmp_path).stdout)
         assert described["answer"] == described["classes"][0]["name"] == "arts"

@@ -66,7 +66,7 @@ def test_a_photograph_is_sent_as_it_is(tmp_path: Path) -> None:
     (file,) = to_tensors(tmp_path / "photo.jpg", PHOTOS)
     assert (file.dtype, file.tobytes()) == (np.uint8, (tmp_path / "photo.jpg").read_bytes())
     (tmp_path / "notes.jpg").write_text("no picture")
-    with pytest.raises(InvalidPicture, match=r"notes\.jpg is not a picture"):
+    with pytest.raises(InvalidPicture, match=r"notes\.jpg is not a readable image"):
         to_tensors(tmp_path / "notes.jpg", PHOTOS)
 
 
@@ -84,7 +84,7 @@ def test_what_the_model_does_not_get_is_noted(tmp_path: Path) -> None:
     """The sides of a cropped picture, further frames, and the end of a long sound."""
     Image.new("RGB", (40, 20)).save(tmp_path / "wide.png")
     Image.new("RGB", (9, 9)).save(tmp_path / "film.gif", save_all=True, append_images=[Image.new("RGB", (9, 9), "red")])
-    assert to_input(tmp_path / "wide.png", PHOTOS).notes == ("the model saw only the centre, 50% of the picture",)
+    assert to_input(tmp_path / "wide.png", PHOTOS).notes == ("the model saw only the centre, 50% of the image",)
     assert to_input(tmp_path / "wide.png", msgspec.structs.replace(PHOTOS, pictures=PictureInput(fit="letterbox"))).notes == ()
     assert to_input(tmp_path / "film.gif", PHOTOS).notes == ("the model saw only the first of the file's frames",)
     sounds = msgspec.structs.replace(manifest({"x": TensorSpec(shape=(1, RATE_HZ), dtype="float32")}), sampling_rate_hz=RATE_HZ)
@@ -192,12 +192,12 @@ def test_a_string_is_the_text_for_a_model_of_texts() -> None:
         (None, PHOTOS, "expected a path, .* got NoneType"),
         (io.BytesIO(), PHOTOS, "got BytesIO"),
         ([[1], [1, 2]], FLOATS, "cannot make an array of the list"),
-        (b"", PHOTOS, "the file of 0 bytes is not a picture"),
+        (b"", PHOTOS, "the file of 0 bytes is not a readable image"),
         (photograph(0, 4, 3), PHOTOS, "it has 4x0 pixels"),
         (Image.new("F", (4, 4)), PHOTOS, "the range of its values"),
-        (photograph(9, 9, 3) / 255, PHOTOS, r"got float64\[9, 9, 3\]; or give a picture as uint8"),
+        (photograph(9, 9, 3) / 255, PHOTOS, r"got float64\[9, 9, 3\]; or give an image as uint8"),
         ([photograph(9, 9, 3)] * 2, PHOTOS, "several to `infer_batch`"),
-        (Image.new("RGB", (4, 4)), FLOATS, r"takes no pictures; give the arrays x float32\[1, 2\]"),
+        (Image.new("RGB", (4, 4)), FLOATS, r"takes no images; give the arrays x float32\[1, 2\]"),
         (b"abc", FLOATS, "takes no bytes"),
         (np.uint8([1, 2]), FLOATS, r"got uint8\[2\]"),
         ([1, 2**40], NARROW, r"got int64\[2\]"),

@@ -167,7 +167,7 @@ def test_a_request_survives_a_device_that_is_killed_under_it(tmp_path: Path) -> 
         with drlctl.Client(address) as client, ThreadPoolExecutor(1) as thread:
             client.infer(INPUTS[0], deadline_s=LIMIT_S)
             process.signal(signal.SIGSTOP)
-            with pytest.raises(drlctl.PeerLost, match=r"did not answer within 1\.01 s"):
+            with pytest.raises(drlctl.PeerLost, match=r"did not respond within 1\.01 s"):
                 client.infer(INPUTS[0], deadline_s=0.01)
             waiting = thread.submit(client.infer, INPUTS[2], deadline_s=2 * LIMIT_S)
             until(lambda: bool(client._submitter._connection._sent))

@@ -65,7 +65,7 @@ def test_a_device_without_room_is_in_the_log_and_the_status(monkeypatch: pytest.
     hear(supervisor, range(5), EMPTY, 0.0)
     for at_s in (0.0, 1.0):
         supervisor.tell_problems(at_s)
-    assert caplog.text.count("a problem begins") == 1
+    assert caplog.text.count("problem detected") == 1
     (problem,) = build_status({"controller": add_devices(OWN, supervisor, 1.0)}).problems
     assert problem.startswith(NOT_FOLLOWED)
     assert not supervisor.find_problems(TOLD_S)

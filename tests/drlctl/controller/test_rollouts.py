@@ -61,7 +61,7 @@ def test_a_release_waits_for_every_server_but_not_for_ever_for_one_device() -> N
     supervisor.offer(new, "direct")
     for at_s in (1.0, 1000.0):
         hear(supervisor, at_s, edge=old, a=new, b=new, c=old)
-    assert supervisor.view.news == f"release {number_of(new)} is being fetched: it waits for c, edge"
+    assert supervisor.view.news == f"release {number_of(new)} is being fetched: waiting for c, edge"
     for at_s, present in ((1001.0, old), (1000.0 + PATIENCE_S, old), (1001.0 + PATIENCE_S, new)):
         hear(supervisor, at_s, edge=new, a=new, b=new, c=old)
         assert supervisor.loaded is present
@@ -108,7 +108,7 @@ def test_a_trial_names_the_devices_whose_requests_it_waits_for() -> None:
     supervisor.offer(new := version("new"))
     for at_s in (0.0, 9.0):
         hear(supervisor, at_s, camera=new)
-    assert supervisor.view.news.endswith("is on trial: 0 rounds are measured, and it needs 12 to 72; it waits for requests on camera")
+    assert supervisor.view.news.endswith("is in canary: 0 of 12 to 72 rounds measured; waiting for requests on camera")
 
 
 @pytest.mark.slow

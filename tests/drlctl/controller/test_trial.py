@@ -21,7 +21,7 @@ def test_a_candidate_that_fits_ends_the_drift() -> None:
     world.run(5)
     supervisor.offer(candidate := released(rule_bundle(true_model().slowed({"device": 1, "edge": 15, "cloud": 1}))))
     assert {each.decided_by for each in world.run(10)} == {"fallback", "policy"}
-    assert "on trial" in supervisor.view.news
+    assert "in canary" in supervisor.view.news
     world.run(50)
     assert supervisor.loaded is candidate
     assert {each.decided_by for each in world.run(1)} == {"policy"}

@@ -122,8 +122,8 @@ REFUSED = {
     "unknown model": (404, "did you mean 'net'", "/v2/models/nett/infer", GOOD, {}),
     "unknown version": (404, "only version", "/v2/models/net/versions/7/infer", GOOD, {}),
     "method": (405, "expected POST", NUMBERS, None, {}),
-    "no picture": (400, "not a picture", PICTURES, b"text", {}),
-    "half a picture": (400, "not a picture", PICTURES, as_png(tomato())[:-60], {}),
+    "no image": (400, "not a readable image", PICTURES, b"text", {}),
+    "half an image": (400, "not a readable image", PICTURES, as_png(tomato())[:-60], {}),
     "too few values": (400, "it has 2 values", NUMBERS, {"inputs": [X | {"data": [1, 2]}]}, {}),
     "empty but huge": (400, "too large", NUMBERS, {"inputs": [X | {"shape": [0, 1 << 20, 1 << 20], "data": []}]}, {}),
     "texts as numbers": (400, "value '1'", NUMBERS, {"inputs": [X | {"data": ["1", "2", "3"]}]}, {}),
@@ -156,7 +156,7 @@ def test_a_failure_has_its_status_and_reason(front: str, name: str) -> None:
 def test_outputs_that_are_not_finite_come_with_a_warning(front: str) -> None:
     status, answer = ask(front, NUMBERS, BINARY + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(BINARY))})
     assert (status, str(answer["outputs"][0]["data"])) == (200, "[nan, nan, nan]")
-    assert "no finite answer" in answer["parameters"]["warning"]
+    assert "is not finite" in answer["parameters"]["warning"]
 
 
 def test_bodies_and_headers_of_unknown_length_are_limited(front: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -165,7 +165,7 @@ def test_health_counts_each_refusal_that_a_client_sees_once(models: dict[str, Pa
             client.infer(ROW[:, :2], model="net")
         with pytest.raises(InvalidInput):
             client.infer(ROW, model="gone")
-        until(lambda: "failed 5 of its last 5 requests: the model" in node.machine.node.condition.faults.get("requests", ""))
+        until(lambda: "failed 5 of its last 5 requests: the inputs" in node.machine.node.condition.faults.get("requests", ""))
 
 
 @pytest.mark.parametrize(

@@ -172,4 +172,4 @@ def test_late_frames_are_delivered_and_counted(models: dict[str, Path], run_here
     with serving(replace(device_config(models), limits=RequestLimits(deadline_s=1e-6, timeout_s=LIMIT_S))) as node:
         done = run_here("infer", str(file), "--address", node.address, cwd=tmp_path)
     assert [(line["status"], len(line["objects"])) for line in map(json.loads, done.stdout.splitlines())] == [("late", 1)] * 2
-    assert (done.returncode, "0 without an answer; 2 delivered late" in done.stderr) == (0, True)
+    assert (done.returncode, "0 failed; 2 late" in done.stderr) == (0, True)

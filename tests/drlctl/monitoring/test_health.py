@@ -76,7 +76,7 @@ def test_status_page_and_metrics_have_the_same_problems() -> None:
     report = replace(EMPTY, release=ReleaseView(present=number_of(present)), routes=(RouteReport(edge="edge", state=IN_USE),))
     supervisor.read(Sender(b"d"), replace(report, condition=Condition(faults={"requests": "fails"})), now_s)
     texts = build_status({"controller": add_devices(OWN, supervisor, now_s)}).problems
-    assert [text.partition(";")[0] for text in texts] == ["d fails", "edge2 is reached by no device"]
+    assert [text.partition(";")[0] for text in texts] == ["d fails", "edge2 is unreachable from devices"]
     assert tuple(problem.text for problem in take_snapshot(supervisor).problems) == texts
     metrics = Metrics(lambda: True)
     metrics.set_problems(supervisor.find_problems(now_s))
@@ -88,7 +88,7 @@ def test_a_stuck_release_names_the_node() -> None:
     hear(supervisor, 0.0, edge=old)
     supervisor.offer(version("new"), "direct")
     assert not supervisor.find_problems(STUCK_S)
-    assert "it waits for edge" in supervisor.find_problems(STUCK_S + 1)[0].text
+    assert "waiting for edge" in supervisor.find_problems(STUCK_S + 1)[0].text
 
 
 @pytest.mark.parametrize(("killed", "goes_back"), [("edge", True), ("a b", True), ("a", False)])
@@ -114,4 +114,5 @@ def test_a_silent_machine_is_a_warning_only_after_it_has_started(caplog: pytest.
         supervisor.outer_problems = [blame("down", "door", "does not report")] * is_down
         supervisor.tell_problems(0.0)
         hear(supervisor, 0.0, door=present)
-    assert [record.levelname for record in caplog.records if record.msg == "a problem begins"] == ["INFO", "WARNING"]
+    assert [record.levelname for record in caplog.records if record.msg == "problem detected"] == ["INFO", "WARNING"]
+    assert [record.details for record in caplog.records if record.msg == "problem resolved"] == [{"problem": "door is back online"}]

@@ -273,7 +273,7 @@ def test_later_releases_keep_a_move_until_its_edge_is_the_target_of_another(site
 
     assert carried_out(*order_move("hall", "yard")) == [("hall", "yard")]
     waiting = publish(site, [versions[1].folder], [ModelPolicy(versions[1].bundle)])
-    with pytest.raises(InvalidRelease, match="release 3 is on its way"):
+    with pytest.raises(InvalidRelease, match="release 3 is being rolled out"):
         order_move("shed", "yard")
     assert carried_out(*waiting) == [("hall", "yard")]
     assert (waiting[0].find_move_address("hall", "key"), waiting[0].find_move_address("hall", "another key")) == ("tcp://yard:1", None)
@@ -307,8 +307,8 @@ def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: Run
     assert release("--remove", "digits-cnn") == "net: net"
     assert "unknown model of the site 'digits-cnn'" in release("--remove", "digits-cnn")
     assert "a release needs a model" in release("--remove", "net")
-    assert "a removal has no trial" in release(str(digits_model), "--remove", "net")
-    assert release(str(digits_model), "--remove", "net", "--no-trial") == "digits-cnn: digits-cnn"
+    assert "a removal has no canary" in release(str(digits_model), "--remove", "net")
+    assert release(str(digits_model), "--remove", "net", "--no-canary") == "digits-cnn: digits-cnn"
 
 
 def test_a_changed_release_is_refused(site: Path) -> None:

@@ -43,7 +43,7 @@ def test_the_screen_of_a_working_system_fits() -> None:
     assert lines[0] == "everything works"
     assert max(map(len, lines)) <= 80
     assert "--wide" not in text
-    assert "half within 50 ms" in text
+    assert "p50 within 50 ms" in text
     assert [line.split() for line in lines if line.startswith("device  ") and "fp32" in line] == [
         ["device", "fp32", "1", "client", "100.0%", "1"]
     ]
@@ -54,9 +54,9 @@ def test_it_says_first_what_is_down() -> None:
     """Processes that do not answer, and links on which nothing arrives."""
     edge = make_node()
     edge.node.peers.up.mark_lost("test")  # type: ignore[union-attr]
-    status = build_status({"edge": edge.status(0, 0.7), "cloud": Silent(reason="tcp://127.0.0.1:7 does not answer")})
+    status = build_status({"edge": edge.status(0, 0.7), "cloud": Silent(reason="tcp://127.0.0.1:7 does not respond")})
     assert [text.partition(";")[0] for text in status.problems] == [
-        "cloud is DOWN: tcp://127.0.0.1:7 does not answer",
+        "cloud is DOWN: tcp://127.0.0.1:7 does not respond",
         "edge does not reach the cloud",
     ]
     assert screen(status).startswith("cloud is DOWN")
@@ -96,8 +96,8 @@ def test_a_controller_answers_and_a_missing_process_is_named(running: DaemonProc
     report = status.processes["controller"]
     assert isinstance(report, ControllerReport)
     assert report.pid == running.process.pid
-    advice = "see `journalctl -u 'drlctl-*'` or its terminal, and start it again"
-    assert status.problems == (f"edge is DOWN: tcp://127.0.0.1:9 does not answer; {advice}",)
+    advice = "see `journalctl -u 'drlctl-*'` or its terminal, and restart it"
+    assert status.problems == (f"edge is DOWN: tcp://127.0.0.1:9 does not respond; {advice}",)
 
 
 def test_other_versions_of_a_model_are_problems() -> None:

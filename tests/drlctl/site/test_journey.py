@@ -105,7 +105,7 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
     assert releases.policy(releases.read(2).release, "digits-cnn").bundle.manifest == load_bundle(tmp_path / "own/bundle").manifest
     (kept,) = json.loads(run("evaluate --simulated --bundle own/bundle --episodes 2 --requests 10 --policy greedy --json"))
     assert kept["num_devices"] == 2
-    run("release --bundle own/bundle --no-trial")
+    run("release --bundle own/bundle --no-canary")
 
     stop = threading.Event()
     with ThreadPoolExecutor() as pool:

@@ -105,8 +105,8 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
         status = json.loads(run_cli("status", "--json", env=environment(edge)).stdout)
         assert [node["name"] for node in status["processes"]["controller"]["rollout"]["nodes"]] == ["pi", "box", "big"]
         assert "refused a connection" not in (edge / "log").read_text()
-        assert "answer      7" in run_cli("infer", str(SEVEN), env=environment(device)).stdout
-        assert "ask on a device" in run_cli("infer", str(SEVEN), env=environment(edge)).stderr
+        assert "prediction  7" in run_cli("infer", str(SEVEN), env=environment(device)).stdout
+        assert "send them from a device" in run_cli("infer", str(SEVEN), env=environment(edge)).stderr
 
         thief = run_cli("join", for_device, env=environment(tmp_path / "thief"))
         assert (thief.returncode, "was used by pi" in thief.stderr) == (65, True), thief.stderr

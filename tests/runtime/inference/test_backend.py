@@ -175,7 +175,7 @@ def test_a_request_does_not_wait_for_a_frozen_server(engine: Engine, server: Ser
     thawed = threading.Event()
     server.reply = lambda y: thawed.wait() and encode(y)
     assert not is_remote(engine)
-    assert "does not answer in time" in engine.fallback
+    assert "does not respond in time" in engine.fallback
     thawed.set()
 
 
@@ -211,7 +211,7 @@ def test_a_server_that_is_wrong_for_one_input_stays_out_until_it_gets_that_right
     for _ in range(3):
         engine.check()
         assert not is_remote(engine)
-    assert "its answers differ" in engine.fallback
+    assert "its outputs differ" in engine.fallback
     server.reply = encode
     for _ in range(backend.PROBATION_CHECKS + 1):
         assert not is_remote(engine)

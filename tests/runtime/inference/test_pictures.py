@@ -26,7 +26,7 @@ def test_grey_of_one_channel_is_the_channel() -> None:
 @pytest.mark.parametrize("shape", [(4, 4), (2, 4, 4), (2, 1, 4, 4), (1, 1, 0, 4)])
 def test_what_is_no_picture_is_refused(shape: tuple[int, ...]) -> None:
     """Tensors that are no single image with 1 or 3 channels are refused."""
-    with pytest.raises(InvalidTensor, match="expected a picture"):
+    with pytest.raises(InvalidTensor, match="expected an image"):
         convert_to_grey(np.zeros(shape, dtype=np.uint8))
 
 

@@ -84,5 +84,5 @@ def test_a_damaged_file_ends_its_own_request_only(session: Session, digits_model
     for broken in (whole[:50], np.arange(100, dtype=np.uint8), np.empty(0, np.uint8)):
         outcome = session.infer(manifest.model, broken, 5.0, decision, fresh=True)
         assert outcome.status == "bad_input"
-        assert "not a picture" in outcome.message
+        assert "not a readable image" in outcome.message
     assert session.infer(manifest.model, whole, 5.0, decision, fresh=True).status == "ok"

@@ -69,7 +69,7 @@ def test_the_served_answers_improve_and_the_weights_are_kept(tmp_path: Path) -> 
         errors = running.process.communicate()[1].decode()
     assert np.mean([answer.answer == str(label) for answer, label in zip(answers, examples.labels, strict=True)]) > 0.6
     assert running.process.returncode == 0
-    assert re.search(r"\d+ requests, 0 without an answer in time; wrong answers", errors), errors
+    assert re.search(r"\d+ requests, 0 without a timely response; error rate", errors), errors
     assert re.search(r"\d+ rounds of 100.0 local steps, test loss", errors), errors
     network = compact_mlp()
     network.load_state_dict(load_file(run / "weights.safetensors"), strict=True)

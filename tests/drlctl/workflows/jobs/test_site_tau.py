@@ -102,14 +102,14 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
 
     trained = run("train --site --n-timesteps 64")
     assert trained.index("short jobs, for about") < trained.index("tau 10 (held out)")
-    run("release --bundle runs/train/bundle --no-trial")
+    run("release --bundle runs/train/bundle --no-canary")
     run("evaluate --site --simulated --episodes 2 --policy greedy --name compared")
     compared = json.loads((tmp_path / "runs/compared/tau/summary.json").read_text())["policies"]
     assert set(compared) == {"learned", "learned, best fixed tau", "learned, decreasing tau", "learned, threshold tau"}
 
     learned = load_bundle(tmp_path / "runs/train/bundle").manifest.cost_model.job
     assert learned is not None
-    assert "release 3 is in use" in run("fit --release --no-trial --name second")
+    assert "release 3 is in use" in run("fit --release --no-canary --name second")
     assert read_rounds("second")[0].tau == learned.tau
     assert load_site_job(site, [], "").fit.tau.rule == "decided"
     assert load_site_job(site, as_settings(tau="3"), "").fit.tau.rule == "fixed"

@@ -70,7 +70,7 @@ def test_edited_code_does_not_slip_into_a_compressed_model(
     built = json.loads(run_here("models", "build", *own, "--json", env=elsewhere, cwd=tmp_path).stdout)
     monkeypatch.setattr("torch.nn.ReLU.forward", lambda self, values: values.tanh())
     done = run_here("models", "compress", "mine", "--variant", "fp16", env=elsewhere, cwd=tmp_path)
-    assert "gives other answers than when it was built" in done.stderr
+    assert "gives other outputs than when it was built" in done.stderr
     assert json.loads(run_here("models", "show", "mine", "--json", env=elsewhere, cwd=tmp_path).stdout)["directory"] == built["directory"]
 
 

@@ -112,7 +112,7 @@ def test_python_adds_and_serves_a_model_and_a_folder_is_inferred(tmp_path: Path,
         Path(folder, "0.png").write_text("damaged")
         lines = run_here("infer", folder, cwd=tmp_path).stdout.splitlines()
         shutil.copy(file, "second.onnx")
-        released = run_here("release", "second.onnx", "--slo", "25s", "--no-trial", cwd=tmp_path)
+        released = run_here("release", "second.onnx", "--slo", "25s", "--no-canary", cwd=tmp_path)
         assert "workload.deadline_s: 20.0 -> 25.0" in released.stderr
         assert client.describe("second").model == "second"
     assert [answer.answer for answer in answers] == ["blue"] * 4 + ["red"] * 4

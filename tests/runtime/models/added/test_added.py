@@ -174,9 +174,9 @@ def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
     [
         ({"unlabelled": "elsewhere"}, InvalidConfig, "exclude each other"),
         ({"data": ""}, InvalidConfig, "variants that are trained need"),
-        ({"data": "", "epochs": 3}, InvalidConfig, "--epochs needs labelled pictures"),
+        ({"data": "", "epochs": 3}, InvalidConfig, "--epochs needs labelled images"),
         ({"mean": (0.5, 0.4)}, InvalidConfig, "mean and std"),
-        ({"shape": (1, 10)}, InvalidConfig, "a network for pictures"),
+        ({"shape": (1, 10)}, InvalidConfig, "a network for images"),
         ({"weights": __file__}, InvalidModel, "cannot read weights"),
     ],
 )
@@ -207,7 +207,7 @@ class Changing(Colours):
 
 def test_an_export_that_answers_differently_is_refused(tmp_path: Path) -> None:
     """The module in PyTorch is the reference."""
-    with pytest.raises(InvalidModel, match="differ from those of the untouched model by up to 1"):
+    with pytest.raises(InvalidModel, match="differ from those of the original model by up to 1"):
         build_spec(add_spec(f"{__name__}:Changing", ModelOptions(shape=(1, 3, 8, 8))), tmp_path)
 
 

@@ -57,7 +57,7 @@ def test_converted_files_are_cut_like_others(form: str, tmp_path: Path) -> None:
     else:
         quantization.quantize_static(plain, file, OnePicture(), quant_format=quantization.QuantFormat[form])
     engine = add(file)
-    assert not any("change the answer" in note for note in engine.manifest.notes)
+    assert not any("change the output" in note for note in engine.manifest.notes)
     assert engine.manifest.num_stages >= 5
     if form == "QDQ":  # after a cut in int8, an x86 processor would compute the next layer in floats
         assert {spec.dtype for cut in engine.manifest.variants["fp32"].cuts[1:] for spec in cut} == {"uint8"}
@@ -76,7 +76,7 @@ def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:
     for picture in (PICTURE, other):
         assert_like_file(engine, file, picture)
     assert {outputs[0].shape for variant in ("int8", "fp16") for outputs in answers(engine, [other], variant)} == {(2, 8)}
-    with pytest.raises(InvalidTensor, match=r"float32\[\?, 3, \?, \?\], a picture file, or uint8\[1, 3, 16, 16\]; got float32\[1, 4"):
+    with pytest.raises(InvalidTensor, match=r"float32\[\?, 3, \?, \?\], an image file, or uint8\[1, 3, 16, 16\]; got float32\[1, 4"):
         engine.run("fp32", 0, 1, None, [np.zeros((1, 4, 16, 16), np.float32)])
 
 
@@ -234,7 +234,7 @@ def test_a_cut_that_changes_the_answer_is_not_kept(segment: Any, tmp_path: Path,
     monkeypatch.setattr(StagedGraph, "extract", faulty)
     file = convolutions(tmp_path)
     engine = add(file)
-    assert (engine.manifest.num_stages, engine.manifest.notes) == (4, ("1 of 5 cuts are left out, because they change the answer",))
+    assert (engine.manifest.num_stages, engine.manifest.notes) == (4, ("1 of 5 partition points change the output, and are dropped",))
     assert_like_file(engine, file, PICTURE)
 
 
@@ -246,7 +246,7 @@ def test_a_wrong_rewrite_leaves_the_untouched_file(tmp_path: Path, monkeypatch: 
     file = convolutions(tmp_path)
     engine = add(file, variants=("fp32", "int8"))
     assert (engine.manifest.num_stages, list(engine.manifest.variants)) == (1, ["fp32"])
-    assert "differ from those of the untouched model" in engine.manifest.notes[0]
+    assert "differ from those of the original model" in engine.manifest.notes[0]
     assert_like_file(engine, file, PICTURE)
 
 

@@ -200,7 +200,7 @@ def test_a_detector_needs_a_name_for_each_class(tmp_path: Path) -> None:
     with pytest.raises(InvalidModel, match=r"has 3 classes .* got names of 2"):
         add(file, classes=("cat", "dog"), **PLAIN)
     found = settings(add(file, classes=("background", "cat", "dog"), **PLAIN))
-    assert (found["--boxes"], found["--fit"]) == (("ssd", "assumed"), ("stretch: the whole picture", "assumed"))
+    assert (found["--boxes"], found["--fit"]) == (("ssd", "assumed"), ("stretch: the whole image", "assumed"))
 
 
 @pytest.mark.slow

@@ -233,4 +233,4 @@ def test_a_variant_that_is_wrong_only_at_a_cut_is_left_out(tmp_path: Path, monke
     monkeypatch.setattr(Engine, "run", lose_tensors)
     manifest = add_classifier(tmp_path, [draw(0, RED)]).manifest
     assert list(manifest.variants) == ["fp32"]
-    assert any("change its answer" in note for note in manifest.notes)
+    assert any("change its output" in note for note in manifest.notes)

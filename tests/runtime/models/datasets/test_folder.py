@@ -108,7 +108,7 @@ def test_huge_pictures_are_refused_by_their_headers(tmp_path: Path, monkeypatch:
     write_picture(tmp_path / "b" / "1.png", GREY)
     for limit in (23, 11):
         monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", limit)
-        with pytest.raises(InvalidDataset, match="not a picture"):
+        with pytest.raises(InvalidDataset, match="not a readable image"):
             folder.load(tmp_path)
 
 

@@ -89,7 +89,7 @@ def test_other_files_are_refused(tmp_path: Path) -> None:
     with pytest.raises(InvalidDataset, match="must have 8000 samples per second, got 16000"):
         read_sound(save_sound(tmp_path / "a.wav", np.zeros((4, 1)), 16000), (1, 4), RATE_HZ)
     (tmp_path / "c.wav").write_bytes(b"RIFF")
-    with pytest.raises(InvalidDataset, match=r"c\.wav is not a sound"):
+    with pytest.raises(InvalidDataset, match=r"c\.wav is not a readable audio file"):
         read_sound(tmp_path / "c.wav", (1, 4), RATE_HZ)
 
 

@@ -112,7 +112,7 @@ def test_only_pictures_are_attacked(tiny_cache: Path) -> None:
     """Inputs that are no images are refused."""
     (directory,) = (path for path in (tiny_cache / "models").iterdir() if path.is_dir())
     images = load_splits(seed=1)["train"].images[:32]
-    with pytest.raises(InvalidInput, match="needs a model of pictures"):
+    with pytest.raises(InvalidInput, match="needs a model of images"):
         measure_privacy(Engine(directory), "fp32", np.zeros((8, 1, 100), np.float32), images, QUICK)
 
 

@@ -118,7 +118,7 @@ def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
     for source, facts, message in (
         (paint(tmp_path / "owls", ("dog", "owl"), 5), PICTURES, "classes that the job lacks: 'owl'"),
         (tmp_path / "owls/dog", PICTURES, "each in the subfolder of its class"),
-        (paint(tmp_path / "dogs", ("dog",), 5), VECTORS, "and no pictures"),
+        (paint(tmp_path / "dogs", ("dog",), 5), VECTORS, "and no images"),
         (tmp_path / "wide.npz", VECTORS, r"float32\[2\], and .* has float32\[3\]"),
         (tmp_path / "label.npz", VECTORS, "has the label 3, expected 0..2"),
     ):

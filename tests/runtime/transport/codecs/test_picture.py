@@ -66,5 +66,5 @@ def test_a_frame_with_more_pixels_than_announced_is_refused() -> None:
     codec, header = find_codec("webp30"), pack([picture(3)], "webp30").headers[0]
     with pytest.raises(MalformedMessage, match="pixels"):
         codec.decode(header, content.getvalue(), TensorSpec(shape=(1, 3, 48, 64), dtype="uint8"))
-    with pytest.raises(MalformedMessage, match="not a picture"):
+    with pytest.raises(MalformedMessage, match="not a readable image"):
         codec.decode(header, b"RIFF but no picture", TensorSpec(shape=(1, 3, 48, 64), dtype="uint8"))
