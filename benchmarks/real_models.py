@@ -377,7 +377,7 @@ def main() -> None:
     arguments = parser.parse_args()
     os.environ["DRLCTL_CACHE"] = str(arguments.work.resolve() / "cache")
     sys.path.append(str(arguments.inputs / "ultraface"))
-    print("| model | maker | options needed | stages | inputs | same answer | largest difference |\n|---|---|---|---|---|---|---|")
+    print("| model | publisher | options needed | stages | inputs | same prediction | largest difference |\n|---|---|---|---|---|---|---|")
     for model in MODELS:
         if model.name in arguments.names or not arguments.names:
             with redirect_stdout(sys.stderr):  # some pipelines print

@@ -101,10 +101,10 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
     write(tmp_path, graph, {"names": '["red", "green", "blue"]'}, weights=EYE).rename(tmp_path / "classifier.onnx")
     noise = np.random.default_rng(0).integers(0, 100, (10, 16, 16, 3))
     for colour, name in zip(EYE, ("red", "green", "blue"), strict=True):
-        (tmp_path / "PICTURES" / name).mkdir(parents=True)
+        (tmp_path / "IMAGES" / name).mkdir(parents=True)
         for number, pixels in enumerate(noise + 150 * colour):
-            Image.fromarray(pixels.astype(np.uint8)).save(tmp_path / "PICTURES" / name / f"{number}.jpg")
-    shutil.copy(tmp_path / "PICTURES/green/0.jpg", tmp_path / "photo.jpg")
+            Image.fromarray(pixels.astype(np.uint8)).save(tmp_path / "IMAGES" / name / f"{number}.jpg")
+    shutil.copy(tmp_path / "IMAGES/green/0.jpg", tmp_path / "photo.jpg")
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     made = Reader(tmp_path)
     yield made

@@ -12,7 +12,7 @@ PROMISES: dict[str, list[str]] = tomllib.loads(Path(__file__).with_name("promise
 
 def read_units() -> list[str]:
     """The sentences, table rows and code blocks of the page, without headings, stars and the targets of links."""
-    text = (ROOT / "docs" / "reference" / "security.md").read_text().partition("## Report a hole")[0]
+    text = (ROOT / "docs" / "reference" / "security.md").read_text().partition("## Report a vulnerability")[0]
     text = re.sub(r"^#.*|^\|.*\n\|-.*|\*\*", "", text, flags=re.MULTILINE)
     text = re.sub(r"\[([^]]+)]\([^)]+\)", r"\1", text)
     units = []
