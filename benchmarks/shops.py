@@ -1,4 +1,4 @@
-"""Three shops fine-tune the head of ResNet-18 while they answer requests, with the commands of docs/train/network.md.
+"""Three shops fine-tune the head of ResNet-18 while they answer requests, with the commands of docs/train/federated-learning.md.
 
     python -m benchmarks.shops PHOTOS [--per-product 8] [--no-canary]
 
@@ -40,7 +40,7 @@ from huggingface_hub import constants, snapshot_download
 from benchmarks.joining import NAT, Hosts, kill, tokens_of, until
 from benchmarks.network import Network, become_device
 
-PAGE = Path(__file__).parents[1] / "docs/train/network.md"
+PAGE = Path(__file__).parents[1] / "docs/train/federated-learning.md"
 SHOPS = {"shop-a": "device", "shop-b": "shop-b", "shop-c": "shop-c"}
 """Shop -> its host in the network."""
 KILLED = "shop-a"

@@ -94,13 +94,13 @@ with drlctl.Client() as client:
     print(client.infer("photo.jpg").answer)
 ```
 
-[Python client](../deploy/ask-from-python.md) lists all inputs and errors.""",
+[Python client](../deploy/python-client.md) lists all inputs and errors.""",
         "",
         (drlctl.Client, drlctl.Client.infer, drlctl.Client.infer_batch, RequestOptions, drlctl.AsyncClient, drlctl.Answer),
     ),
     Section(
         "ONNX Runtime",
-        "[One changed line](../deploy/ask-from-python.md#offload-an-onnx-runtime-application) offloads an ONNX Runtime application.",
+        "[One changed line](../deploy/python-client.md#offload-an-onnx-runtime-application) offloads an ONNX Runtime application.",
         "",
         (drlctl.InferenceSession, drlctl.patch_onnxruntime),
     ),

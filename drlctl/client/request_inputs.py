@@ -22,7 +22,7 @@ from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samp
 from drlctl.runtime.pictures import MAX_PIXELS, Frame, convert_picture, put_channels_first, read_file, read_header
 
 Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | ArrayLike | Mapping[str, ArrayLike]
-"""The input of one request.  docs/deploy/ask-from-python.md has all kinds."""
+"""The input of one request.  docs/deploy/python-client.md has all kinds."""
 
 DRAWINGS = "digits"
 """The data set whose models expect drawings prepared by `load_drawing`."""

@@ -1,4 +1,4 @@
-"""Tests that send the same generated requests to real Triton and to drlctl.  docs/deploy/ask-over-http.md lists the differences."""
+"""Tests that send the same generated requests to real Triton and to drlctl.  docs/deploy/http-api.md lists the differences."""
 
 from __future__ import annotations
 
