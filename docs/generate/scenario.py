@@ -11,7 +11,7 @@ import msgspec
 from msgspec import inspect
 
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
-from drlctl.envs.scenario import Scenario, Techniques
+from drlctl.envs.scenario import Scenario, Techniques, list_shipped_scenarios
 from drlctl.runtime.config import format_range
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import FitJob
@@ -23,7 +23,7 @@ from drlctl.runtime.transport.codecs import CODECS
 
 INTRODUCTION = f"""\
 A scenario is a TOML file that describes one problem: machines, links, requests, model and cost. Commands accept the path of such a file,
-or the name of a built-in one: {", ".join(f"`{name}`" for name in list_built - in_scenarios())}. Only `name` is required. An unknown key or a
+or the name of a built-in one: {", ".join(f"`{name}`" for name in list_shipped_scenarios())}. Only `name` is required. An unknown key or a
 invalid value is an error that names the key. Relative paths are resolved against the file's folder.
 
 `s` is seconds, `W` watts, `1/s` a rate per second. Costs have no unit."""
