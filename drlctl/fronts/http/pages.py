@@ -50,7 +50,7 @@ async def forward(url: str, request: HttpRequest, timeout_s: float = ANSWER_S) -
                 first = await reader.readline()
                 headers = await reader.readuntil(b"\r\n\r\n")
         except (OSError, EOFError):
-            return HttpResponse(b"The controller does not answer.\n", 502)
+            return HttpResponse(b"The controller does not respond.\n", 502)
         undo.pop_all()
     media_type = message_from_bytes(headers)["content-type"]
     return HttpResponse(_stream_body(reader, writer), int(first.split()[1]), media_type, PAGE_HEADERS)
