@@ -24,8 +24,8 @@ from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.rules import tune_queue_price
 from drlctl.console.output import ProgressLine
-from drlctl.envs.make import resolve
-from drlctl.envs.scenario import SCENARIO_DIR
+from drlctl.envs.scenario import SCENARIO_DIR, load_scenario
+from drlctl.workflows.profiles.profiling import ensure_pair
 from drlctl.workflows.training.policy_training import Training, train_seeds
 
 SCENARIOS = sorted(path.stem for path in SCENARIO_DIR.glob("*.toml"))
@@ -35,7 +35,7 @@ NUM_COLUMNS = 3
 
 def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[str]:
     """Train and plot in one scenario.  Returns a cell for each algorithm: the mean over the seeds, and the worst one."""
-    scenario, profile = resolve(name, None)
+    scenario, profile = ensure_pair(load_scenario(name))
     episodes = HeldOut(scenario, profile, None, given.episodes, first_seed=FIRST_EPISODE)
     tuned = episodes.evaluate_policy(tune_queue_price(scenario, profile, episodes.cost_model), with_job=False).mean()
     cells = []

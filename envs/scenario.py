@@ -61,10 +61,9 @@ class TrainingConfig(Config, kw_only=True):
     """The length of the agent's training, its number of parallel environments, and the settings of its algorithm."""
 
     timesteps: AtLeastOne | None = None
-    """Decisions that `drlctl train` trains the policy on. Default: 500,000, down to 250,000 for fleets, and 1,500,000 with a [job].
-    In the slower event-driven simulator, 200,000."""
+    """Steps of `drlctl train`. Default: 200,000, or 1,000,000 with a [job] in the compiled simulator."""
     num_envs: AtLeastOne | None = None
-    """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 250,000 decisions."""
+    """Simulated environments that are stepped together during training. Default: 128, or 64 for fewer than 150,000 steps."""
     varied_share: Fraction = 0.5
     """Domain randomisation: share of training episodes with varied bandwidth, delay, loss and load. With 0, any other link is drift."""
     settings: dict[str, Any] = {}

@@ -55,23 +55,22 @@ class DQNConfig(Config, kw_only=True):
     """Deep Q-learning.  Source: Mnih et al., Nature 2015; parameters as in stable-baselines3."""
 
     network: NetworkConfig = NetworkConfig()
-    reward_scale: Positive = 0.1
-    """Factor on all rewards.  It keeps misses in the quadratic part of the Huber loss, whose linear part would ignore rare ones."""
+    reward_scale: Positive = 0.3
+    """Factor on all rewards.  It keeps most errors in the quadratic part of the Huber loss, whose linear part would ignore rare misses."""
     shaping: bool = True
-    learning_rate: Positive = 2e-4
-    """With 1e-3, a longer horizon and broader exploration, DQN ended up to a third dearer than the rule under strict deadlines."""
-    final_learning_rate_fraction: Fraction = 0.1
+    learning_rate: Positive = 1.5e-3
+    final_learning_rate_fraction: Fraction = 0.02
     buffer_size: AtLeastOne = 100_000
     learning_starts: AtLeastOne = 5_000
-    batch_size: AtLeastOne = 1024
+    batch_size: AtLeastOne = 384
     gradient_steps: AtLeastOne = 1
     """Gradient steps per step of the vector environment."""
-    gamma: Discount = 0.9
-    target_update_interval: AtLeastOne = 4_000
+    gamma: Discount = 0.93
+    target_update_interval: AtLeastOne = 2_000
     exploration_sharpness: Positive = 30.0
     """Exploration draws candidates from the softmax of this times Q, Q in units of cost."""
     exploration_initial: Fraction = 1.0
-    exploration_final: Fraction = 0.5
+    exploration_final: Fraction = 1.0
     exploration_fraction: Fraction = 0.5
     max_grad_norm: Positive = 10.0
 

@@ -134,7 +134,10 @@ class EvalCallback(BaseCallback):
         self.logger.record("evaluation/rule_cost", point.rule_cost)
         self.logger.dump(point.timesteps)
         text = f"{point.timesteps} decisions: cost {point.learned_cost:.4f}, queue price {point.rule_cost:.4f}"
-        self._progress(text, min(1.0, point.timesteps / self._manifest.provenance.timesteps))
+        share = min(1.0, point.timesteps / self._manifest.provenance.timesteps)
+        if 0 < share < 1:
+            text += f"; about {self.seconds * (1 / share - 1):.0f} s of learning left"
+        self._progress(text, share)
 
     def _evaluate(self) -> CurvePoint:
         learned = {self.phase.prefix + name: array for name, array in get_scorer(self.model).arrays().items()}

@@ -2,7 +2,7 @@
 
 After imitating the queue price, PPO learns in many random worlds at once.
 Rewards are relative to what the queue price costs in each world, so that no world dominates.
-The weights that save most in other random worlds are written into the package.
+The last weights are written into the package.  Other random worlds only show the progress, since one rare miss can dominate their mean.
 """
 
 from __future__ import annotations
@@ -144,8 +144,8 @@ def training_env(world: World, rule_cost: float) -> OffloadWrapper:
     return TransformReward(FleetRewards(env), lambda rewards: (rule_cost + rewards) * scale)
 
 
-class KeepBest(BaseCallback):
-    """Evaluates the policy at intervals, and writes the best weights to a file."""
+class Checkpoints(BaseCallback):
+    """Evaluates the policy at intervals, and writes its weights to a file."""
 
     def __init__(self, judged: Sequence[Judged], interval: int, path: Path) -> None:
         super().__init__()
@@ -153,7 +153,6 @@ class KeepBest(BaseCallback):
         self._interval = interval
         self._path = path
         self._due = 0
-        self._best = np.inf
         self._started_at_s = time.perf_counter()
 
     def _on_step(self) -> bool:
@@ -179,9 +178,7 @@ class KeepBest(BaseCallback):
             minutes,
             *(100 * each for each in (changes.mean(), *np.quantile(changes, (0.1, 0.9)))),
         )
-        if changes.mean() < self._best:
-            self._best = changes.mean()
-            save_file(arrays, self._path)
+        save_file(arrays, self._path)
 
 
 def train_generalist(
@@ -195,7 +192,7 @@ def train_generalist(
     measured: TraceRate | None = None,
     start: Path | None = None,
 ) -> PPO:
-    """Train in random worlds, and write the best weights to `path`.  `start`: weights that replace the imitation.  Raises OSError."""
+    """Train in random worlds, and write the weights to `path`.  `start`: weights that replace the imitation.  Raises OSError."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # the gradients of unlikely candidates are denormal, which is slow
     drawn = list(itertools.islice(draw_worlds(profiles, FIRST_WORLD * (1 + seed), measured), num_worlds))
@@ -210,7 +207,7 @@ def train_generalist(
         imitate(get_scorer(agent), shown, UPDATES_PER_WORLD * num_worlds)
     agent.set_logger(Logger(None, []))  # the default logger leaves a temporary folder behind
     judged = list(itertools.islice(draw_worlds(profiles, 0, measured), num_judged))
-    agent.learn(num_steps, callback=KeepBest(judged, num_steps // 6, path))
+    agent.learn(num_steps, callback=Checkpoints(judged, num_steps // 6, path))
     return agent
 
 
@@ -219,7 +216,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--steps", type=int, default=6_000_000, help="number of decisions")
     parser.add_argument("--worlds", type=int, default=300, help="number of worlds to learn in")
-    parser.add_argument("--judged", type=int, default=64, help="number of other worlds to choose the best weights in")
+    parser.add_argument("--judged", type=int, default=64, help="number of other worlds that show the progress")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--profile", type=Path, action="append", default=[], help="further profiles, besides the installed ones")
     parser.add_argument("--traces", type=Path, help="folder of measured traces, whose uplinks half of the worlds replay")

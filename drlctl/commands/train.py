@@ -37,7 +37,7 @@ def command(
         bool, typer.Option("--site", help="Train for the machines, links and load that the site's controller has seen; run it on its host.")
     ] = False,
     release: Annotated[
-        bool, typer.Option("--release", help="With --site: roll the policy out, and wait for the end of its trial.")
+        bool, typer.Option("--release", help="With --site: roll the policy out, and wait for the end of its canary.")
     ] = False,
     model: ModelOption = "",
     profile: ProfileOption = None,
@@ -71,11 +71,11 @@ def command(
     """Train an offloading policy in the simulator.
 
     The best policy so far is kept as OUT/bundle, for `drlctl evaluate`, `up` and `serve`; with --seeds, as OUT/seed-0/bundle and so on.
-    A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a setting of the algorithm.
+    A model without a profile is measured first.  `--set training.settings.learning_rate=1e-3` changes a hyperparameter.
 
-    With --site, it trains for --model, or else the site's first model, and keeps the site's world as OUT/scenario.toml.
+    With --site, it trains for --model, or else the site's first model, and saves the simulated site as OUT/scenario.toml.
     It offers only a policy that beats the one in use.  With --release,
-    the exit code is 1 if the trial withdraws the policy.  If `drlctl fit` trains or has trained that model there, the policy also learns
+    the exit code is 1 if the canary withdraws the policy.  If `drlctl fit` trains or has trained that model there, the policy also learns
     tau; for that, the devices first try the job with each tau for up to `job.record_s`.
     """
     from drlctl.agents.training.configs import build_config
@@ -113,7 +113,7 @@ def command(
         # On a site, the candidates are those of the pretrained agent (the generalist) that the site's limits allow.
         decisions = tuple(measured_site.keep_allowed(pack_generalist(measured_site.reference, chosen)))
         next_command = f"release --site {scenario}" if scenario else "release"
-    note(*describe_training_gaps(chosen))
+    note(*describe_training_gaps(chosen), "-n sets the length of the training, and --seeds 5 shows its variance")
     with ProgressLine() as progress:
         progress("simulating the baselines", 0.0)
         training = Training(

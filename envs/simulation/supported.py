@@ -39,14 +39,9 @@ def has_numba() -> bool:
 
 
 def choose_training_steps(scenario: Scenario) -> int:
-    """Number of decisions to train on: the scenario's `training.timesteps`, or as many as its simulator runs in a minute or two."""
-    if list_event_driven_features(scenario):
-        usual = 200_000
-    elif scenario.job is not None:
-        usual = 1_500_000
-    else:
-        usual = max(250_000, scenario.scale_episodes(500_000))
-    return scenario.training.timesteps or usual
+    """Number of decisions to train on: the scenario's `training.timesteps`, or else enough to converge in the built-in scenarios."""
+    is_long = scenario.job is not None and not list_event_driven_features(scenario)
+    return scenario.training.timesteps or (1_000_000 if is_long else 200_000)
 
 
 def check_simulated(scenario: Scenario) -> None:

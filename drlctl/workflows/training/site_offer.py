@@ -47,7 +47,7 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
         else:
             rule = None
         if not isinstance(rule, Rule):
-            note(f"the site runs {chooser}; only `drlctl evaluate --site` and the trial of a release can compare with that")
+            note(f"the site runs {chooser}; only `drlctl evaluate --site` and a release's canary can compare with that")
             return True
         in_use = rule
     policies = BundlePolicy(offered), in_use
