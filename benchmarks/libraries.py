@@ -208,6 +208,7 @@ def main() -> None:
     parser.add_argument("--cgroup", type=Path, default=CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS, help="parent group")
     parser.add_argument("--calls", type=int, default=20, help="timed calls in each row")
     parser.add_argument("--situations", nargs="*", choices=LINKS_MBIT, default=list(LINKS_MBIT))
+    parser.add_argument("--libraries", nargs="*", help="such as Piper YOLO; by default all")
     args = parser.parse_args()
     become_device()
     machines = args.work / "machines"
@@ -222,9 +223,11 @@ def main() -> None:
         "Silero VAD": partial(load_silero, load_piper(args.voice)()[0]),
         "YOLO": partial(load_yolo, args.yolo),
     }
+    loaders = {name: loaders[name] for name in args.libraries or loaders}
     plain = {(situation, name): load() for situation in args.situations for name, load in loaders.items()}
-    for situation in args.situations:
-        plain[situation, "YOLO"]()  # it creates its session at the first call
+    for (_, name), call in plain.items():
+        if name == "YOLO":
+            call()  # it creates its session at the first call
     drlctl.patch_onnxruntime()
     first, *others = add_models(loaders, args.work)
     with ExitStack() as stack:

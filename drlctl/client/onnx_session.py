@@ -80,7 +80,10 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
         self.computed_on = "application"
         if self._needs_advice:
             self._needs_advice = False
-            self._advise(input_feed)
+            try:
+                self._advise(input_feed)
+            except (OSError, TypeError, ValueError) as exc:  # NumPy cannot save every input
+                log.warning("drlctl: cannot save the input in DRLCTL_CAPTURE, which needs a writable folder and numeric arrays: %s", exc)
         return outputs
 
     def _advise(self, feed: Mapping[str, Any]) -> None:

@@ -36,8 +36,8 @@ MAX_SENDS = 2
 """A request is sent again if the connection breaks, but only once, because the request may be what ends the device."""
 SILENCE_S = 120.0
 """If requests have failed for this time without any answer, a new connection replaces this one. A proxy may have dropped it."""
-FIND_EVERY_S = 0.25
-"""Interval between checks for a new address of the device, while there is no connection."""
+CHECK_EVERY_S = 0.25
+"""Interval between checks for overdue replies, and for a new address of a lost device.  Frequent wake-ups slow a weak device down."""
 
 Reply = tuple[Outcome, list[np.ndarray]]
 """The outcome of a request, and the model's outputs."""
@@ -88,7 +88,7 @@ class Multiplexer:
     def send(self, submit: Submit, payload: Payload, began_at_s: float) -> Future[Reply]:
         """Send a request with a new id, as soon as there is a connection.  Its deadline counts from `began_at_s`, by `perf_counter`.
 
-        The future ends at most LATE_S after the timeout.  Its errors are PeerLost, NotAllowed if the key lacks
+        The future ends at most LATE_S + CHECK_EVERY_S after the timeout.  Its errors are PeerLost, NotAllowed if the key lacks
         the role, and OtherVersion.
         """
         reply: Future[Reply] = Future()
@@ -125,8 +125,8 @@ class Multiplexer:
         with self._resources:
             try:
                 while not self._is_closing:
-                    idle_s = None if self.is_connected else FIND_EVERY_S
-                    self._step(self._poller.wait(RETRY_S if self._unsent or self._sent else idle_s))
+                    idle_s = None if self.is_connected and not self._sent else CHECK_EVERY_S
+                    self._step(self._poller.wait(RETRY_S if self._unsent else idle_s))
                 for request_id in self._sent:
                     self._dealer.send(to_frames(Cancel(request_id=request_id)))
             finally:
@@ -216,7 +216,7 @@ class Multiplexer:
     def _follow_address(self, now_s: float) -> None:
         if now_s < self._find_at_s:
             return
-        self._find_at_s = now_s + FIND_EVERY_S
+        self._find_at_s = now_s + CHECK_EVERY_S
         try:
             address = self._find_address()
             if address == self._dealer.address:

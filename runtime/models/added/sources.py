@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
+from secrets import token_hex
 
+from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.models.added import hub
 from drlctl.runtime.models.added.published import find_config_folder
 from drlctl.runtime.models.spec.fingerprints import hash_data
@@ -29,15 +31,13 @@ def make_valid_name(name: str) -> str:
 
 
 def fingerprint_source(target: str) -> str:
-    """The hashes of an ONNX file, its external weights and its configuration.  Raises InvalidModel.
+    """The hashes of an ONNX file, its external weights and its configuration.  Raises OSError.
 
+    A file whose weights are not beside it has no hash, so it always counts as changed.
     A hub model counts by its name, so that it starts without a connection.  `drlctl models add` fetches a newer revision.
     """
     if target.startswith(hub.SCHEME):
         return target
-    from drlctl.runtime.models.graph.onnx_file import external_files  # a model's name needs no onnx
-
     path = Path(target)
-    weights = map(path.parent.joinpath, sorted(external_files(path)))
-    configurations = map(find_config_folder(path).joinpath, hub.CONFIGURATIONS)
-    return " ".join(hash_data(file) for file in (path, *weights, *configurations) if file.is_file())
+    configurations = filter(Path.is_file, map(find_config_folder(path).joinpath, hub.CONFIGURATIONS))
+    return " ".join([hash_source(path) or token_hex(), *map(hash_data, configurations)])
