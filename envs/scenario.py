@@ -346,14 +346,7 @@ def read_scenario(path: Path) -> Scenario:
 
 
 def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
-    """The scenario in the tables of a file.  Raises InvalidConfig.
-
-    Removes `relevance = ""` from the tables of the tiers.  It has no meaning, but run folders of version 0.1 contain it.
-    """
-    topology = tables.get("topology")
-    for tier in topology.values() if isinstance(topology, dict) else ():
-        if isinstance(tier, dict) and tier.get("relevance") == "":
-            del tier["relevance"]
+    """The scenario in the tables of a file.  Raises InvalidConfig."""
     return decode_config(tables, Scenario, origin)
 
 

@@ -53,20 +53,25 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def decode_config(data: dict[str, Any], kind: type[T], origin: str) -> T:
     """Convert plain data to a typed configuration. Raises InvalidConfig with the key and the allowed keys."""
     try:
-        return msgspec.convert(_drop_retired(data), kind)
+        return msgspec.convert(_normalise("", data), kind)
     except msgspec.ValidationError as exc:
         raise InvalidConfig(f"{origin}: {exc}{_describe_value(str(exc), data)}{_describe_allowed(str(exc), kind)}") from exc
 
 
-def _drop_retired(data: dict[str, Any]) -> dict[str, Any]:
-    """The data without keys of removed features. The `arguments` of a network are the user's own, so they stay whole."""
-    kept = {key: value for key, value in data.items() if not _is_retired(key, value)}
-    return {key: _drop_retired(value) if isinstance(value, dict) and key != "arguments" else value for key, value in kept.items()}
+def _normalise(key: str, value: Any) -> Any:
+    """The value with numbers for texts like `300ms`, and without keys of removed features. A network's `arguments` stay as they are."""
+    if isinstance(value, str):
+        return _parse_quantity(key, value)
+    if isinstance(value, list):
+        return [_normalise(key, item) if isinstance(item, dict) else item for item in value]
+    if isinstance(value, dict) and key != "arguments":
+        return {name: _normalise(name, item) for name, item in value.items() if not _is_retired(name, item)}
+    return value
 
 
 def _is_retired(key: str, value: object) -> bool:
     """Whether this is the key of a removed feature, turned off. Earlier versions wrote such keys into the scenario of every run."""
-    if key in ("transfer", "subjects", "root_fraction"):
+    if key in ("transfer", "subjects", "root_fraction", "relevance"):
         return not value
     if key == "neighbour" and isinstance(value, dict):
         return value.get("emulated") is False

@@ -101,6 +101,7 @@ def command(
 
     summary.json, tables/, report.html and plots/ go into the run's folder, and a live run adds its records.  A model
     without a profile is measured first.  Exit code 1 if an episode failed.
+    A model that stretches the default scenario runs live with three baselines on three short episodes, unless you choose others.
     With --simulated, all policies run in the same simulator: the compiled one if it can run them all, else the slower event-driven one.
 
     With --site, the released policy or --bundle meets the heuristics in the site's recorded world.  Unless you give --simulated, it then
@@ -119,9 +120,8 @@ def command(
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
 
     from drlctl.envs.scenario import load_scenario
-    from drlctl.envs.simulation.supported import describe_unmodelled, list_unmodelled
     from drlctl.runtime.extras import require
-    from drlctl.workflows.comparison.evaluation import evaluate_live, override_evaluation
+    from drlctl.workflows.comparison.evaluation import evaluate_live, override_evaluation, plan_live
     from drlctl.workflows.comparison.policies import read_bundled_model
     from drlctl.workflows.comparison.simulation import evaluate_simulated
     from drlctl.workflows.profiles.profiling import ensure_pair
@@ -144,26 +144,19 @@ def command(
         _show_taus(plan, episodes or NUM_EPISODES, folder, ray, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
 
-    chosen = [override_evaluation(load_scenario(each, settings=settings), parse_seeds(seeds), requests) for each in scenarios]
+    chosen = [load_scenario(each, settings=settings) for each in scenarios]
     if not simulated:
-        note(*describe_unmodelled(list_unmodelled(chosen[0])))
-        pair = ensure_pair(chosen[0], model, profile)
+        evaluated, names = plan_live(chosen[0], model, profile, names, parse_seeds(seeds), requests)
         with ProgressLine() as progress:
             folder, summary = evaluate_live(
-                *pair,
-                bundle=first_bundle,
-                names=names,
-                reference=reference,
-                root=out,
-                name=name,
-                progress=progress,
+                *evaluated, bundle=first_bundle, names=names, reference=reference, root=out, name=name, progress=progress
             )
         show_run(folder, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
 
     shared = out / name if name is not None and len(chosen) > 1 else None
     summaries = []
-    for pair in [ensure_pair(each, model, profile) for each in chosen]:
+    for pair in [ensure_pair(override_evaluation(each, (), requests), model, profile) for each in chosen]:
         with ProgressLine() as progress:
             folder, summary = evaluate_simulated(
                 *pair,

@@ -29,8 +29,10 @@ from drlctl.policy.generalist import follow_description, follow_prices, make_gen
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
+from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, describe_unknown_name
 from drlctl.runtime.factory import identify_code
+from drlctl.runtime.messages import IDLE_PERIOD_S
 from drlctl.runtime.topology import Topology
 from drlctl.site.description import (
     apply_settings,
@@ -138,14 +140,30 @@ def change_description(before: str, description: Scenario | None, settings: Sequ
     given = before if description is None else format_description(description)
     after = apply_settings(given, settings)
     check_change(before or given, after)
-    goals = parse_description(after).goals
+    shortfall = _describe_shortfall(parse_description(after))
+    if shortfall and shortfall != _describe_shortfall(parse_description(before)):
+        raise InvalidConfig(shortfall)
+    return after
+
+
+def _describe_shortfall(scenario: Scenario) -> str:
+    """Why even an almost idle device cannot keep one of the budgets; else empty."""
+    goals = scenario.goals
     least_bytes = IDLE_BYTES_PER_S * goals.period_s
-    if goals != parse_description(before).goals and (goals.traffic_bytes or least_bytes) < least_bytes:
-        raise InvalidConfig(
+    if (goals.traffic_bytes or least_bytes) < least_bytes:
+        return (
             f"a traffic budget of {goals.traffic_bytes:,.0f} bytes cannot be kept, because heartbeats and reports alone take about"
             f" {least_bytes:,.0f} bytes in its period; give a larger one, such as --traffic 2GB"
         )
-    return after
+    _, heartbeat_joules = compute_wake_cost(scenario.topology.radio_power.radio_states, IDLE_PERIOD_S)
+    compute_joules = scenario.topology.compute_power.compute_above_idle_joules(goals.period_s / 86_400)
+    least_joules = compute_joules + heartbeat_joules * goals.period_s / IDLE_PERIOD_S
+    if (goals.energy_joules or least_joules) < least_joules:
+        return (
+            f"an energy budget of {goals.energy_joules:,g} J cannot be kept, because heartbeats and one second of inference a day take"
+            f" {least_joules:,g} J in its period; give a larger one, such as --energy 500Wh"
+        )
+    return ""
 
 
 def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:

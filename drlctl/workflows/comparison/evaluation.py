@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 
-import msgspec
+from msgspec.structs import replace
 
-from drlctl.envs.scenario import Scenario
+from drlctl.console.output import note
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import EvaluationConfig, Scenario, load_scenario
+from drlctl.envs.simulation.supported import describe_unmodelled, list_unmodelled
+from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.comparison import compare
@@ -16,7 +21,28 @@ from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.comparison.matchup import open_live_matchup
-from drlctl.workflows.comparison.policies import LEARNED, choose_reference, get_default_names
+from drlctl.workflows.comparison.policies import BESIDE_A_JOB, BY_DEFAULT, FOR_SLOW_MODELS, LEARNED, choose_reference
+from drlctl.workflows.profiles.profiling import ensure_pair
+
+LIVE_EPISODE_S = 12.0
+"""The length of a live episode on a site, and in a short evaluation."""
+FEWEST_LIVE_REQUESTS = 10
+
+
+def plan_live(
+    given: Scenario, model: str, path: Path | None, names: list[str], seeds: Sequence[int], num_requests: int | None
+) -> tuple[Pair, list[str]]:
+    """The scenario, profile and policies for these options of `drlctl evaluate`.  Raises what `ensure_pair` raises.
+
+    A slow model stretches the default episodes to an hour or more in all.  It gets three short ones instead, and fewer policies.
+    """
+    note(*describe_unmodelled(list_unmodelled(given)))
+    scenario, profile = ensure_pair(given, model, path)
+    if scenario.workload != given.workload and not given.job and given.evaluation == load_scenario("congested").evaluation:
+        short = EvaluationConfig(num_requests=count_live_requests(given, compute_mean_rate_per_s(scenario.workload)), max_repeats=1)
+        scenario = replace(scenario, evaluation=short)
+        names = names or list(FOR_SLOW_MODELS)
+    return Pair(override_evaluation(scenario, seeds, num_requests), profile), names
 
 
 def evaluate_live(
@@ -30,7 +56,7 @@ def evaluate_live(
     name: str | None = None,
     progress: Progress,
 ) -> tuple[RunFolder, Summary]:
-    """Compare the policies `names` (default: `get_default_names`) and the bundle.
+    """Compare the policies `names` (default: BY_DEFAULT or BESIDE_A_JOB) and the bundle.
 
     `reference`: the policy with which the others are compared; by default the bundle's, else the first of `names`, else greedy.
     Raises what `open_live_matchup`, `create_run` and `compare` raise.
@@ -40,17 +66,34 @@ def evaluate_live(
     evaluated = adapt_for_evaluation(scenario)
     learned = LEARNED if bundle is not None else None
     preferred = [LEARNED, *names, "greedy"]
-    names = names or get_default_names(evaluated)
+    names = names or (BESIDE_A_JOB if scenario.job else BY_DEFAULT)
     against = choose_reference([*names, learned] if learned else names, reference, preferred)
     with open_live_matchup(evaluated, profile, names, bundle) as matchup:
         folder = create_run(root, evaluated, seeds=evaluated.evaluation.seeds, learned=learned, reference=against, name=name)
         save_profile(profile, folder.profile)
+        note(describe_duration(evaluated, len(matchup.policies)))
         return folder, compare(matchup, folder, progress)
+
+
+def describe_duration(scenario: Scenario, num_policies: int) -> str:
+    """How long the live episodes take, each until the deadline of its last request, and how to get tighter intervals."""
+    evaluation = scenario.evaluation
+    episode_s = evaluation.num_requests / compute_mean_rate_per_s(scenario.workload) + scenario.workload.deadline_s
+    duration_s = num_policies * len(evaluation.seeds) * episode_s
+    return (
+        f"{num_policies} policies x {len(evaluation.seeds)} seeds x {evaluation.num_requests} requests take about"
+        f" {math.ceil(duration_s / 60)} min; for tighter confidence intervals, give more --seeds and --requests, or use --simulated"
+    )
+
+
+def count_live_requests(scenario: Scenario, rate_per_s: float) -> int:
+    """The number of requests in about LIVE_EPISODE_S, but no more than the scenario's."""
+    return min(scenario.evaluation.num_requests, max(FEWEST_LIVE_REQUESTS, round(LIVE_EPISODE_S * rate_per_s)))
 
 
 def override_evaluation(scenario: Scenario, seeds: Sequence[int], num_requests: int | None) -> Scenario:
     """The scenario evaluated on other seeds, or with another number of requests."""
-    evaluation = msgspec.structs.replace(
+    evaluation = replace(
         scenario.evaluation, seeds=tuple(seeds) or scenario.evaluation.seeds, num_requests=num_requests or scenario.evaluation.num_requests
     )
-    return msgspec.structs.replace(scenario, evaluation=evaluation)
+    return replace(scenario, evaluation=evaluation)

@@ -35,16 +35,12 @@ from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.progress import Progress, scale_progress
 from drlctl.site.devices import SiteDevice
-from drlctl.workflows.comparison.evaluation import override_evaluation
+from drlctl.workflows.comparison.evaluation import count_live_requests, override_evaluation
 from drlctl.workflows.comparison.matchup import find_heuristics, make_record_sources
 from drlctl.workflows.comparison.policies import LEARNED, choose_reference, get_default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, evaluate_simulated, make_part_policies
 from drlctl.workflows.profiles.recorded_world import keep_world
 from drlctl.workflows.training.measured_site import MeasuredSite, read_timelines
-
-LIVE_EPISODE_S = 12.0
-"""Usual length of a live episode, in which a site has twice its load."""
-FEWEST_LIVE_REQUESTS = 10
 
 
 class SiteComparison(NamedTuple):
@@ -188,11 +184,10 @@ def _make_live_world(site: MeasuredSite, num_requests: int | None) -> Pair:
     """The world of live episodes, which are shorter, and have the model's examples in place of the applications' inputs."""
     scenario = site.pair.scenario
     if scenario.workload.arrivals:
-        longest_gap_s = max(device.gaps_s.mean() for device in site.devices)
+        rate_per_s = 1 / max(device.gaps_s.mean() for device in site.devices)
     else:
-        longest_gap_s = 1 / scenario.workload.rate_per_s
-    usual = min(scenario.evaluation.num_requests, max(FEWEST_LIVE_REQUESTS, round(LIVE_EPISODE_S / longest_gap_s)))
+        rate_per_s = scenario.workload.rate_per_s
     # Busy processors take time from the site's services, so they are kept awake only if the scenario asks for it.
     evaluation = replace(scenario.evaluation, keep_awake=bool(scenario.evaluation.keep_awake))
-    scenario = override_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or usual)
+    scenario = override_evaluation(replace(scenario, evaluation=evaluation), (), num_requests or count_live_requests(scenario, rate_per_s))
     return Pair(adapt_for_evaluation(scenario), site.live_profile)

@@ -37,13 +37,8 @@ BESIDE_A_JOB = tuple(f"queue-price, {rule}" for rule in TUNED_TAUS)
 """The policies of a comparison beside a training job.  The first is the usual reference."""
 BY_DEFAULT = ("cloud-only", "device-only", "edge-only", "edgent", "greedy", "neurosurgeon", "queue-price-tuned", "random")
 """The policies of a live comparison, which takes most of a minute for each.  All others can be named."""
-
-
-def get_default_names(scenario: Scenario) -> tuple[str, ...]:
-    """The policies that are compared by default: BY_DEFAULT, or BESIDE_A_JOB."""
-    if scenario.job is None:
-        return BY_DEFAULT
-    return BESIDE_A_JOB
+FOR_SLOW_MODELS = ("queue-price-tuned", "device-only", "edge-only")
+"""The policies of a short live comparison.  Without a bundle, the first is the reference."""
 
 
 def get_default_simulated_names(scenario: Scenario) -> tuple[str, ...]:

@@ -23,11 +23,12 @@ from drlctl.envs.pairing import Pair, describe_stretch, pair, stretch_to_model
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import Residuals, calibrate, make_calibration_scenario
 from drlctl.policy.fallback import NODE_ENTRY
-from drlctl.runtime.artifacts.examples import load_sample
+from drlctl.runtime.artifacts.examples import has_labels, load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.host.keep_awake import keep_host_awake
 from drlctl.runtime.messages import TIERS, StatusReport, Tier
 from drlctl.runtime.models.build import ensure_model, ensure_models
+from drlctl.runtime.models.registry import find_folder
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.profiling.profiler import complete_reference
@@ -45,10 +46,17 @@ def ensure_pair(scenario: Scenario, model: str = "", path: Path | None = None) -
 
     Raises what `find_pair` and `profile_live` raise.
     """
-    found = find_pair(scenario, model, path)
-    if found is not None:
-        return found
-    model = model or scenario.model
+    found = find_pair(scenario, model, path) or _measure_pair(scenario, model or scenario.model)
+    folder = find_folder(found.profile.model)
+    if folder and not has_labels(folder, "test"):
+        note(
+            f"{found.profile.model} has no sample data, so accuracy is not measured: inputs are random, and simulations count every exact"
+            " response as correct and every lossy one as wrong; to measure it, use `drlctl models add --data`"
+        )
+    return found
+
+
+def _measure_pair(scenario: Scenario, model: str) -> Pair:
     file = choose_profile_path(model, scenario)
     with ProgressLine() as progress:
         chosen = adapt_to_model(scenario, model, progress)

@@ -14,9 +14,10 @@ from drlctl.experiments.running.rollout import OnDevice, WithTau
 from drlctl.runtime.errors import InvalidBundle, InvalidInput
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.workflows.comparison.policies import (
+    BESIDE_A_JOB,
+    BY_DEFAULT,
     attach_tau_rules,
     choose_reference,
-    get_default_names,
     make_learned_rule,
     make_tau_rules,
     strip_tau_rules,
@@ -33,9 +34,9 @@ KNOWN = [*HEURISTICS, "learned"]
 
 def test_the_queue_price_runs_with_every_tuned_rule() -> None:
     """With a training job, the queue price runs with the four tuned rules for tau; without one, the usual policies run."""
-    assert get_default_names(BESIDE) == tuple(f"queue-price, {rule} tau" for rule in ("best fixed", "adaptive", "decreasing", "threshold"))
-    assert set(get_default_names(ALONE)) < {*HEURISTICS, *TUNED}
-    assert make_tau_rules(get_default_names(ALONE), ALONE, PROFILE) == {}
+    assert tuple(f"queue-price, {rule} tau" for rule in ("best fixed", "adaptive", "decreasing", "threshold")) == BESIDE_A_JOB
+    assert set(BY_DEFAULT) < {*HEURISTICS, *TUNED}
+    assert make_tau_rules(BY_DEFAULT, ALONE, PROFILE) == {}
 
 
 def test_names_have_a_policy_and_a_tau_rule() -> None:
