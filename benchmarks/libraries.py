@@ -51,8 +51,8 @@ from drlctl.site.local_nodes import find_device
 TEXT = "The quick brown fox\njumps over the lazy dog,\nwhile five boxing wizards\nwatch from the hill."
 LINKS_MBIT = {"LAN": 1000, "slow": 1, "killed": 1000}
 """Situation -> the rate of the link."""
-LEAST_S = 3.0
-"""A row makes further calls until the plain ones have taken this long."""
+LEAST_S, LONGEST_S = 3.0, 25.0
+"""The plain calls of a row take between these times, whatever --calls says."""
 
 Call = Callable[[], list[Any]]
 """Runs a library on its next input, and returns the results as arrays."""
@@ -183,7 +183,7 @@ def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
     times_s: dict[Call, list[float]] = {plain: [], patched: []}
     cpu_s: dict[Call, list[float]] = {plain: [], patched: []}
     difference = 0.0
-    while len(times_s[plain]) <= num_calls or sum(times_s[plain][1:]) < LEAST_S:
+    while sum(times_s[plain][1:]) < (LONGEST_S if len(times_s[plain]) <= num_calls else LEAST_S):
         results = []
         for call, own_s in times_s.items():
             began_at_s = time.perf_counter()
@@ -206,7 +206,7 @@ def main() -> None:
         parser.add_argument(name, type=lambda text: Path(text).absolute())
     parser.add_argument("--share", type=float, default=0.25, help="the device's share of a core")
     parser.add_argument("--cgroup", type=Path, default=CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS, help="parent group")
-    parser.add_argument("--calls", type=int, default=20, help="timed calls in each row")
+    parser.add_argument("--calls", type=int, default=30, help="timed calls in each row")
     parser.add_argument("--situations", nargs="*", choices=LINKS_MBIT, default=list(LINKS_MBIT))
     parser.add_argument("--libraries", nargs="*", help="such as Piper YOLO; by default all")
     args = parser.parse_args()

@@ -52,6 +52,8 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
     _hash = ""
     _needs_advice = False
     _model: ServedModel | None = None
+    _is_current = False
+    """Whether the latest response has confirmed the version and SLO of `_model`, which saves looking it up."""
     _balance_s = -EXPLORATION * WARM_UP_S
     _local_s_per_value = 0.0
 
@@ -107,16 +109,17 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
     def _offload(self, names: Sequence[str], feed: Mapping[str, Any], local_s: float) -> Answer | None:
         """The site's response, or None.  `local_s`: the expected time of the call in this process."""
         began_at_s = time.perf_counter()
-        if began_at_s > self._looked_up_at_s + LOOK_UP_EVERY_S:
+        if not self._is_current and began_at_s > self._looked_up_at_s + LOOK_UP_EVERY_S:
             self._look_up().add_done_callback(self._adopt)
+        self._is_current = False
         submitter = _get_submitter(os.getpid())
         model = self._model
         if not (model and submitter.is_connected and self._can_serve(model, names, feed)):
             return None
         # If every decision misses the SLO, the policy cannot tell a slow one from a much slower one.
-        model = replace(model, deadline_s=max(model.deadline_s, PATIENCE * local_s))
+        patient = replace(model, deadline_s=max(model.deadline_s, PATIENCE * local_s))
         try:
-            request = prepare_request(feed, {"exact": True}, model, began_at_s)
+            request = prepare_request(feed, {"exact": True}, patient, began_at_s)
             reply = submitter.send(request, PACKED)
             try:
                 answer = request.read(reply.result(None if model.emulated else PATIENCE * local_s + 1))
@@ -126,6 +129,7 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
             log.info("%s is computed locally after %r", model.manifest.model, exc)
             self._balance_s -= time.perf_counter() - began_at_s
             return None
+        self._is_current = not answer.outcome.next_version and answer.outcome.next_deadline_s in (0, model.deadline_s)
         if answer.computed_on == "device":  # the same processor cannot have saved time
             local_s = min(local_s, answer.outcome.breakdown.compute_s[0])
         elif model.emulated:  # the application is not slowed down like the emulated device, so their times cannot be compared

@@ -23,11 +23,15 @@ from drlctl.runtime.node.device.request import DeviceRequest, Flow
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.identity import Plan
+from drlctl.runtime.protocol.peers.connection import LARGE_PROBE
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
+from drlctl.runtime.transport.codecs import PACKED
 
 NO_ROOM = Failed("overload", "no machine had room for the request in time")
 MAY_BE_LATE = ("deadline", "overload", "peer_lost")
 """The failures that more time may avoid."""
+PROBE_WAIT_S, LONG_TRANSFER_S = 0.1, 0.3
+"""How long a request waits for a large probe, and the expected transfer time from which that pays."""
 
 
 @dataclass(slots=True)
@@ -54,6 +58,8 @@ class RequestFlow:
             return Failed("bad_input", request.inspected.error)
         if pipeline.hooks.answering and (reused := pipeline.recall(request, None, self.now_s)) is not None:
             return self._read(request, None, reused)
+        if request.payload.codec == PACKED and not self.node.limits.goals.traffic_bytes:
+            yield from self._measure_link(request)
         while True:
             first = request.first = yield from self._decide(request)
             self.limiter.reserve(request, first.plan)
@@ -70,6 +76,15 @@ class RequestFlow:
                 request.due_at_s = request.expires_at_s
             self.dispatcher.forget(request)
             request.first = None
+
+    def _measure_link(self, request: DeviceRequest) -> Flow[None]:
+        """Probe the link for a session's large tensors. The policy would avoid an underestimated link, and so never learn its rate."""
+        num_bytes = request.input_bytes + self.node.pipeline.estimator.sizes.estimate_answer_bytes(request)
+        up = self.node.peers.up
+        if up is not None and up.take_large_probe(num_bytes / LONG_TRANSFER_S, self.now_s):
+            self.node.out.append(up.probe(self.now_s, LARGE_PROBE))
+            self.dispatcher.timers[request] = self.now_s + min(PROBE_WAIT_S, request.deadline_s / 10)
+            yield
 
     def _decide(self, request: DeviceRequest) -> Flow[Attempt]:
         """Wait until a machine has a credit, and get a decision: from the client of an episode, the policy, or the fallback."""

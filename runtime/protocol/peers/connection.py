@@ -40,6 +40,10 @@ from drlctl.runtime.transport.frames import BytesOf, count_sealed_bytes
 
 PROBE = pack([np.zeros(PROBE_BYTES, dtype=np.uint8)])
 PROBE_WIRE_BYTES = count_sealed_bytes(Ping(sequence=0), PROBE)
+LARGE_PROBE = pack([np.zeros(32 * PROBE_BYTES, dtype=np.uint8)])
+LARGE_PROBE_EVERY_S = 60.0
+RESOLVED_BYTES_PER_S = 3e5
+"""Above this rate, a usual probe takes no longer than a busy device's scheduling delays. A LAN then looks like 1 MB/s."""
 MAX_TRANSFERS = 1024
 """Most payloads whose acknowledgements are awaited, because a broken peer may send none."""
 LONGEST_ROUND_TRIP_S = 30.0
@@ -79,6 +83,7 @@ class Connection:
         self._notes: list[Note] = []
         self._sequence = 0
         self._was_lost = False
+        self._large_probe_at_s = -math.inf
         self.servers: dict[Tier, NodeTelemetry] = {}
         """The latest telemetry: that of the node first, then that of its cloud. Receipts update the first."""
         self.last_telemetry: tuple[NodeTelemetry, ...] = ()
@@ -204,11 +209,19 @@ class Connection:
             transfer.reply_at_s = min(transfer.reply_at_s, at_s + 2 * self.estimate.delay_s)
         return self.send_control(Ping(sequence=self._sequence, sender=self._sender))
 
-    def probe(self, at_s: float) -> Send:
+    def probe(self, at_s: float, payload: Payload = PROBE) -> Send:
         """Send a ping with a payload to measure the rate. Its transfer id is minus its sequence number."""
         self._sequence += 1
         ping = Ping(sequence=self._sequence)
-        return self.send_payload(-self._sequence, ping, PROBE, at_s)
+        return self.send_payload(-self._sequence, ping, payload, at_s)
+
+    def take_large_probe(self, wanted_bytes_per_s: float, at_s: float) -> bool:
+        """Whether to send LARGE_PROBE now, because usual probes cannot tell whether the link has this rate."""
+        is_unclear = RESOLVED_BYTES_PER_S < self.estimate.rate_bytes_per_s < wanted_bytes_per_s
+        if not (is_unclear and self.takes_work) or at_s < self._large_probe_at_s + LARGE_PROBE_EVERY_S:
+            return False
+        self._large_probe_at_s = at_s
+        return True
 
     # ------------------------------------------------------------ receiving
 

@@ -12,14 +12,14 @@ from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.identity import IdentityCodec
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is
-from drlctl.runtime.transport.codecs.raw import Encoded, Frame, TensorHeader
+from drlctl.runtime.transport.codecs.raw import LEVELS, Encoded, Frame, TensorHeader
 
 NUM_COLOURS = 256
 PALETTE_BYTES = 4 * NUM_COLOURS
-KEY_SHIFT = 14
+KEY_BITS = 18
 """The sign, the exponent and nine bits of the mantissa tell 256 even steps apart.  So a table finds the values, without sorting."""
-BLOCK_VALUES = 8192
-"""Blocks of this size stay in the CPU's cache, and a tensor that is no image is recognised in its first."""
+UNIT_PALETTE = np.arange(NUM_COLOURS, dtype=np.float32) / LEVELS
+"""Most detectors only divide their pixels by 255.  Arithmetic finds those indices several times as fast as the table."""
 INDEXED = TensorHeader(parameters=Encoded())
 
 
@@ -30,9 +30,20 @@ class Palette(IdentityCodec):
         """The palettes and indices, or else the raw tensor."""
         parts = []
         for channel in _list_channels(tensor):
-            if (indexed := _index(channel.ravel())) is None:
+            with np.errstate(all="ignore"):
+                indices = (channel.view(np.float32) * LEVELS).astype(np.uint8, order="C")
+            if np.array_equal((indices / np.float32(LEVELS)).view(np.uint32), channel):
+                parts += [UNIT_PALETTE.data, indices.data]
+                continue
+            keys = (channel >> (32 - KEY_BITS)).astype(np.intp)
+            table = np.zeros(1 << KEY_BITS, np.uint32)
+            table[keys] = channel
+            palette = np.resize(np.append(table[table > 0], np.uint32(0)), NUM_COLOURS)
+            table[palette >> (32 - KEY_BITS)] = range(NUM_COLOURS)
+            indices = table.astype(np.uint8).take(keys)
+            if (palette.take(indices) != channel).any():  # it has too many values, or two with the same key
                 return encode_as_is(tensor)
-            parts += indexed
+            parts += [palette.data, indices.data]
         return EncodedTensor(header=INDEXED, frame=b"".join(parts)) if parts else encode_as_is(tensor)
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
@@ -46,29 +57,6 @@ class Palette(IdentityCodec):
         for channel, row in zip(channels, np.frombuffer(frame, np.uint8).reshape(len(channels), -1), strict=True):
             channel[:] = row[:PALETTE_BYTES].view(np.uint32).take(row[PALETTE_BYTES:]).reshape(channel.shape)
         return tensor
-
-
-def _index(values: np.ndarray) -> list[memoryview] | None:
-    """The palette of a channel, and the indices of each block; None if it has too many different values."""
-    palette = np.full(NUM_COLOURS, values[0])
-    num_colours = 1
-    table = np.zeros(1 << (32 - KEY_SHIFT), np.uint8)
-    parts = [palette.data]
-    for start in range(0, len(values), BLOCK_VALUES):
-        block = values[start : start + BLOCK_VALUES]
-        indices = table.take(block >> KEY_SHIFT, mode="clip")  # faster than checking the bounds
-        is_new = palette.take(indices, mode="clip") != block
-        if is_new.any():
-            colours, inverse = np.unique(block[is_new], return_inverse=True)
-            slots = num_colours + np.arange(len(colours))
-            num_colours += len(colours)
-            if num_colours > NUM_COLOURS:
-                return None
-            palette[slots] = colours
-            table[colours >> KEY_SHIFT] = slots
-            indices[is_new] = slots[inverse]
-        parts.append(indices.data)
-    return parts
 
 
 def _list_channels(tensor: np.ndarray) -> list[np.ndarray]:
