@@ -313,7 +313,7 @@ def load_scenario(name_or_path: str | Path, allow: Iterable[str] = (), *, settin
     """
     text = str(name_or_path)
     if text in list_shipped_scenarios():
-        return override_settings(decode_config(_load_tables(SCENARIO_DIR / f"{text}.toml"), Scenario, f"scenario {text}"), settings)
+        return override_settings(decode_scenario(_load_tables(SCENARIO_DIR / f"{text}.toml"), f"scenario {text}"), settings)
     path = Path(text)
     if path.suffix != ".toml" and not path.exists():
         raise InvalidConfig(f"{describe_unknown_name('scenario', text, list_shipped_scenarios())}; or give the path of a .toml file")
@@ -337,7 +337,7 @@ def override_settings(scenario: Scenario, settings: Sequence[str] | None) -> Sce
             del tables["topology"][f"num_{key}"]
     for setting in settings:
         tables = merge_tables(tables, parse_setting(setting))
-    return locate_files(decode_config(tables, Scenario, f"scenario {scenario.name} with the given options"), Path.cwd())
+    return locate_files(decode_scenario(tables, f"scenario {scenario.name} with the given options"), Path.cwd())
 
 
 def read_scenario(path: Path) -> Scenario:

@@ -32,7 +32,7 @@ from drlctl.runtime.models.spec.zoo import ZOO, ZOO_VERSION, ModelSpec
 from drlctl.runtime.progress import Progress, ignore_progress
 
 
-def ensure_model(name: str, cache: Path | None = None, progress: Progress | None = None) -> Path:
+def ensure_model(name: str, cache: Path | None = None, progress: Progress = ignore_progress) -> Path:
     """The directory of a model.  One of the zoo is built first if there is none.
 
     `cache`: a folder for all models; default: `get_cache_dir()` for the zoo's, and `get_models_dir()` for the user's own.
@@ -45,16 +45,16 @@ def ensure_model(name: str, cache: Path | None = None, progress: Progress | None
     if name not in ZOO:
         raise UnknownModel(f"the folder of {name!r} is gone; `drlctl models build {name}` builds it again")
     directory = _locate_in_zoo(name, cache)
-    ensure_folder(directory, partial(_write, ZOO[name], None, progress or ignore_progress))
+    ensure_folder(directory, partial(_write, ZOO[name], None, progress))
     return directory
 
 
-def ensure_models(names: Sequence[str], progress: Progress | None = None) -> tuple[Path, ...]:
+def ensure_models(names: Sequence[str], progress: Progress = ignore_progress) -> tuple[Path, ...]:
     """The directories of several models.  Those of the zoo are built first if necessary.  Raises like `ensure_model`."""
     return tuple(ensure_model(name, progress=progress) for name in names)
 
 
-def ensure_trained_model(name: str, progress: Progress | None = None) -> Path:
+def ensure_trained_model(name: str, progress: Progress = ignore_progress) -> Path:
     """The directory of a model, built if necessary.  Raises like `ensure_model`, and InvalidInput for a zoo model with random weights."""
     if name in ZOO and not ZOO[name].dataset:
         raise InvalidInput(
@@ -64,16 +64,16 @@ def ensure_trained_model(name: str, progress: Progress | None = None) -> Path:
     return ensure_model(name, progress=progress)
 
 
-def build_spec(spec: ModelSpec, cache: Path | None = None, progress: Progress | None = None, *, earlier: Path | None = None) -> Path:
+def build_spec(spec: ModelSpec, cache: Path | None = None, progress: Progress = ignore_progress, *, earlier: Path | None = None) -> Path:
     """Build a model into a new directory beside the user's models.  No name points to it yet.
 
     `earlier`: the directory of a build of the same network, whose trained weights are used again.
     Raises InvalidModel, InvalidDataset, InvalidConfig and MissingExtra.
     """
-    return write_new_folder(get_models_dir(cache), spec.name, partial(_write, spec, earlier, progress or ignore_progress))
+    return write_new_folder(get_models_dir(cache), spec.name, partial(_write, spec, earlier, progress))
 
 
-def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress | None = None, source: ModelSource | None = None) -> Path:
+def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress = ignore_progress, source: ModelSource | None = None) -> Path:
     """Build one of the user's own models, and let its name point to the new directory.  Earlier ones stay, because nodes may use them.
 
     Raises InvalidConfig for a name of the zoo.  A specification that cannot be built is not registered.
@@ -92,7 +92,7 @@ class NewVersion(NamedTuple):
 
 
 def build_version(
-    name: str, weights: Path, classes: Sequence[str], progress: Progress | None = None, *, cache: Path | None = None
+    name: str, weights: Path, classes: Sequence[str], progress: Progress = ignore_progress, *, cache: Path | None = None
 ) -> NewVersion:
     """Build a version of a model from the result of a training job, with the preprocessing, variants and exits that the model has.
 

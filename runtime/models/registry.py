@@ -107,13 +107,13 @@ def register(spec: ModelSpec, cache: Path | None = None, folder: Path | None = N
     write_json(_get_path(spec.name, cache), _NameFile(folder=folder.name if folder is not None else "", spec=spec, source=source))
 
 
-def add_folder(source: Path, cache: Path | None = None) -> Path:
+def add_folder(source: Path) -> Path:
     """Copy a built model, and let its name point to the copy.  A build of a zoo model then replaces this host's own.
 
     Raises UnknownModel like `copy_folder`.
     """
-    folder = copy_folder(source, get_models_dir(cache))
-    write_json(_get_path(load_manifest(folder).model, cache), _NameFile(folder=folder.name))
+    folder = copy_folder(source, get_models_dir())
+    write_json(_get_path(load_manifest(folder).model, None), _NameFile(folder=folder.name))
     return folder
 
 

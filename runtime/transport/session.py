@@ -9,7 +9,7 @@ import itertools
 import secrets
 import time
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -103,59 +103,35 @@ class Session:
         except OtherVersion as exc:
             raise exc.name_peer(split_address(self.address)[0]) from None
 
-    def infer(
-        self,
-        model: str,
-        image: np.ndarray,
-        deadline_s: float,
-        decision: Decision | None = None,
-        *,
-        tenant: str = "",
-        stream: str = "",
-        fresh: bool = False,
-    ) -> Outcome:
-        """Send one request and wait for its outcome. `image`: an array with shape and dtype of the model's input.
+    def infer(self, model: str, image: np.ndarray, deadline_s: float, decision: Decision | None = None, **fields: Any) -> Outcome:
+        """Like `infer_tensors`, for a model with one input, and without its outputs."""
+        return self.infer_tensors(model, [image], deadline_s, decision, with_output=False, **fields)[0]
+
+    def infer_tensors(
+        self, model: str, tensors: Sequence[np.ndarray], deadline_s: float, decision: Decision | None = None, **fields: Any
+    ) -> tuple[Outcome, list[np.ndarray]]:
+        """Send one request with these further `fields` of Submit, and wait for its outcome and outputs. Tensors have the manifest's order.
 
         Raises PeerLost if the device does not answer within the deadline and one more second.
         """
-        submit = Submit(
-            request_id=next(self._ids), model=model, deadline_s=deadline_s, decision=decision, tenant=tenant, stream=stream, fresh=fresh
-        )
-        return self._submit(submit, image)[0]
-
-    def infer_tensors(
-        self,
-        model: str,
-        tensors: Sequence[np.ndarray],
-        deadline_s: float,
-        decision: Decision | None = None,
-        *,
-        fresh: bool = False,
-    ) -> tuple[Outcome, list[np.ndarray]]:
-        """Like `infer`, with all inputs of a model, and also returning the outputs of the exit that answered; none if the request failed.
-
-        Both are in the manifest's order, and must fit into one message.
-        """
-        submit = Submit(request_id=next(self._ids), model=model, deadline_s=deadline_s, decision=decision, fresh=fresh, with_output=True)
-        return self._submit(submit, *tensors)
-
-    def _submit(self, submit: Submit, *inputs: np.ndarray) -> tuple[Outcome, list[np.ndarray]]:
-        self.send(submit, *inputs)
-        answer, tensors = self._answer_with_tensors(submit.request_id, submit.deadline_s + LATE_S)
-        return self._check_kind(answer, Outcome), tensors
+        fields.setdefault("with_output", True)
+        submit = Submit(request_id=next(self._ids), model=model, deadline_s=deadline_s, decision=decision, **fields)
+        return self.ask(submit, Outcome, deadline_s + LATE_S, *tensors)
 
     def status(self, timeout_s: float = CONNECT_S) -> StatusReport:
-        """The status of the node. Raises PeerLost."""
-        request_id = next(self._ids)
-        self.send(StatusQuery(request_id=request_id), timeout_s=timeout_s)
-        return self._check_kind(self.answer(request_id, timeout_s), StatusReport, ": it is no node")
+        """The status of the node. Raises like `ask`."""
+        return self.ask(StatusQuery(request_id=next(self._ids)), StatusReport, timeout_s)[0]
 
     def offer(self, timeout_s: float = CONNECT_S) -> Offer:
         """Ask an edge what it serves. Raises PeerLost, NotAllowed, and MalformedMessage for an answer of another kind."""
         return self.ask(OfferQuery(request_id=next(self._ids)), Offer, timeout_s)[0]
 
     def ask(
-        self, query: ServiceQuery | ManifestQuery | DeviceCall, kind: type[Answer], timeout_s: float = CONNECT_S, *sent: np.ndarray
+        self,
+        query: Submit | StatusQuery | ServiceQuery | ManifestQuery | DeviceCall,
+        kind: type[Answer],
+        timeout_s: float = CONNECT_S,
+        *sent: np.ndarray,
     ) -> tuple[Answer, list[np.ndarray]]:
         """Send a query with tensors, and return the answer and its tensors.
 
@@ -163,7 +139,9 @@ class Session:
         """
         self.send(query, *sent, timeout_s=timeout_s)
         answer, tensors = self._answer_with_tensors(query.request_id, timeout_s)
-        return self._check_kind(answer, kind), tensors
+        if not isinstance(answer, kind):
+            raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(answer).__name__}; check the address")
+        return answer, tensors
 
     def answer(self, request_id: int, timeout_s: float) -> Message:
         """Wait for the answer with this request id, and ignore others. Raises PeerLost, and NotAllowed if the key lacks the role."""
@@ -178,8 +156,3 @@ class Session:
                     raise NotAllowed(f"{self.address}: {received[0].message}")
                 return received
         raise PeerLost(f"{self.address} did not answer within {timeout_s:g} s")
-
-    def _check_kind(self, answer: Message, kind: type[Answer], hint: str = "") -> Answer:
-        if not isinstance(answer, kind):
-            raise MalformedMessage(f"expected {kind.__name__} from {self.address}, got {type(answer).__name__}{hint}")
-        return answer

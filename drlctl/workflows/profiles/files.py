@@ -49,7 +49,7 @@ def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> 
     Raises InvalidProfile for a `path` that does not fit, and InvalidConfig for a scenario that cannot run with the model.
     """
     if path is not None or scenario.profile:
-        return _print_notices(scenario, _read(scenario, model, path or Path(scenario.profile)))
+        return _read(scenario, model, path or Path(scenario.profile))
     for candidate in _find_candidates(scenario, model or scenario.model):
         shipped = candidate.parent == PROFILE_DIR
         if shipped:
@@ -63,7 +63,7 @@ def find_pair(scenario: Scenario, model: str = "", path: Path | None = None) -> 
             continue
         if shipped:
             note(f"using {name}; `drlctl profile` measures one on this host")
-        return _print_notices(scenario, found)
+        return found
     return None
 
 
@@ -80,11 +80,8 @@ def _read(scenario: Scenario, model: str, path: Path) -> Pair:
     if model and profile.model != model:
         raise InvalidProfile(f"{path} is the profile of model {profile.model!r}, but requests should use {model!r}; give only one of both")
     _check_model(profile)
-    return pair(scenario, profile)
-
-
-def _print_notices(scenario: Scenario, found: Pair) -> Pair:
-    note(*describe_stretch(scenario, found.scenario), *found.profile.describe_steal())
+    found = pair(scenario, profile)
+    note(*describe_stretch(scenario, found.scenario), *profile.describe_steal())
     return found
 
 

@@ -6,12 +6,11 @@ Measured on live rounds (runtime/training/profile/job_profiler.py), stored in th
 from __future__ import annotations
 
 import hashlib
-import math
 
 import msgspec
 
-from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.messages import FitJob, TauSpec
+from drlctl.runtime.messages.common import NotNegative, Positive
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
 
 
@@ -36,29 +35,21 @@ class RunError(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """Cost of one client's rounds, and the progress of all clients. Raises InvalidProfile for impossible times and sizes."""
+    """Cost of one client's rounds, and the progress of all clients."""
 
     digest: str
     """Digest of the job (`hash_job`). A profile is valid only for this job."""
-    step_s: float
+    step_s: Positive
     """Duration of a local step on the device, including its emulated slowdown, while no requests run."""
-    up_bytes: float
+    up_bytes: Positive
     """Size of the device's update on the wire."""
-    down_bytes: float
+    down_bytes: Positive
     """Size of the global weights on the wire."""
-    aggregation_s: float = 0.0
+    aggregation_s: NotNegative = 0.0
     """Time from the arrival of a round's last update at the edge until the edge sends the next weights."""
     loss_model: ConvergenceModel | None = None
     """None in a profile of version 0.1, whose job must be measured again."""
     errors: tuple[RunError, ...] = ()
-
-    def __post_init__(self) -> None:
-        for name in ("step_s", "up_bytes", "down_bytes"):
-            value = getattr(self, name)
-            if not (math.isfinite(value) and value > 0):
-                raise InvalidProfile(f"a training job's {name} must be finite and > 0, got {value}")
-        if not 0 <= self.aggregation_s < math.inf:
-            raise InvalidProfile(f"a training job's aggregation_s must be finite and >= 0, got {self.aggregation_s}")
 
 
 def hash_job(job: FitJob) -> str:

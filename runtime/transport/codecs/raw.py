@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, get_args
+from typing import TYPE_CHECKING, Annotated, Any, get_args
 
 import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import DType, TensorSpec
+from drlctl.runtime.messages.common import Count, Positive
 
 if TYPE_CHECKING:
     Frame = bytes | memoryview
@@ -84,24 +85,14 @@ class AsIs(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=True)
 class Affine(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=True):
     """value = scale * (level - zero_point), level in 0..255."""
 
-    scale: float
-    zero_point: int
-
-    def __post_init__(self) -> None:
-        if not (math.isfinite(self.scale) and self.scale > 0.0):
-            raise ValueError(f"Affine.scale must be finite and > 0, got {self.scale!r}")
-        if not 0 <= self.zero_point <= LEVELS:
-            raise ValueError(f"Affine.zero_point must be in 0..{LEVELS}, got {self.zero_point}")
+    scale: Positive
+    zero_point: Annotated[int, msgspec.Meta(ge=0, le=LEVELS)]
 
 
 class Sparse(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=True):
     """All elements except `num_kept` are zero."""
 
-    num_kept: int
-
-    def __post_init__(self) -> None:
-        if self.num_kept < 0:
-            raise ValueError(f"Sparse.num_kept must be >= 0, got {self.num_kept}")
+    num_kept: Count
 
 
 class Encoded(msgspec.Struct, frozen=True, kw_only=True, tag=True, array_like=True):

@@ -30,8 +30,6 @@ class TopKCodec:
     """
 
     def __init__(self, density_percent: int) -> None:
-        if not 1 <= density_percent <= 100:
-            raise ValueError(f"density_percent must be in 1..100, got {density_percent}")
         self._density_percent = density_percent
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:

@@ -32,10 +32,3 @@ def test_the_frame_is_values_then_indices() -> None:
     encoded = TopKCodec(10).encode(tensor)
     assert encoded.header.parameters == Sparse(num_kept=2)
     assert bytes(encoded.frame) == np.array([-9.0, 4.0], np.float32).tobytes() + bytes([0b1000_10_00, 0b1])
-
-
-@pytest.mark.parametrize("density_percent", [0, 101])
-def test_a_density_is_a_percentage(density_percent: int) -> None:
-    """A density outside 1 to 100 percent is refused."""
-    with pytest.raises(ValueError, match=r"in 1\.\.100"):
-        TopKCodec(density_percent)
