@@ -96,7 +96,8 @@ def evaluate_simulated(
     scenario that has no bound, and what `create_run` raises.
     """
     evaluated = adapt_for_evaluation(scenario)
-    by_default = [name for name in get_default_simulated_names(evaluated) if name != "cloud-only" or profile.has_cloud]
+    has_cloud = profile.has_cloud and profile.variants[profile.full_variant].can_run((0, 0), profile.num_stages)
+    by_default = [name for name in get_default_simulated_names(evaluated) if name != "cloud-only" or has_cloud]
     names = (*(names or by_default), *own)
     whole = SimulatedPart(
         scenario=evaluated,

@@ -120,6 +120,23 @@ def test_without_a_site_it_computes_locally_and_says_so_once(file: Path, caplog:
     assert f"`drlctl release {file}`" in advice
 
 
+def test_a_failed_capture_fails_no_call(file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setenv("DRLCTL_CAPTURE", str(file))
+    call(drlctl.InferenceSession(file))
+    assert "needs a writable folder" in caplog.text
+
+
+@pytest.mark.live
+def test_the_model_is_looked_up_again_only_after_a_failure(session: Any, world: World) -> None:
+    world.now_s += 100
+    for decision, is_looked_up in ((world.decision, False), ("refused", True)):
+        world.decision = decision
+        before_s = session._looked_up_at_s
+        for _ in range(3):
+            call(session)
+        assert (session._looked_up_at_s > before_s) == is_looked_up
+
+
 @pytest.mark.live
 def test_only_the_same_model_and_plain_calls_are_offloaded(session: Any, file: Path, world: World) -> None:
     world.decision = "fp32 x0 d0-e0"

@@ -20,6 +20,11 @@ def test_values_take_units() -> None:
     assert scenario.goals == Goals(in_time=0.999, traffic_bytes=1.5e9, energy_joules=7200, degrade=False, period_s=604_800)
 
 
+def test_files_take_units() -> None:
+    text = "goals.in_time = {}\ntopology.uplink.delay_s = {}"
+    assert parse_description(text.format('"99%"', '"8ms"')) == parse_description(text.format(0.99, 0.008))
+
+
 @pytest.mark.parametrize(
     ("options", "said"),
     [
@@ -28,6 +33,8 @@ def test_values_take_units() -> None:
         ("--traffic 2Gb", "must be one of B, kB, "),
         ("--traffic 100MB", "cannot be kept"),
         ("--set goals.traffic_bytes=2", "cannot be kept"),
+        ("--energy 5J", "cannot be kept"),
+        ("--energy 100Wh --set topology.radio=lte", "cannot be kept"),
         ("--set workload.rate_per_s=5ms", "Expected `float`"),
         ("--set goals.deadline=1", "did you mean 'workload.deadline_s'"),
         ("--set degrade=true", "did you mean 'goals.degrade'"),

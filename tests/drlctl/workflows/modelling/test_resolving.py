@@ -53,6 +53,15 @@ def test_a_file_is_prepared_once_and_again_when_any_part_changes(tmp_path: Path,
     assert load_manifest(prepare()).classes == ("a", "b", "c")
 
 
+def test_weights_in_a_subfolder_are_never_stale(tmp_path: Path) -> None:
+    Path("sub").mkdir()
+    model = onnx.load(write(tmp_path, NUMBERS, order=EYE))
+    onnx.save(model, "net.onnx", save_as_external_data=True, location="sub/weights", size_threshold=0)
+    before = prepare()
+    Path("sub/weights").write_bytes(EYE[::-1].tobytes())
+    assert prepare() != before
+
+
 def test_the_options_of_an_added_file_are_used_and_never_lost(tmp_path: Path, run_here: RunHere) -> None:
     write(tmp_path, IMAGES, order=EYE)
     run_here("models", "add", "net.onnx", "--bgr", cwd=tmp_path)
@@ -93,8 +102,9 @@ def test_the_curl_line_of_up_works(graph: str, host: str, field: str, tmp_path: 
 
 @pytest.mark.long
 @pytest.mark.timed
-def test_an_environment_takes_a_file_and_counts_its_responses_as_correct(tmp_path: Path) -> None:
+def test_an_environment_takes_a_file_and_counts_its_responses_as_correct(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     env = gymnasium.make("drlctl/OffloadSim-v1", scenario="calm", model=write(tmp_path, IMAGES, order=EYE))
+    assert "accuracy is not measured" in capsys.readouterr().err
     env.reset(seed=0)
     assert {record.correct for record in drlctl.simulate("calm", "greedy", profile="profiles/net.json") if record.status == "ok"} == {True}
 

@@ -12,13 +12,16 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, NodeTelemetry, Observation, Pong, Result, StartEpisode, Work
+from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.node.device.dispatcher import LONG_OUTAGE_S
 from drlctl.runtime.protocol.events import ConnectionChanged
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.protocol.queue.scheduler import MAX_PREEMPTED
+from drlctl.runtime.transport.codecs import PACKED
+from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.exact_site import DELAY_S, IN_CLOUD, JOB_S, ON_DEVICE, ON_EDGE, PLACES, ExactSite
 from tests.runtime.faults.network import DEVICE, EDGE
-from tests.runtime.protocol_helpers import decision, tiny_manifest
+from tests.runtime.protocol_helpers import decision, image, submit, tiny_manifest
 
 SLOW = {"slowdown": 1000.0}
 
@@ -326,3 +329,21 @@ def test_a_new_privacy_limit_holds_while_the_device_computes_its_part() -> None:
     site.device.node.limits = RequestLimits(max_similarity=0.0)
     assert [(each.status, each.leakage) for each in site.finish()] == [("ok", 0.0)]
     assert not site.list_messages(Work)
+
+
+@pytest.mark.parametrize(
+    ("rate_bytes_per_s", "traffic_bytes", "num_probes"), [(1e6, None, 1), (1e5, None, 0), (1e8, None, 0), (1e6, 1e12, 0)]
+)
+def test_large_tensors_wait_for_one_large_probe_of_an_unclear_link(
+    rate_bytes_per_s: float, traffic_bytes: float | None, num_probes: int
+) -> None:
+    site = ExactSite(ON_DEVICE)
+    node = site.device.node
+    node.limits = RequestLimits(goals=Goals(traffic_bytes=traffic_bytes))
+    node.pipeline.estimator.sizes.estimate_answer_bytes = lambda _: 2_000_000
+    for number in range(2):
+        node.peers.up.estimate.rate_bytes_per_s = rate_bytes_per_s
+        site.processes[DEVICE].handle(replace(submit(number, site.clock.now_s), payload=pack([image()], PACKED)))
+        site.finish()
+    assert len(site.seen) == 2
+    assert sum(seen.links[0].rate_bytes_per_s > rate_bytes_per_s for seen in site.seen) == num_probes

@@ -24,10 +24,11 @@ def test_an_image_takes_one_byte_for_each_value(mean: float, std: float, axes: t
     assert unpack(payload).tensors[0].tobytes() == tensor.tobytes()
 
 
+@pytest.mark.parametrize("std", [1, 255])
 @pytest.mark.parametrize("num_levels", [9, 256])
 @pytest.mark.parametrize("odd", [1.0000001, 1e-45, -0.0, np.nan, np.inf])
-def test_one_odd_value_keeps_its_bits(odd: float, num_levels: int) -> None:
-    tensor = (PIXELS % num_levels).astype(np.float32)
+def test_one_odd_value_keeps_its_bits(odd: float, num_levels: int, std: int) -> None:
+    tensor = (PIXELS % num_levels / std).astype(np.float32)
     tensor[1, 2, 3, 2] = odd
     assert unpack(pack([tensor], PACKED)).tensors[0].tobytes() == tensor.tobytes()
 
