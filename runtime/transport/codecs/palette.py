@@ -12,12 +12,14 @@ from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.identity import IdentityCodec
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is
-from drlctl.runtime.transport.codecs.raw import Encoded, Frame, TensorHeader
+from drlctl.runtime.transport.codecs.raw import LEVELS, Encoded, Frame, TensorHeader
 
 NUM_COLOURS = 256
 PALETTE_BYTES = 4 * NUM_COLOURS
 KEY_BITS = 18
 """The sign, the exponent and nine bits of the mantissa tell 256 even steps apart.  So a table finds the values, without sorting."""
+UNIT_PALETTE = np.arange(NUM_COLOURS, dtype=np.float32) / LEVELS
+"""Most detectors only divide their pixels by 255.  Arithmetic finds those indices several times as fast as the table."""
 INDEXED = TensorHeader(parameters=Encoded())
 
 
@@ -28,6 +30,11 @@ class Palette(IdentityCodec):
         """The palettes and indices, or else the raw tensor."""
         parts = []
         for channel in _list_channels(tensor):
+            with np.errstate(all="ignore"):
+                indices = (channel.view(np.float32) * LEVELS).astype(np.uint8, order="C")
+            if np.array_equal((indices / np.float32(LEVELS)).view(np.uint32), channel):
+                parts += [UNIT_PALETTE.data, indices.data]
+                continue
             keys = (channel >> (32 - KEY_BITS)).astype(np.intp)
             table = np.zeros(1 << KEY_BITS, np.uint32)
             table[keys] = channel
