@@ -20,10 +20,12 @@ try:
 except ImportError as exc:
     raise make_extra_error("a plot", "report") from exc
 
-__all__ = ["COLUMN_INCHES", "Axes", "Figure", "add_legend_below", "label_log_axis", "write_figure"]
+__all__ = ["COLUMN_INCHES", "PAGE_INCHES", "Axes", "Figure", "add_legend_below", "label_log_axis", "write_figure"]
 
 COLUMN_INCHES = 3.5
-"""Width of every figure: one column of a two-column paper (IEEE)."""
+"""One column of a two-column paper (IEEE)."""
+PAGE_INCHES = 7.16
+"""Both columns."""
 PNG_DOTS_PER_INCH = 300
 _METADATA: dict[str, dict[str, None]] = {"png": {"Software": None}, "pdf": {"CreationDate": None}, "svg": {"Date": None}}
 """Without dates, so that the same data gives the same bytes."""
