@@ -67,8 +67,6 @@ class TrainingConfig(Config, kw_only=True):
     """Simulated environments that are stepped together during training. Default: 256, or 64 for fewer than 250,000 decisions."""
     varied_share: Fraction = 0.5
     """Share of the training episodes with other rates, delays, losses and loads than the scenario's. With 0, any other link is drift."""
-    event_driven: bool = False
-    """Whether to always use the event-driven simulator. For a short run, that is quicker than compiling the other one."""
     settings: dict[str, Any] = {}
     """Settings of the learning algorithm that are not its defaults, like `learning_rate`. A wrong name prints all."""
 

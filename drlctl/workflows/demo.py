@@ -1,4 +1,4 @@
-"""`drlctl demo` as a function of four steps: train, simulate, deploy, report.
+"""`drlctl demo` as a function of five steps: prepare, train, simulate, deploy, report.
 
 The demo finds its profile as `drlctl train` does.  With a shipped one, the speed of this host changes only the live run.
 Every process that it starts is stopped, also after an error.
@@ -38,25 +38,25 @@ from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.comparison.matchup import open_live_matchup
 from drlctl.workflows.comparison.policies import LEARNED
-from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part, simulate_parts
+from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
 from drlctl.workflows.profiles.profiling import ensure_pair
 
-NUM_STEPS = 4
-NUM_EPISODES = {"compiled": 300, "event-driven": 30}
+NUM_STEPS = 5
+NUM_EPISODES = {"compiled": 250, "event-driven": 50}
 """Simulator -> the number of its episodes that give the verdict."""
 MAX_TIMESTEPS = 300_000
 """Training steps, unless the scenario sets a number."""
 NUM_EVALUATIONS = 10
-NUM_HELD_OUT = 8
+NUM_HELD_OUT = 32
 TAU_SHARE = 0.3
 """Share of the steps that train the aggregation frequency.  A short training needs most of them for the requests."""
-BASELINES = ("queue-price-tuned", "neurosurgeon-extended", "edgent-extended", "device-only")
+BASELINES = ("queue-price-tuned", "neurosurgeon-extended", "edgent-extended", "random", "device-only")
 """The published methods get the agent's action set.  In their original form they may use only the full-precision model."""
 HEARTBEAT_S = 8.0
 MAX_REPEATS = 1
 """Live episodes that may be repeated because of steal time."""
-QUICK_EPISODES = 4
-QUICK_TIMESTEPS = 4_000
+QUICK_EPISODES = 20
+QUICK_TIMESTEPS = 20_000
 QUICK_REQUESTS = 60
 QUICK_RECORD_S = 15.0
 
@@ -91,7 +91,7 @@ class Steps:
     def step(self, name: str, text: str) -> Iterator[None]:
         """One step, with its heading and progress."""
         note(f"[{len(self.seconds) + 1}/{NUM_STEPS}] {text}")
-        self._status = "starting"
+        self._status = "working"
         started_s = time.perf_counter()
         ended = threading.Event()
 
@@ -129,20 +129,18 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: st
     save_profile(profile, folder.profile)
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
         builds = [pool.submit(ensure_model, each) for each in (scenario.model, scenario.job and scenario.fit.model) if each]
-        with steps.step("train", "tune the best heuristic, and train PPO from random weights in the simulator"):
-            scenario, bundle = _train(add_queue_factors(scenario, profile), profile, seed, folder, steps.report)
-            folder.save_scenario(scenario)
-        with steps.step("simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"):
-            bundles = {str(bundle): load_bundle(bundle)}
-            ours = SimulatedPart(scenario=scenario, profile=profile, names=BASELINES, bundles=bundles, seeds=seeds[: num_episodes // 2])
-            theirs = replace(ours, seeds=seeds[num_episodes // 2 :])
-            other_half = pool.submit(simulate_part, theirs)
-            done = [(ours, simulate_part(ours, steps.report)), (theirs, other_half.result())]
-            simulator, results = simulate_parts([], done=done, progress=steps.report)
-            summary = summarise(folder.load_info(), scenario, results, simulator=simulator)
-            write_json(folder.summary, summary)
-        for build in builds:
-            build.result()
+        with steps.step("prepare", "build the models, compile the simulator and tune the best heuristic"):
+            scenario = add_queue_factors(scenario, profile)
+            for build in builds:
+                build.result()
+    with steps.step("train", "train PPO from random weights in the simulator"):
+        scenario, bundle = _train(scenario, profile, seed, folder, steps.report)
+        folder.save_scenario(scenario)
+    with steps.step("simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"):
+        part = SimulatedPart(scenario=scenario, profile=profile, names=BASELINES, bundles={str(bundle): load_bundle(bundle)}, seeds=seeds)
+        simulator, results = simulate_part(part, steps.report)
+        summary = summarise(folder.load_info(), scenario, results, simulator=simulator)
+        write_json(folder.summary, summary)
     baseline = select_heuristics(summary.policies, LEARNED)[0]
     with steps.step("live", f"deploy it and {baseline} on live nodes: calm, a load spike, a shrinking link, an outage"):
         live = _run_live(scenario, profile, bundle, baseline, folder, steps.report)

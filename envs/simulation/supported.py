@@ -27,8 +27,6 @@ def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     features = [text for tier in TIERS for text in _list_tier_features(scenario, tier)]
     if scenario.goals.degrade and scenario.goals.max_degraded < 1:
         features.append("goals.max_degraded (the count of degraded responses)")
-    if scenario.training.event_driven:
-        features.append("training.event_driven (no compilation)")
     if not has_numba():
         features.append("a missing package (numba, of the extra `site`)")
     return tuple(features)

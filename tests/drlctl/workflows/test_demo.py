@@ -12,8 +12,6 @@ import pytest
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
-from drlctl.envs.simulation.choose import choose_simulator
-from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.stress_episode import write_stress_episode
 from drlctl.envs.workload import draw_requests
 from drlctl.runtime.transport.link_rates import GRID_S, draw_trace
@@ -32,9 +30,8 @@ def test_a_quick_demo_is_shorter_and_nothing_else() -> None:
 
 
 @pytest.mark.slow
-def test_the_default_needs_no_profiling_or_compilation_and_offers_all_actions() -> None:
+def test_the_default_needs_no_profiling_and_offers_all_actions() -> None:
     scenario, profile = resolve("demo", None)
-    assert choose_simulator(scenario) is EventSim
     actions = build_catalogue_costs(scenario, profile)
     assert actions.job.step_s == pytest.approx(load_shipped_profile("digits-cnn").job.step_s * 0.2 / 0.06)
     assert min(each.cuts[0] for each in actions.decisions) == 3
@@ -56,5 +53,5 @@ def test_a_silent_step_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo, "note", lines.put)
     monkeypatch.setattr(demo, "HEARTBEAT_S", 0.01)
     with demo.Steps().step("live", "deploy"):
-        assert lines.get() == "[1/4] deploy"
-        assert "starting" in lines.get(timeout=60)
+        assert lines.get() == "[1/5] deploy"
+        assert "working" in lines.get(timeout=60)
