@@ -12,6 +12,9 @@ from drlctl.commands.options import JsonOption, ModelOption, NameOption, OutOpti
 from drlctl.console.completion import complete_scenario
 from drlctl.console.output import note, print_json
 
+NO_PRIVACY_LIMIT = "workload.max_similarity=1"
+"""The limit of the scenario `demo` relies on the shipped profile.  For another model, or a site, measuring it would take minutes."""
+
 
 def command(
     scenario: Annotated[
@@ -40,6 +43,11 @@ def command(
     from drlctl.runtime.host.platforms import require_posix
 
     chosen = load_scenario(scenario, settings=settings)
+    if scenario == "demo":
+        settings = [NO_PRIVACY_LIMIT, *(settings or ())]
+        if model not in ("", chosen.model):
+            description = f'description="An illustration: {model} on a slow device, without a privacy limit, beside a job on 8x8 digits."'
+            chosen = load_scenario(scenario, settings=[description, *settings])
     require_posix()
     require("train", "report")
     from drlctl.workflows.demo import run_demo

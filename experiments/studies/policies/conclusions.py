@@ -39,7 +39,7 @@ def list_disturbances(summary: Summary) -> list[str]:
     """The names of the disturbances of a live run, which the caveats explain."""
     found = {
         "steal time": any(is_disturbed(policy.host_steal_max) for policy in summary.policies.values()),
-        "late decisions": bool(describe_fallbacks(summary)),
+        "failovers or late decisions": bool(describe_fallbacks(summary)),
         "failed episodes": bool(summary.failures),
     }
     return [name for name, has_occurred in found.items() if has_occurred]
@@ -84,7 +84,8 @@ def describe_fallbacks(summary: Summary) -> list[str]:
     if not affected or summary.system != "live":
         return []
     return [
-        f"the fallback decided {' and '.join(affected)} requests; repeat the run on a quiet machine, or raise topology.decision_budget_s"
+        f"the fallback decided {' and '.join(affected)} requests, after a failover or a late decision;"
+        " against late decisions, use a quiet machine or raise topology.decision_budget_s"
     ]
 
 

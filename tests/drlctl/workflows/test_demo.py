@@ -34,7 +34,7 @@ def test_the_default_needs_no_profiling_and_offers_all_actions() -> None:
     scenario, profile = resolve("demo", None)
     actions = build_catalogue_costs(scenario, profile)
     assert actions.job.step_s == pytest.approx(load_shipped_profile("digits-cnn").job.step_s * 0.2 / 0.06)
-    assert min(each.cuts[0] for each in actions.decisions) == 3
+    assert min(each.cuts[0] for each in actions.decisions) == 2
     assert len({(each.variant, each.exit) for each in actions.decisions}) == 6
 
 

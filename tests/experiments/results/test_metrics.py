@@ -45,7 +45,7 @@ def test_an_old_run_keeps_its_keys_and_values(tmp_path: Path) -> None:
     old["reference"] = old["learned"]
     comparison = old["comparison"]
     comparison |= {"policy": comparison.pop("learned"), "reference": comparison.pop("best_heuristic")}
-    del old["by_load"], comparison["episodes"], comparison["episodes_cheaper"]
+    del old["by_load"]
     for policy in old["policies"].values():
         del policy["to_reference"]
         if opposite := policy.pop("of_learned", None):

@@ -51,8 +51,9 @@ def make_plots(data: PlotData) -> list[Plot]:
         Plot(
             name="timeline",
             title="Timeline",
-            caption="One episode of one device, with a tick for each action. device+edge at 3 means that the device runs three stages and"
-            " the edge the rest. The last exit is the full model. Local steps per round set a federated job's aggregation frequency.",
+            caption="One episode of one device, with a tick for each action; live, also for a failover. device+edge at 3 means that the"
+            " device runs three stages and the edge the rest. The last exit is the full model."
+            " Local steps per round set a federated job's aggregation frequency.",
             draw=partial(draw_timeline, data),
             is_wide=True,
         ),

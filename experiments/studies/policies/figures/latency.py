@@ -5,10 +5,9 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import numpy as np
-from matplotlib.patches import Patch
 
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, Patch, add_legend_below
 from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, choose_dash
 
 MAX_CURVES = 8

@@ -17,6 +17,8 @@ def draw_learning_curve(data: PlotData) -> Figure | None:
     rewards = [-point.learned_cost for point in data.curve]
     axes.plot([point.timesteps / 1e3 for point in data.curve], rewards, color=palette.LEARNED, linewidth=2.0, label="learned")
     for name, cost in sorted(data.scores.items(), key=lambda item: item[1]):
+        if name == "queue-price" and data.scenario.queue_factors:
+            name = "queue-price-tuned"
         if name != "learned" and not name.endswith(VARIED) and ", tau" not in name:
             axes.axhline(-cost, color=choose_colour(data, name), linestyle=choose_dash(data, name), linewidth=1.2, label=name)
     axes.set(xlabel="training steps, thousands", ylabel="reward per request")
