@@ -55,7 +55,7 @@ def command(
     result = run_demo(chosen, out, quick=quick, seed=seed, name=name, model=model)
     options = [f"--set={setting}" for setting in settings or ()]
     up = shlex.join(["drlctl", "up", scenario, *options, "--bundle", result.bundle])
-    lines = [f"In the simulator, {conclude(result.summary).headline}", f"report: {result.report}", f"next:   {up}"]
+    lines = [chosen.description, f"In the simulator, {conclude(result.summary).headline}", f"report: {result.report}", f"next:   {up}"]
     if as_json:
         print_json(result)
     else:

@@ -8,6 +8,8 @@ from html import escape
 from itertools import groupby
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from drlctl.experiments.output.report import Block, Cell, Facts, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.text import make_printable
@@ -38,7 +40,7 @@ th, td { padding: .38rem .5rem; text-align: right; white-space: nowrap; border-b
 th:first-child, td:first-child, .text { text-align: left; }
 td.prose { white-space: normal; min-width: 14rem; }
 thead th { border-bottom: 2px solid var(--soft); font-weight: 600; vertical-align: bottom; white-space: normal; }
-th:first-child, td:first-child { position: sticky; left: 0; background: var(--paper); white-space: normal; min-width: 9rem; }
+th:first-child, td:first-child { position: sticky; left: 0; background: var(--paper); }
 tr.learned, tr.learned td:first-child { background: var(--mark); } tr.learned td:first-child { font-weight: 700; }
 b.best { text-decoration: underline; text-decoration-color: var(--good); text-underline-offset: .2em; }
 td small { display: block; font-size: .92em; }
@@ -55,6 +57,8 @@ dt { color: var(--soft); } dd { margin: 0; overflow-wrap: anywhere; }
   h2 { break-after: avoid; } .scroll { overflow: visible; } table { font-size: 7.5pt; } th, td { padding: .2rem .3rem; }
   .swatch, tr.learned { print-color-adjust: exact; } }
 """
+MAX_COLUMNS = 13
+"""More columns of numbers do not fit the page."""
 _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 
 
@@ -129,7 +133,13 @@ def _render_figure(plot: Plot, png: bytes) -> str:
 
 
 def _render_table(grid: Grid) -> str:
-    """A table that scrolls sideways on narrow screens."""
+    """A table that scrolls sideways on narrow screens.  One with too many columns is halved, and both halves have its first column."""
+    if len(grid.header) > MAX_COLUMNS:
+        middle = len(grid.header) // 2 + 1
+        return "".join(
+            _render_table(replace(grid, header=(grid.header[0], *grid.header[half]), rows=tuple((row[0], *row[half]) for row in grid.rows)))
+            for half in (slice(1, middle), slice(middle, None))
+        )
     kinds = [
         "text prose" if title and title == grid.prose else "" if grid.is_numeric(index) else "text"
         for index, title in enumerate(grid.header)

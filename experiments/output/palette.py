@@ -33,7 +33,6 @@ DASHES: dict[str, tuple[float, ...]] = {
     "device-only": (1, 1.2),
     "random": (2, 3),
 }
-OTHER_DASHES = (5, 1, 2, 1)
 
 PLACES = {"device": "#0d4044", "uplink": "#2f7a7c", "edge": "#66aeac", "wan": "#a8d5d1", "cloud": "#dcefed"}
 """Tiers and links in the order of a request's path."""

@@ -64,7 +64,7 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_numeric(self, index: int) -> bool:
         """Whether all cells of a column are numbers or empty.  The first column has names."""
-        return index > 0 and all(text[:1] in "+-.0123456789" for text in self.get_column(index))
+        return index > 0 and all(text[:1] in ">+-.0123456789" for text in self.get_column(index))
 
 
 class Sheet(msgspec.Struct, frozen=True):

@@ -70,15 +70,17 @@ def make_policies_report(
     """The report of a summary.  `live`: the demo's live check of a simulated comparison."""
     sheets = [Sheet("policies", [{"policy": name, **msgspec.to_builtins(policy)} for name, policy in summary.policies.items()])]
     meaning = f"difference: cost of the policy in the row compared with that of {summary.reference}"
+    setting = [summary.description, f"{_describe_episodes(summary)}. All policies had the same arrivals, inputs and links."]
+    jobs = make_job_grid(live or summary)
     gap = (live or summary).sim_to_live
     sections = [
-        Section("", [Text([conclude(summary).headline], "headline"), *plots], only="page"),
+        Section("", [Text([conclude(summary).headline], "headline"), Text(setting, "soft"), *plots], only="page"),
         Section("", _make_overview(summary, scenario, live), only="page"),
         Section("", [Text(_list_conditions(summary))], only="terminal"),
         Section("Goals", report_goals(summary.goals)),
         Section("All policies", [make_policies_grid(summary), Text([meaning] if summary.reference else [], "soft")]),
         Section("", _make_legend(summary), only="page"),
-        Section("The training job beside the requests", [grid, Text([JOB_LEGEND], "soft")] if (grid := make_job_grid(summary)) else []),
+        Section("The training job beside the requests", [jobs, Text([JOB_LEGEND], "soft")] if jobs else []),
         Section("", [Text(_list_findings(summary))], only="terminal"),
         Section("Simulator against live system", _describe_gap(gap) if gap else [], only="page"),
         Section("The live check", [make_policies_grid(live, name="live")] if live else [], only="page"),
@@ -123,9 +125,7 @@ def _list_findings(summary: Summary) -> list[str]:
 def _make_overview(summary: Summary, scenario: Scenario, live: Summary | None) -> list[Block]:
     caveats = list(conclude(summary).caveats)
     blocks: list[Block] = [Text([f"Cost of a request = {format_cost_definition(scenario.objective)}. Lower is better."])]
-    if live is None:
-        blocks.append(Text([summary.description, f"{_describe_episodes(summary)}. All policies had the same arrivals, inputs and links."]))
-    else:
+    if live is not None:
         blocks += make_verdict_blocks(summary, live)
         caveats += [
             f"live check: {line}" for line in (*describe_steal_time(live), *describe_fallbacks(live), *describe_lost_episodes(live))
@@ -140,7 +140,7 @@ def _make_legend(summary: Summary) -> list[Block]:
 
 
 def _describe_gap(gap: SimToLive) -> list[Block]:
-    lines = [f"{gap.num_compared} requests were answered both live and in the event-driven simulator, with the same decisions."]
+    lines = [f"{gap.num_compared} requests completed both live and in the event-driven simulator, with the same decisions."]
     if gap.latency_median_abs_pct_error is not None and gap.latency_median_pct_error is not None:
         lines.append(
             f"Their latencies differ by {gap.latency_median_abs_pct_error:.1f}% in the median"

@@ -12,9 +12,9 @@ COLUMN_TITLES = ("on time", "p50 ms", "p99 ms", "accuracy", "kB sent", "cost")
 
 def make_verdict_blocks(summary: Summary, live: Summary) -> list[Block]:
     """A table of the simulated comparison, one of the live run, and the conditions of both."""
-    lines = [summary.description]
+    lines = []
     if live.sim_to_live is not None and (error := live.sim_to_live.cost_pct_error_by_policy.get(str(live.learned))) is not None:
-        lines.append(f"Simulating the live episode gives the agent's cost to within {abs(error):.0f}%.")
+        lines.append(f"The simulator's error in the agent's live cost: {error:+.0f}%.")
     if found := list_disturbances(live):
         lines.append(f"The live run had {', '.join(found)}: see the report.")
     emulated = [line.partition(":")[0] for line in summary.emulation if ": EMULATED" in line]
@@ -29,12 +29,12 @@ def _make_grid(title: str, summary: Summary) -> Grid:
 
 
 def _format_figures(policy: PolicySummary) -> list[str]:
-    figures = (
-        (PERCENT, 1 - policy.miss_fraction),
-        (MS, policy.latency_p50_s),
-        (MS, policy.latency_p99_s),
-        (PERCENT, policy.accuracy),
-        (KB, policy.uplink_bytes_mean),
-        (COST, policy.cost_mean),
-    )
-    return ["" if value is None else unit.write(value) for unit, value in figures]
+    percentiles = ((0.5, policy.latency_p50_s), (0.01, policy.latency_p99_s or 0.0))
+    return [
+        PERCENT.write(1 - policy.miss_fraction),
+        # Episodes drop late requests, whose latency would therefore look like the SLO itself.
+        *(">SLO" if policy.miss_fraction > tail else MS.write(latency_s) for tail, latency_s in percentiles),
+        "" if policy.accuracy is None else PERCENT.write(policy.accuracy),
+        KB.write(policy.uplink_bytes_mean),
+        COST.write(policy.cost_mean),
+    ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 from pathlib import Path
 
 import pytest
@@ -77,3 +78,9 @@ def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
     assert '"\\u001b' not in html
     assert "\\input" not in latex
     assert [row[0][:2] for row in csv.reader(io.StringIO(sheet))] == ["'=", "'="]
+
+
+def test_a_table_that_is_wider_than_the_page_is_halved() -> None:
+    grid = Grid(header=tuple("abcdefghijklmnopq"), rows=(tuple("ABCDEFGHIJKLMNOPQ"),))
+    tables = as_html(Report("", [Section("", [grid])]), {}).split("<table>")[1:]
+    assert [re.sub(r"<.*?>|\s", "", table) for table in tables] == ["abcdefghiABCDEFGHI", "ajklmnopqAJKLMNOPQ"]

@@ -8,7 +8,7 @@ import msgspec
 
 from drlctl.agents.training.folder import CurvePoint
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.output.palette import DASHES, OTHER_DASHES, choose_policy_colour
+from drlctl.experiments.output.palette import DASHES, choose_policy_colour
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.traces import PolicyTrace
 
@@ -32,4 +32,5 @@ def choose_colour(data: PlotData, policy: str) -> str:
 
 def choose_dash(data: PlotData, policy: str) -> tuple[float, tuple[float, ...] | None]:
     """The policy's line style, so that lines differ without colour too."""
-    return 0, None if policy == data.summary.learned else DASHES.get(policy, OTHER_DASHES)
+    rank = [*data.summary.policies, policy].index(policy)
+    return 0, None if policy == data.summary.learned else DASHES.get(policy, (1 + rank, 1))

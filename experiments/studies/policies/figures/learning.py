@@ -5,7 +5,7 @@ from __future__ import annotations
 from drlctl.agents.learned.bundle import VARIED
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below
-from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, choose_dash
+from drlctl.experiments.studies.policies.figures.data import PlotData, choose_dash
 
 
 def draw_learning_curve(data: PlotData) -> Figure | None:
@@ -20,7 +20,8 @@ def draw_learning_curve(data: PlotData) -> Figure | None:
         if name == "queue-price" and data.scenario.queue_factors:
             name = "queue-price-tuned"
         if name != "learned" and not name.endswith(VARIED) and ", tau" not in name:
-            axes.axhline(-cost, color=choose_colour(data, name), linestyle=choose_dash(data, name), linewidth=1.2, label=name)
+            colour = palette.choose_policy_colour(name, data.scores, "learned")
+            axes.axhline(-cost, color=colour, linestyle=choose_dash(data, name), linewidth=1.2, label=name)
     axes.set(xlabel="training steps, thousands", ylabel="reward per request")
     add_legend_below(figure, *axes.get_legend_handles_labels(), handlelength=2.4)
     return figure

@@ -64,7 +64,7 @@ def draw_timeline(data: PlotData) -> Figure:
     _draw_latencies(latency, data, episodes)
 
     for axes, title in zip(figure.axes, ["load,\nrequests/s", "uplink,\nMbit/s", *panels, "latency,\nms"], strict=True):
-        axes.set_ylabel(title, rotation=0, ha="right", va="center")
+        axes.set_ylabel(title, rotation=0, ha="right", va="center", labelpad=10)
         axes.margins(x=0.01)
     latency.set_xlabel(f"arrival time in a {summary.system} episode, s")
     figure.align_ylabels()
