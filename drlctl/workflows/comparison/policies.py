@@ -19,7 +19,7 @@ from pathlib import Path
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.tau_rules import TauControl
-from drlctl.agents.learned.bundle import MANIFEST_NAME, Bundle, load_bundle
+from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.folder import BUNDLE_NAME, CURVE_NAME
 from drlctl.agents.tuning.rules import TUNED
@@ -106,11 +106,10 @@ def read_bundled_model(path: Path | None) -> str:
 
 
 def copy_learning_curve(bundle: Path, folder: RunFolder) -> None:
-    """If the bundle is still in the folder of its training, copy its curve and scores into a run, for the report.  Raises OSError."""
+    """If the bundle is still in the folder of its training, copy its curve into a run, for the report.  Raises OSError."""
     curve = bundle.parent / CURVE_NAME
     if bundle.name == BUNDLE_NAME and curve.exists():
         write_atomically(folder.training / CURVE_NAME, curve.read_bytes())
-        write_atomically(folder.training / BUNDLE_NAME / MANIFEST_NAME, (bundle / MANIFEST_NAME).read_bytes())
 
 
 def make_learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-import msgspec
-
-from drlctl.agents.learned.bundle import MANIFEST_NAME
-from drlctl.agents.training.folder import BUNDLE_NAME, CURVE_NAME, read_curve
+from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.experiments.output.report import Plot
 from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record
@@ -22,15 +19,8 @@ from drlctl.experiments.studies.policies.traces import PolicyTrace, collect_trac
 from drlctl.runtime.files import read_json
 
 
-class _Scores(msgspec.Struct, frozen=True):
-    """The field of a bundle's manifest that is the same in every schema."""
-
-    scores: dict[str, float] = {}
-
-
 def make_run_plots(folder: RunFolder, summary: Summary, live: Summary | None, records: Sequence[Record]) -> list[Plot]:
     """The figures of a run.  `records` are those of the demo's run `live`, if there is one.  Raises InvalidInput for corrupt files."""
-    manifest = folder.training / BUNDLE_NAME / MANIFEST_NAME
     if folder.traces.exists():
         traces = read_json(folder.traces, dict[str, PolicyTrace], "the traces of a simulated run")
     else:
@@ -40,7 +30,6 @@ def make_run_plots(folder: RunFolder, summary: Summary, live: Summary | None, re
         scenario=(RunFolder(folder.live) if live else folder).load_scenario(),
         traces=traces,
         curve=read_curve(folder.training / CURVE_NAME),
-        scores=read_json(manifest, _Scores, "a bundle's manifest").scores if manifest.exists() else {},
     )
     return make_plots(data) if traces else []  # simulated runs of version 0.2 have none
 
@@ -60,7 +49,7 @@ def make_plots(data: PlotData) -> list[Plot]:
         Plot(
             name="learning",
             title="Learning curve",
-            caption="Mean reward (minus the cost) on held-out simulated episodes. Dashed: baselines on the same episodes.",
+            caption="Mean reward (minus the cost) on held-out simulated episodes. Dashed: the heuristic on the same episodes.",
             draw=partial(draw_learning_curve, data),
         ),
         Plot(

@@ -20,9 +20,7 @@ class PlotData(msgspec.Struct, frozen=True, kw_only=True):
     scenario: Scenario
     traces: Mapping[str, PolicyTrace]
     curve: Sequence[CurvePoint] = ()
-    """Evaluations during the training of the learned policy, if it was trained in this run."""
-    scores: Mapping[str, float] = {}
-    """Policy -> mean cost on the simulated episodes of these evaluations."""
+    """Evaluations during the training of the learned policy, if the run has them."""
 
 
 def choose_colour(data: PlotData, policy: str) -> str:

@@ -86,7 +86,10 @@ def _draw_bandwidth(axes: Axes, data: PlotData, seed: int, until_s: float) -> No
         axes.annotate("not recorded", (0.5, 0.4), xycoords="axes fraction", ha="center")
         return
     times_s = np.arange(0, until_s, GRID_S)
-    axes.semilogy(times_s, np.maximum(8e-6 * np.resize(rates, len(times_s)), LEAST_MBITS), color=palette.SOFT)
+    mbits = np.maximum(8e-6 * np.resize(rates, len(times_s)), LEAST_MBITS)
+    axes.semilogy(times_s, mbits, color=palette.SOFT)
+    axes.set_ylim(mbits.min() / 4, mbits.max() * 4)  # includes a power of ten, also for a constant rate
+    axes.minorticks_off()
     axes.yaxis.set_major_formatter("{x:g}")
 
 

@@ -30,7 +30,6 @@ from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.experiments.studies.policies.traces import collect_traces
 from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.transport.link_rates import draw_trace
@@ -53,7 +52,7 @@ def reported(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     matchup = make_matchup()
     sources = msgspec.structs.replace(matchup.sources, forecast=lambda observation, decision: 0.05)
     compare(msgspec.structs.replace(matchup, sources=sources), folder)
-    write_json(folder.training / "bundle" / "manifest.json", {"scores": {"learned": 1.0, "greedy": 1.1, "device-only": 50.0}})
+    folder.training.mkdir()
     (folder.training / "curve.jsonl").write_bytes(CURVE + b'{"timesteps":81')
     save_profile(with_files(make_profile()), folder.profile)
     write_report(folder)
