@@ -21,7 +21,7 @@ from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.comparison.matchup import open_live_matchup
-from drlctl.workflows.comparison.policies import BESIDE_A_JOB, BY_DEFAULT, FOR_SLOW_MODELS, LEARNED, choose_reference
+from drlctl.workflows.comparison.policies import BESIDE_A_JOB, BY_DEFAULT, FOR_SLOW_MODELS, LEARNED, choose_reference, copy_learning_curve
 from drlctl.workflows.profiles.profiling import ensure_pair
 
 LIVE_EPISODE_S = 12.0
@@ -71,6 +71,8 @@ def evaluate_live(
     with open_live_matchup(evaluated, profile, names, bundle) as matchup:
         folder = create_run(root, evaluated, seeds=evaluated.evaluation.seeds, learned=learned, reference=against, name=name)
         save_profile(profile, folder.profile)
+        if bundle is not None:
+            copy_learning_curve(bundle, folder)
         note(describe_duration(evaluated, len(matchup.policies)))
         return folder, compare(matchup, folder, progress)
 
