@@ -82,7 +82,7 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRa
     device_s = between(0.015, 1.5)
     batches = rng.random() < BATCHING_SHARE
     num_devices = int(between(2, 24)) if rng.random() < 0.25 else 1
-    edge_s = device_s / between(1.5, 20)
+    edge_s = device_s / (between(1.5, 20) if rng.random() < 0.7 else between(0.2, 1.5))
     deadline_s = device_s * (between(0.5, 8) if rng.random() < 0.9 else between(8, 200))
     input_bytes = changed.input_bytes
     rate = input_bytes / (device_s * between(0.005, 4))
