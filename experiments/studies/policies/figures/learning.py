@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from drlctl.experiments.output import palette
 from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below
-from drlctl.experiments.studies.policies.figures.data import PlotData, choose_dash
+from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, choose_dash
 
 
 def draw_learning_curve(data: PlotData) -> Figure | None:

@@ -51,7 +51,8 @@ def draw_timeline(data: PlotData) -> Figure:
     # A policy that has lost this episode has the trace of another one.
     episodes = {name: data.traces[name].requests for name in names if data.traces[name].seed == first.seed}
     actions = [request.action for requests in episodes.values() for request in requests if request.action]
-    panels = {title: sorted(rows) for title, find_row in PANELS.items() if (rows := set(map(find_row, actions)) - {None})}
+    chosen = {title: {row for row in map(find_row, actions) if row is not None} for title, find_row in PANELS.items()}
+    panels = {title: sorted(rows) for title, rows in chosen.items() if rows}
     heights = [0.55, 0.55, *(ROW_INCHES * max(2, len(rows)) for rows in panels.values()), 1.1]
     figure = Figure(figsize=(PAGE_INCHES, sum(heights) + 1.0))
     load, bandwidth, *action_axes, latency = figure.subplots(len(heights), sharex=True, height_ratios=heights)
