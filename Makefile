@@ -8,6 +8,7 @@ LOWEST_TESTS := tests/test_platforms.py tests/runtime/test_files.py tests/runtim
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+DEMO_STAMP := $(VENV)/.installed-demo
 OPENVINO := $(VENV)/openvino
 # The installation makes the links again that are missing, or are text files as in a zip archive.
 MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard drlctl/$(name)/__init__.py),,link-$(name)))
@@ -23,9 +24,10 @@ help:  ## show this
 	@echo
 	@echo "Options: PYTHON=python3.12 picks the interpreter for .venv; ARGS='--quick' is passed on to demo, test and bench."
 
-demo: $(STAMP)  ## the main job: train an agent for a link that fails, compare it with the rules, and deploy it
+demo: $(DEMO_STAMP)  ## the main job: train an agent, compare it with the baselines, and deploy it on live nodes
 	@echo "== drlctl demo $(ARGS)"
-	@$(BIN)/drlctl demo $(ARGS)
+	@# Its packages are not compiled yet, and each of its processes would compile torch again.
+	@PYTHONDONTWRITEBYTECODE= $(BIN)/drlctl demo $(ARGS)
 
 test: $(STAMP)  ## all tests but the long ones
 	@echo "== pytest $(ARGS)"
@@ -119,13 +121,18 @@ $(OPENVINO)/.installed: $(STAMP)
 	@mv $(OPENVINO)/drlctl.pth $(OPENVINO)/lib/python*/site-packages/
 	@touch $@
 
-$(STAMP): pyproject.toml constraints.txt drlctl/__init__.py $(MISSING_LINKS)
+$(STAMP): EXTRAS := train,report,dev
+$(DEMO_STAMP): EXTRAS := train,report
+$(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt drlctl/__init__.py $(MISSING_LINKS)
 	@command -v $(PYTHON) >/dev/null || { echo "error: no $(PYTHON) here; install Python 3.11 or newer" >&2; exit 1; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "error: $(PYTHON) is $$($(PYTHON) -V 2>&1); drlctl needs Python 3.11 or newer: make PYTHON=python3.11 ..." >&2; exit 1; }
 	@test -x $(BIN)/python || { echo "== making $(VENV) with $$($(PYTHON) -V)"; $(PYTHON) -m venv $(VENV); }
 	@test -x $(BIN)/pip || { echo "error: $(VENV) has no pip; on Debian: apt-get install python3-venv, then make clean" >&2; exit 1; }
-	@$(BIN)/python scripts/install.py --editable train,report,dev
-	@touch $@
+	@$(BIN)/python scripts/install.py --editable --no-compile $(EXTRAS)
+	@# Unlike pip, this uses all cores. The demo compiles only the modules that it imports.
+	@test $@ = $(DEMO_STAMP) || { echo "== compiling the packages"; \
+	  $(BIN)/python -W ignore -c 'import compileall; compileall.compile_dir("$(VENV)/lib", quiet=2, workers=0)'; }
+	@touch $@ $(DEMO_STAMP)
 
 .PHONY: $(MISSING_LINKS)

@@ -11,6 +11,8 @@ import os
 import re
 import subprocess
 import sys
+import threading
+import time
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
@@ -20,6 +22,7 @@ LINKS = ("agents", "envs", "experiments", "runtime")
 EXTRAS_WITH_TORCH = {"train", "hub", "timm", "ci"}
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PIP_INSTALL = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
+HEARTBEAT_S = 10.0
 
 
 def restore_links(root: Path) -> None:
@@ -44,10 +47,10 @@ def installed_torch() -> str:
         return ""
 
 
-def install_cpu_torch(index: str) -> None:
+def install_cpu_torch(index: str, *pip_options: str) -> None:
     """Install PyTorch's build for the CPU, without its dependencies. Say so if the index does not give it, within about 20 s."""
     print("== installing torch for the CPU (0.7 GB)", flush=True)
-    options = ["--no-deps", "--retries", "1", "--timeout", "10", "--index-url", index]
+    options = ["--no-deps", "--retries", "1", "--timeout", "10", "--index-url", index, *pip_options]
     done = subprocess.run([*PIP_INSTALL, *options, f"torch=={locked_torch()}+cpu"], capture_output=True, text=True, check=False)
     if done.returncode:
         reason = done.stderr.strip().rpartition("\n")[2]
@@ -63,19 +66,29 @@ def version_options(own_torch: str) -> list[str]:
     return [f"torch=={own_torch}"]
 
 
+def print_heartbeats() -> None:
+    """Show that the script is alive, because pip unpacks its packages in silence."""
+    started_s = time.monotonic()
+    while True:
+        time.sleep(HEARTBEAT_S)
+        print(f"   still installing, {time.monotonic() - started_s:.0f} s", flush=True)
+
+
 def main() -> int:
     """Install, and return pip's exit code."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("extras", nargs="?", default="", help="such as train,report")
     parser.add_argument("--editable", action="store_true", help="use the files of this folder in place of a copy")
     parser.add_argument("--torch-index", default=CPU_INDEX, help="index with torch for the CPU [default: %(default)s]")
+    parser.add_argument("--no-compile", action="store_true", help="compile each module at its first import, which installs faster")
     arguments = parser.parse_args()
+    pip_options = ["--no-compile"] if arguments.no_compile else []
     if arguments.editable and os.name == "posix":  # Windows lets few users make links; drlctl/__init__.py does without them
         restore_links(ROOT)
     own_torch = installed_torch()
     if sys.platform == "linux" and not own_torch and EXTRAS_WITH_TORCH.intersection(arguments.extras.split(",")):
-        install_cpu_torch(arguments.torch_index)
-    options = version_options(own_torch)
+        install_cpu_torch(arguments.torch_index, *pip_options)
+    options = [*pip_options, *version_options(own_torch)]
     if arguments.editable:
         options.append("--editable")
     target = f"{ROOT}[{arguments.extras}]" if arguments.extras else str(ROOT)
@@ -84,4 +97,5 @@ def main() -> int:
 
 
 if __name__ == "__main__":
+    threading.Thread(target=print_heartbeats, daemon=True).start()
     sys.exit(main())
