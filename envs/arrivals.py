@@ -19,8 +19,8 @@ BURST_REQUESTS = 32
 """About the number of requests over which a device averages its load."""
 
 
-def replay_arrival_times(path: str, seed: int, rate_per_s: float, count: int, device: int = 0) -> np.ndarray:
-    """float64 [count]: the arrival times of a device.  The replay starts at a random line of the file, and wraps around at its end.
+def replay_arrival_times(path: str, seed: int | None, rate_per_s: float, count: int, device: int = 0) -> np.ndarray:
+    """float64 [count]: a device's arrival times.  The replay starts at a random line, or without `seed` at the first, and wraps around.
 
     All gaps are scaled by one factor, so that their mean over the whole file is 1 / `rate_per_s`.
     For one seed, the file's devices begin equally long before their last arrivals.  So they keep the busy times that they share.
@@ -30,7 +30,7 @@ def replay_arrival_times(path: str, seed: int, rate_per_s: float, count: int, de
     # A scenario may have more devices than the file.  Each further turn through the file's devices draws another start.
     turn, place = divmod(device, len(of_devices))
     longest = max(of_devices, key=np.sum)
-    drawn = np.random.default_rng([seed & 0xFFFFFFFF, turn]).integers(len(longest))
+    drawn = 0 if seed is None else np.random.default_rng([seed & 0xFFFFFFFF, turn]).integers(len(longest))
     before_end = longest[drawn:].sum()  # the time from the drawn arrival to the last one; all times here are in mean gaps
     gaps = of_devices[place]
     # `start` is as long before this device's last arrival, counted from its first.  `first` is the gap in which `start` lies.

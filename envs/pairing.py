@@ -134,11 +134,8 @@ def _match_machines(scenario: Scenario, profile: Profile) -> Pair:
         elif wanted_s != machine.full_model_s:
             factors[tier] = wanted_s / machine.full_model_s
             machines[tier] = Machine(full_model_s=wanted_s, emulated=True)
-    if "device" in factors and scenario.job is not None and profile.job is not None:
-        raise InvalidProfile(
-            f"the profile's training job ran on a device with another speed than that of scenario {scenario.name!r};"
-            f" {_suggest_remedy(scenario, profile)}"
-        )
+    if "device" in factors and profile.job is not None:
+        profile = replace(profile, job=replace(profile.job, step_s=factors["device"] * profile.job.step_s))
     common = replace(topology, **tiers)
     if factors:
         profile = replace(profile.scale_times(factors), machines=machines)

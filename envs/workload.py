@@ -57,6 +57,8 @@ class WorkloadConfig(Config, kw_only=True):
     at a random line. All gaps are scaled by one factor, so that the mean rate is that of the keys above.
     With the header `time_s,device`, each device has its own lines, and all begin equally long before their last.
     Default: times are drawn."""
+    arrivals_from_start: bool = False
+    """Whether every episode begins at the first line of `arrivals`."""
 
     def check_techniques(self, variants: Iterable[str]) -> None:
         """Raise InvalidConfig for a name in `allow_lossy` that is neither a technique of drlctl nor one of these variants."""
@@ -122,7 +124,8 @@ def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: 
     own_seed = derive_device_seed(seed, device)
     rng = np.random.default_rng([own_seed & 0xFFFFFFFF, _REQUEST_SALT])
     if config.arrivals:
-        arrival_s = replay_arrival_times(config.arrivals, seed, compute_mean_rate_per_s(config), config.num_requests, device)
+        start_seed = None if config.arrivals_from_start else seed
+        arrival_s = replay_arrival_times(config.arrivals, start_seed, compute_mean_rate_per_s(config), config.num_requests, device)
     else:
         arrival_s = draw_modulated_arrivals(
             rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests

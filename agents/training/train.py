@@ -103,7 +103,7 @@ def train(
     resume: bool = False,
     tensorboard: bool = False,
     fine_tune: bool = False,
-    learns_requests: bool = True,
+    tau_share: float = TAU_SHARE,
 ) -> TrainResult:
     """Train a policy for one scenario.  Writes the run folder `out_dir` (agents/training/folder.py) during training.
 
@@ -118,8 +118,7 @@ def train(
 
     In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The first steps train the
     policy for requests at this tau.  The policy for tau then imitates the tuned threshold rule, and PPO goes on from there
-    (agents/training/tau_ppo.py), for TAU_SHARE of the steps.
-    Without `learns_requests`, all steps are for tau, and the initial network decides the requests.
+    (agents/training/tau_ppo.py), for `tau_share` of the steps.  If that is 1, the initial network decides the requests.
 
     Raises InvalidProfile when the profile does not match the scenario, InvalidInput when a run is resumed with other arguments or from a
     damaged checkpoint, InvalidBundle when it is for another catalogue, InvalidConfig when `fine_tune` meets another network, and OSError.
@@ -154,7 +153,7 @@ def train(
     agent = make_agent(_wrap(env, settings, usual_cost), settings, seed, start, fleet if fleet.num_devices > 1 else None)
     job = cost_model.job
     fixed_tau = make_fixed_tau_network(cost_model) if job is not None else None
-    tau_steps = 0 if job is None else int(timesteps * (TAU_SHARE if learns_requests else 1))
+    tau_steps = 0 if job is None else int(timesteps * tau_share)
     manifest = _build_manifest(agent, bundle_cost_model, _build_provenance(scenario, profile, seed, timesteps), scores, fixed_tau)
     folder = TrainingFolder(out_dir)
     tau_arrays = {TAU_PREFIX + name: array for name, array in fixed_tau.arrays.items()} if fixed_tau else {}

@@ -32,6 +32,7 @@ LABORATORY_KEYS = (
     "workload.*rate_per_s",
     "workload.calm_s",
     "workload.burst_s",
+    "workload.arrivals_from_start",
     "workload.num_requests",
     "workload.inputs*",
     "background*",

@@ -58,7 +58,7 @@ def train_tau(site: MeasuredSite, training: Training, results: Sequence[Trained]
             out_dir=out / TAU_NAME,
             progress=progress,
             fine_tune=True,
-            learns_requests=False,
+            tau_share=1.0,
         ).bundle
     if (job := tau_bundle.manifest.cost_model.job) is None:
         return

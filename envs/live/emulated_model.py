@@ -2,6 +2,7 @@
 
 An emulated tier takes a multiple of the times in the model's manifest, which this host has measured.  A profile from another host has
 other proportions: its int8 variant may be much faster, for example.  So live nodes get a copy of the model with the profile's.
+Under a privacy limit, that copy also has the profile's privacy measurements, unless the model has its own.  It serves only experiments.
 """
 
 from __future__ import annotations
@@ -38,6 +39,8 @@ def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple
         own = manifest.variants[name]
         if not np.allclose(stages_s + heads_s, own.stage_reference_s + own.head_reference_s):
             changed[name] = replace(own, stage_reference_s=stages_s, head_reference_s=heads_s)
+        if scenario.workload.max_similarity < 1 and not own.reconstruction_ssim:
+            changed[name] = replace(changed.get(name, own), reconstruction_ssim=info.reconstruction_ssim)
     if not changed:
         return source, *others
     manifest = replace(manifest, variants=manifest.variants | changed)

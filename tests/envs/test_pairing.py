@@ -121,7 +121,7 @@ def with_background() -> Scenario:
             r"no decision .*0.005 s: .* the fastest one takes 0.0\d+ s .*raise workload.deadline_s",
         ),
         (with_background(), InvalidConfig, "background.variant .*'pruned', but the profile .* has only fp32, int8"),
-        (load_scenario("rush-hours"), InvalidProfile, "no measurements of one; measure it with `drlctl profile rush-hours`"),
+        (load_scenario("rush-hours"), InvalidProfile, "another training job .*; measure it with `drlctl profile rush-hours`"),
         (Scenario(name="mine"), InvalidProfile, "uses the real uplink, .*drlctl profile mine.toml"),
     ],
     ids=["codec", "deadline", "background", "job", "real link"],

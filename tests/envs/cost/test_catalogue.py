@@ -124,7 +124,7 @@ def test_the_same_arguments_give_the_same_catalogue(catalogue: CostModel) -> Non
 @pytest.mark.parametrize("name", [name for name in list_shipped_scenarios() if load_scenario(name).model in list_shipped_profiles()])
 def test_an_action_means_the_same_on_every_split(name: str) -> None:
     """Cost models for both splits have the same decisions in the same order, with different accuracies."""
-    scenario = msgspec.structs.replace(load_scenario(name), job=None)  # the shipped profile has no training job
+    scenario = msgspec.structs.replace(load_scenario(name), job=None)  # the shipped profile has only the demo's job
     profile = load_shipped_profile(scenario.model)
     validation, test = (build_catalogue_costs(scenario, profile, split) for split in ("validation", "test"))
     assert test.decisions == validation.decisions

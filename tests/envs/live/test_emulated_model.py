@@ -31,3 +31,11 @@ def test_no_copy_is_made_for_real_tiers_or_a_profile_of_this_build(digits_model:
     scenario, shipped = resolve("congested", None)
     assert ensure_emulated_models(load_scenario("local"), shipped) == (digits_model,)
     assert ensure_emulated_models(scenario, build_manifest_profile(load_manifest(digits_model))) == (digits_model,)
+
+
+def test_only_an_experiment_takes_privacy_measurements_from_the_profile(digits_model: Path) -> None:
+    scenario, profile = resolve("demo", None)
+    (manifest,) = map(load_manifest, ensure_emulated_models(scenario, profile))
+    assert manifest.variants["int8"].reconstruction_ssim == profile.variants["int8"].reconstruction_ssim
+    assert ensure_emulated_models(scenario, None) == (digits_model,)
+    assert not load_manifest(digits_model).variants["int8"].reconstruction_ssim
