@@ -12,11 +12,14 @@ from drlctl.commands.options import JsonOption, ModelOption, NameOption, OutOpti
 from drlctl.console.completion import complete_scenario
 from drlctl.console.output import note, print_json
 
+NO_PRIVACY_LIMIT = "workload.max_similarity=1"
+"""The limit of the scenario `demo` relies on the shipped profile.  For another model, or a site, measuring it would take minutes."""
+
 
 def command(
     scenario: Annotated[
         str, typer.Option(help="A shipped scenario, or the path of a .toml file.", autocompletion=complete_scenario)
-    ] = "outages",
+    ] = "demo",
     model: ModelOption = "",
     settings: SetOption = None,
     quick: Annotated[bool, typer.Option("--quick", help="Train little and run few short episodes, to see it work.")] = False,
@@ -27,18 +30,24 @@ def command(
 ) -> None:
     """Train an agent, deploy it and compare it, in one go.
 
-    By default, a device must answer 99 % of its requests in time while its link keeps failing.  The demo trains a policy, and compares it
-    with the heuristics in hundreds of simulated episodes.  Then the policy and the best rule run on a live site.
+    PPO learns from random weights, and is compared with the baselines in the simulator.  Then it runs on live nodes beside the best
+    baseline, through calm, a load spike, a shrinking link and an outage.  The default scenario is an illustration with 8x8 digits.
     Exit code 1 if a live episode failed.
     """
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
     from drlctl.experiments.output.terminal import print_report
+    from drlctl.experiments.studies.policies.conclusions import conclude
     from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
     from drlctl.runtime.extras import require
     from drlctl.runtime.host.platforms import require_posix
 
     chosen = load_scenario(scenario, settings=settings)
+    if scenario == "demo":
+        settings = [NO_PRIVACY_LIMIT, *(settings or ())]
+        if model not in ("", chosen.model):
+            description = f'description="An illustration: {model} on a slow device, without a privacy limit, beside a job on 8x8 digits."'
+            chosen = load_scenario(scenario, settings=[description, *settings])
     require_posix()
     require("train", "report")
     from drlctl.workflows.demo import run_demo
@@ -46,11 +55,11 @@ def command(
     result = run_demo(chosen, out, quick=quick, seed=seed, name=name, model=model)
     options = [f"--set={setting}" for setting in settings or ()]
     up = shlex.join(["drlctl", "up", scenario, *options, "--bundle", result.bundle])
-    lines = [f"report: {result.report}", f"next:   {up}"]
+    lines = [chosen.description, f"In the simulator, {conclude(result.summary).headline}", f"report: {result.report}", f"next:   {up}"]
     if as_json:
         print_json(result)
     else:
-        print_report(Report("", [Section("", [*make_verdict_blocks(result.summary, result.live, chosen.goals.in_time), Text(lines)])]))
+        print_report(Report("", [Section("", [*make_verdict_blocks(result.summary, result.live), Text(lines)])]))
     if quick:
         note("--quick shows that everything works, not how good the policy is")
     raise typer.Exit(1 if result.live.failures else 0)

@@ -8,15 +8,17 @@ from html import escape
 from itertools import groupby
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from drlctl.experiments.output.report import Block, Cell, Facts, Grid, Plot, Report, Section, Sheet, Text
 from drlctl.runtime.files import write_atomically
 from drlctl.runtime.text import make_printable
 
 STYLE = """
 :root { color-scheme: light dark; --paper: #ffffff; --panel: #f5f6f8; --ink: #1b1f24; --soft: #59636e; --line: #d9dee4;
-  --good: #1a7f4b; --bad: #b3410b; --mark: #fdeee4; }
+  --good: #1a7f4b; --mark: #fdeee4; }
 @media screen and (prefers-color-scheme: dark) { :root { --paper: #171b21; --panel: #1f252d; --ink: #e6e9ee; --soft: #a3adba;
-  --line: #333b46; --good: #5cc78e; --bad: #ff9a5c; --mark: #33241a; } }
+  --line: #333b46; --good: #5cc78e; --mark: #33241a; } }
 * { box-sizing: border-box; }
 body { margin: 0; background: var(--paper); color: var(--ink); overflow-wrap: break-word;
   font: 16px/1.5 system-ui, -apple-system, "Segoe UI", Roboto, "DejaVu Sans", sans-serif; }
@@ -30,8 +32,6 @@ li { margin: .2rem 0; }
 .soft, figcaption, small { color: var(--soft); font-size: .9rem; }
 .headline { font-size: 1.15rem; font-weight: 600; border-left: .3rem solid var(--ink); padding: .5rem 0 .5rem .9rem; margin: 1.2rem 0; }
 .columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(28rem, 100%), 1fr)); gap: 1.2rem; }
-.card { background: var(--panel); border: 1px solid var(--line); border-radius: .5rem; padding: .8rem 1rem; font-size: .94rem; }
-.good h3 { color: var(--good); } .bad h3 { color: var(--bad); }
 .note { background: var(--panel); border-left: .3rem solid var(--soft); padding: .6rem 1rem; margin: 1rem 0; font-size: .94rem; }
 .scroll { overflow-x: auto; margin: .6rem 0; }
 table { border-collapse: collapse; font-size: .86rem; font-variant-numeric: tabular-nums; min-width: 100%; }
@@ -45,17 +45,20 @@ tr.learned, tr.learned td:first-child { background: var(--mark); } tr.learned td
 b.best { text-decoration: underline; text-decoration-color: var(--good); text-underline-offset: .2em; }
 td small { display: block; font-size: .92em; }
 .swatch { display: inline-block; width: .75rem; height: .75rem; border-radius: .15rem; margin-right: .5rem; }
-figure { margin: .6rem 0 0; min-width: 0; max-width: 34rem; }
+figure { margin: .6rem 0 0; min-width: 0; max-width: 62rem; }
+.columns figure { max-width: 34rem; }
 figure img { display: block; width: 100%; height: auto; margin: 0 0 .3rem; border-radius: .3rem; }
 pre, code { font-family: ui-monospace, "DejaVu Sans Mono", Consolas, monospace; font-size: .86rem; }
 pre { background: var(--panel); border: 1px solid var(--line); border-radius: .4rem; padding: .6rem .8rem;
   white-space: pre-wrap; overflow-wrap: anywhere; }
 dl { display: grid; grid-template-columns: max-content 1fr; gap: .15rem 1rem; font-size: .92rem; margin: .6rem 0; }
 dt { color: var(--soft); } dd { margin: 0; overflow-wrap: anywhere; }
-@media print { body { font-size: 11pt; } main { max-width: none; padding: 0; } figure, .card, tr { break-inside: avoid; }
+@media print { body { font-size: 11pt; } main { max-width: none; padding: 0; } figure, tr { break-inside: avoid; }
   h2 { break-after: avoid; } .scroll { overflow: visible; } table { font-size: 7.5pt; } th, td { padding: .2rem .3rem; }
   .swatch, tr.learned { print-color-adjust: exact; } }
 """
+MAX_COLUMNS = 13
+"""More columns of numbers do not fit the page."""
 _POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
 
 
@@ -92,8 +95,8 @@ def _render_section(section: Section, pictures: Mapping[str, bytes]) -> str:
 
 
 def _is_narrow(block: Block) -> bool:
-    """Whether a block may share its row with other narrow blocks: plots, and `good` and `bad` boxes."""
-    return isinstance(block, Plot) or (isinstance(block, Text) and block.style in ("good", "bad"))
+    """Whether a block may share its row with other narrow blocks."""
+    return isinstance(block, Plot) and not block.is_wide
 
 
 def _render_block(block: Block, pictures: Mapping[str, bytes]) -> str:
@@ -120,8 +123,7 @@ def _render_text(text: Text) -> str:
     items = "<ul>" + "".join(_render_tag("li", line) for line in text.lines) + "</ul>"
     if text.style == "list":
         return items
-    kind = "note" if text.style == "note" else f"card {text.style}"
-    return f'<div class="{kind}">{_render_tag("h3", text.title)}{items}</div>'
+    return f'<div class="note">{_render_tag("h3", text.title)}{items}</div>'
 
 
 def _render_figure(plot: Plot, png: bytes) -> str:
@@ -131,7 +133,13 @@ def _render_figure(plot: Plot, png: bytes) -> str:
 
 
 def _render_table(grid: Grid) -> str:
-    """A table that scrolls sideways on narrow screens."""
+    """A table that scrolls sideways on narrow screens.  One with too many columns is halved, and both halves have its first column."""
+    if len(grid.header) > MAX_COLUMNS:
+        middle = len(grid.header) // 2 + 1
+        return "".join(
+            _render_table(replace(grid, header=(grid.header[0], *grid.header[half]), rows=tuple((row[0], *row[half]) for row in grid.rows)))
+            for half in (slice(1, middle), slice(middle, None))
+        )
     kinds = [
         "text prose" if title and title == grid.prose else "" if grid.is_numeric(index) else "text"
         for index, title in enumerate(grid.header)

@@ -1,6 +1,6 @@
-"""The colours of all figures.  Each belongs to one policy, cost term, place or exit, and two of these never share one.
+"""The colours of all figures.  Each belongs to one policy or place, and two of these never share one.
 
-Policies have different hues, and lines have different dashes.  The other palettes are ramps from dark to light, one hue each, so
+Policies have different hues, and lines have different dashes.  Places are a ramp from dark to light, so
 that neighbouring parts of a bar differ in grey as well.
 """
 
@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from drlctl.envs.objective import TRAINING_TERM
-
 INK, SOFT, GRID, PAPER = "#1b1f24", "#6a737d", "#e4e7eb", "#ffffff"
 """Text, axes, grid lines, background."""
 
 LEARNED = "#d55e00"
 POLICIES = {
-    "greedy": "#0072b2",
+    "queue-price-tuned": "#0072b2",
     "edgent": "#009e73",
     "neurosurgeon": "#cc79a7",
     "edge-only": "#56b4e9",
@@ -27,7 +25,7 @@ POLICIES = {
 OTHER_POLICIES = ("#882255", "#117733", "#aa4499", "#7f2a00", "#f28e8e", "#00427a")
 """Policies with other names take these in alphabetical order."""
 DASHES: dict[str, tuple[float, ...]] = {
-    "greedy": (6, 2),
+    "queue-price-tuned": (6, 2),
     "edgent": (6, 2, 1, 2),
     "neurosurgeon": (3, 1.5),
     "edge-only": (8, 2, 1, 2, 1, 2),
@@ -35,25 +33,9 @@ DASHES: dict[str, tuple[float, ...]] = {
     "device-only": (1, 1.2),
     "random": (2, 3),
 }
-OTHER_DASHES = (5, 1, 2, 1)
-
-TERMS = {
-    "latency": "#3a2373",
-    "miss": "#7754c4",
-    "error": "#ae97f0",
-    "energy": "#ded4fc",
-    "uplink": "#4d3319",
-    "leakage": "#8f6a40",
-    "memory": "#c9aa7c",
-    "wan": "#f0dfc4",
-    TRAINING_TERM: "#f7f7f7",
-}
-OTHER_TERM = "#b8b8b8"
 
 PLACES = {"device": "#0d4044", "uplink": "#2f7a7c", "edge": "#66aeac", "wan": "#a8d5d1", "cloud": "#dcefed"}
 """Tiers and links in the order of a request's path."""
-EXITS = ("#5a5800", "#a3a01f", "#dcd966", "#f5f3bd")
-"""Exits of the network, the last one first."""
 
 
 def choose_policy_colour(policy: str, policies: Iterable[str], learned: str | None) -> str:

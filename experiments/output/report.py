@@ -19,8 +19,8 @@ class Text(msgspec.Struct, frozen=True):
     """Lines of text.  Without lines, nothing is shown."""
 
     lines: Sequence[str]
-    style: Literal["plain", "soft", "headline", "list", "code", "note", "good", "bad"] = "plain"
-    """The look on the page.  `note`, `good` and `bad` are lists in a box."""
+    style: Literal["plain", "soft", "headline", "list", "code", "note"] = "plain"
+    """The look on the page.  `note` is a list in a box."""
     title: str = ""
     """The title of a box.  The terminal prints it too, and indents the lines."""
 
@@ -64,7 +64,7 @@ class Grid(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_numeric(self, index: int) -> bool:
         """Whether all cells of a column are numbers or empty.  The first column has names."""
-        return index > 0 and all(text[:1] in "+-.0123456789" for text in self.get_column(index))
+        return index > 0 and all(text[:1] in ">+-.0123456789" for text in self.get_column(index))
 
 
 class Sheet(msgspec.Struct, frozen=True):
@@ -83,6 +83,8 @@ class Plot(msgspec.Struct, frozen=True, kw_only=True):
     caption: str
     draw: Callable[[], Figure | None]
     """Returns None if there is nothing to show.  Only this call may need matplotlib."""
+    is_wide: bool = False
+    """Whether it takes the whole width of the page."""
 
 
 Block = Text | Facts | Grid | Sheet | Plot

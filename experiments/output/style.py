@@ -16,14 +16,18 @@ try:
     from matplotlib.axes import Axes
     from matplotlib.axis import Axis
     from matplotlib.figure import Figure
+    from matplotlib.patches import Patch
     from matplotlib.ticker import LogLocator, NullFormatter
+    from matplotlib.transforms import Bbox
 except ImportError as exc:
     raise make_extra_error("a plot", "report") from exc
 
-__all__ = ["COLUMN_INCHES", "Axes", "Figure", "add_legend_below", "label_log_axis", "write_figure"]
+__all__ = ["COLUMN_INCHES", "PAGE_INCHES", "Axes", "Figure", "Patch", "add_legend_below", "label_log_axis", "write_figure"]
 
 COLUMN_INCHES = 3.5
-"""Width of every figure: one column of a two-column paper (IEEE)."""
+"""One column of a two-column paper (IEEE)."""
+PAGE_INCHES = 7.16
+"""Both columns."""
 PNG_DOTS_PER_INCH = 300
 _METADATA: dict[str, dict[str, None]] = {"png": {"Software": None}, "pdf": {"CreationDate": None}, "svg": {"Date": None}}
 """Without dates, so that the same data gives the same bytes."""
@@ -78,6 +82,8 @@ def write_figure(stem: Path, draw: Callable[[], Figure | None]) -> bytes:
         if engine is not None:  # lay out once, not for every file again
             engine.execute(figure)
             figure.set_layout_engine("none")
+            for axes in figure.axes:  # the solver's last digits vary, and the ids in an SVG depend on them
+                axes.set_position(Bbox(axes.get_position(original=True).get_points().round(6)))
         files = {kind: _encode(figure, kind) for kind in _METADATA}
     for kind, content in files.items():
         write_atomically(stem.with_name(f"{stem.name}.{kind}"), content)

@@ -9,10 +9,12 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.objective import TERMS, TRAINING_TERM, sum_used_memory_bytes
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.experiments.results.records import Record, group_by_policy
+from drlctl.runtime.messages import Decision
 
 
 def _compute_sim_error_percent(record: Record) -> float | None:
@@ -58,6 +60,13 @@ A request without an answer is not `right`, and its `latency_s` is at least its 
 """
 
 
+class ChosenAction(msgspec.Struct, frozen=True, array_like=True):
+    """A decision, and the tiers that compute it, like `device+edge`."""
+
+    decision: Decision
+    placement: str
+
+
 class Results(msgspec.Struct, frozen=True, kw_only=True):
     """The requests of one arm."""
 
@@ -68,6 +77,8 @@ class Results(msgspec.Struct, frozen=True, kw_only=True):
 
     `cost` is known for every request that took part.  The other names of `COLUMNS` may be missing, and a study may add its own.
     """
+    first_actions: dict[int, ChosenAction] = {}
+    """Request id -> its action, in the first episode of the first training seed."""
 
     @property
     def num_trainings(self) -> int:
@@ -109,7 +120,8 @@ def tabulate_records(records: Sequence[Record]) -> Results:
     for name, value in COLUMNS.items():
         columns[name] = np.full((1, len(seeds), requests.max() + 1), np.nan)
         columns[name][0, episodes, requests] = np.array([value(record) for record in records], dtype=np.float64)
-    return Results(seeds=tuple(seeds), columns=columns)
+    actions = {one.request_id: ChosenAction(one.decision, one.placement) for one in records if one.seed == seeds[0] and one.decision}
+    return Results(seeds=tuple(seeds), columns=columns, first_actions=actions)
 
 
 def tabulate_arms(records: Iterable[Record]) -> dict[str, Results]:
@@ -119,12 +131,12 @@ def tabulate_arms(records: Iterable[Record]) -> dict[str, Results]:
 
 def join_episodes(parts: Sequence[Results]) -> Results:
     """The results of one arm on several groups of episodes, in their order."""
-    return Results(seeds=tuple(seed for part in parts for seed in part.seeds), columns=_concatenate(parts, axis=1))
+    return replace(parts[0], seeds=tuple(seed for part in parts for seed in part.seeds), columns=_concatenate(parts, axis=1))
 
 
 def join_trainings(parts: Sequence[Results]) -> Results:
     """The results of several trainings of one policy on the same episodes."""
-    return Results(seeds=parts[0].seeds, columns=_concatenate(parts, axis=0))
+    return replace(parts[0], columns=_concatenate(parts, axis=0))
 
 
 def pair_arms(left: Results, right: Results, column: str = "cost") -> tuple[Results, Results]:

@@ -1,6 +1,6 @@
 """The table of metrics: name, unit, definition and direction of every figure for a group of requests.
 
-The summaries, tables, reports and conclusions of live and simulated comparisons read `METRICS`.  To add a metric, add a row there and a
+The summaries, tables and reports of live and simulated comparisons read `METRICS`.  To add a metric, add a row there and a
 field of the same name to `Figures`.  A new value of each request also needs an entry of `COLUMNS` (experiments/results/columns.py).
 
 Signs, in everything that is printed or drawn:
@@ -21,8 +21,8 @@ import numpy as np
 
 from drlctl.experiments.results.columns import Results
 
-Place = Literal["policies", "conclusions", "techniques"]
-"""Where a metric is shown: the table of policies, the conclusions, the table of `techniques`."""
+Place = Literal["policies", "techniques"]
+"""Where a metric is shown: the table of policies, or the table of `techniques`."""
 EVERYWHERE: tuple[Place, ...] = get_args(Place)
 
 
@@ -73,6 +73,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     thinking_p50_s: float | None
     fallbacks: int | None
     worst_device_cost: float | None = None
+    latency_p99_s: float | None = None
 
 
 class Metric(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,10 +108,6 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
         if self.unit is COUNT:
             return f"{value}/{figures.requests}"
         return self.unit.write(value)
-
-    def format_phrase(self, value: float) -> str:
-        """A value in a sentence: `51 ms`."""
-        return self.unit.write(value) + (f" {self.unit.symbol}" if self.unit.symbol not in ("", "%") else "")
 
 
 def compute_accuracy(results: Results) -> float | None:
@@ -160,23 +157,28 @@ METRICS: tuple[Metric, ...] = (
     ),
     Metric(
         key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_make_reducer("latency_s", np.median),
-        meaning="median latency; here and in p95 a request without an answer counts with at least its deadline",
+        meaning="median latency; in all percentiles, a failed request counts with at least its deadline",
     ),
     Metric(
-        key="latency_p95_s", column="p95", name="p95 latency", unit=MS, compute=_make_reducer("latency_s", partial(np.percentile, q=95))
+        key="latency_p95_s", column="p95", name="p95 latency", unit=MS, compute=_make_reducer("latency_s", partial(np.percentile, q=95)),
+        shown_in=("techniques",),
+    ),
+    Metric(
+        key="latency_p99_s", column="p99", name="p99 latency", unit=MS, compute=_make_reducer("latency_s", partial(np.percentile, q=99)),
+        shown_in=("policies",),
     ),
     Metric(
         key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_make_mean("miss"),
-        meaning="requests without an answer by their deadline: the failed ones, and those whose answer reached the client late",
-        shown_in=("policies", "conclusions"),
+        meaning="SLO violations: requests that failed, or whose response reached the client late",
+        shown_in=("policies",),
     ),
     Metric(
         key="failed", column="failed", name="failed requests", compute=_make_count("failed"),
-        meaning="requests that never got an answer", shown_in=("policies", "techniques"),
+        meaning="requests that never got a response", shown_in=("policies", "techniques"),
     ),
     Metric(
         key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=compute_accuracy, better="more",
-        meaning="right answers per request; a request without an answer counts as wrong",
+        meaning="correct predictions per request; a failed request counts as wrong",
     ),
     Metric(
         key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_make_mean("energy_joules"),

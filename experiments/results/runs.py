@@ -5,6 +5,7 @@ scenario.toml           the scenario with all defaults
 profile.json            measurements of the model and the nodes
 records.jsonl           one line per request and policy; not in a simulated run
 simulated.jsonl         the same policies and seeds in the simulator
+traces.json             of a simulated run: the requests that the report plots
 live/                   the run of the demo's live check
 world/                  of a site: the simulated run in its recorded world
 arrivals-*, link-*      of a site: the traces that scenario.toml names
@@ -77,6 +78,7 @@ class RunFolder:
         self.profile = path / "profile.json"
         self.records = path / "records.jsonl"
         self.simulated = path / "simulated.jsonl"
+        self.traces = path / "traces.json"
         self.live = path / "live"
         self.world = path / "world"
         self.training = path / "training"

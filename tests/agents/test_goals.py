@@ -86,3 +86,4 @@ def test_an_evaluation_says_that_a_goal_is_out_of_reach(tmp_path: Path) -> None:
     done = CliRunner().invoke(app, ["evaluate", "--simulated", "--policy", "greedy", "--episodes", "2", "--out", str(tmp_path), *settings])
     assert "in_time is out of reach on 4 of 4 simulated devices" in done.output, done.exception
     assert list(tmp_path.glob("*/plots/goals.png"))
+    assert list(tmp_path.glob("*/plots/timeline.png"))

@@ -16,7 +16,7 @@ from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.comparison.matchup import open_live_matchup
-from drlctl.workflows.comparison.policies import LEARNED, choose_reference, get_default_names
+from drlctl.workflows.comparison.policies import LEARNED, choose_reference, copy_learning_curve, get_default_names
 
 
 def evaluate_live(
@@ -45,6 +45,8 @@ def evaluate_live(
     with open_live_matchup(evaluated, profile, names, bundle) as matchup:
         folder = create_run(root, evaluated, seeds=evaluated.evaluation.seeds, learned=learned, reference=against, name=name)
         save_profile(profile, folder.profile)
+        if bundle is not None:
+            copy_learning_curve(bundle, folder)
         return folder, compare(matchup, folder, progress)
 
 

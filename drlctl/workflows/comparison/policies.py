@@ -21,13 +21,16 @@ from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.policy import Policy
+from drlctl.agents.training.folder import BUNDLE_NAME, CURVE_NAME
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
 from drlctl.console.output import note
 from drlctl.envs.job_config import make_decided_tau, make_fixed_tau
 from drlctl.envs.scenario import Scenario
+from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice, WithTau
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
+from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
@@ -100,6 +103,13 @@ def read_bundled_model(path: Path | None) -> str:
     if path is None:
         return ""
     return load_bundle(path).manifest.cost_model.model
+
+
+def copy_learning_curve(bundle: Path, folder: RunFolder) -> None:
+    """If the bundle is still in the folder of its training, copy its curve into a run, for the report.  Raises OSError."""
+    curve = bundle.parent / CURVE_NAME
+    if bundle.name == BUNDLE_NAME and curve.exists():
+        write_atomically(folder.training / CURVE_NAME, curve.read_bytes())
 
 
 def make_learned_rule(bundle: Bundle, scenario: Scenario) -> TauSpec | None:

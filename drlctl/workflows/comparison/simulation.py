@@ -35,6 +35,7 @@ from drlctl.experiments.studies.policies.goals import check_goals
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, Simulated, simulate
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
+from drlctl.experiments.studies.policies.traces import collect_traces
 from drlctl.policy.generalist import keep_learned
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
@@ -45,6 +46,7 @@ from drlctl.workflows.comparison.policies import (
     LEARNED,
     attach_tau_rules,
     choose_reference,
+    copy_learning_curve,
     get_default_simulated_names,
     make_learned_rule,
     make_tau_rules,
@@ -113,12 +115,15 @@ def evaluate_simulated(
     learned = LEARNED if bundles else None
     folder = create_run(root, evaluated, seeds=whole.seeds, learned=learned, reference=against, name=name, nodes=nodes)
     save_profile(profile, folder.profile)
+    if len(bundles) == 1:
+        copy_learning_curve(bundles[0], folder)
     simulator, results = simulate_parts(_split_episodes(whole) if ray else [whole], ray=ray, progress=progress)
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
     if scenario.goals.has_prices:
         make_policy = partial(_make_released_policy, next(iter(whole.bundles.values()), None), profile)
         summary = msgspec.structs.replace(summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress)))
     write_json(folder.summary, summary)
+    write_json(folder.traces, collect_traces(results))
     return folder, summary
 
 

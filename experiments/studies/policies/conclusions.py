@@ -1,4 +1,4 @@
-"""The conclusions that a summary allows: whether the learned policy is better, by how much, and where it is not.
+"""The conclusions that a summary allows: whether the learned policy is better, and by how much.
 
 A summary has two comparisons.  Each policy's `difference` is against `Summary.reference`.  `Summary.comparison` sets the learned policy
 against the best heuristic, which is its own `reference`; it is None if either is missing, or they have too few common episodes.
@@ -6,17 +6,16 @@ against the best heuristic, which is its own `reference`; it is None if either i
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import msgspec
 
 from drlctl.envs.simulation.supported import describe_unmodelled
-from drlctl.experiments.results.metrics import COST, list_metrics
-from drlctl.experiments.studies.policies.summary import HeadToHead, Summary, select_heuristics
+from drlctl.experiments.results.difference import TOO_FEW
+from drlctl.experiments.results.metrics import COST
+from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.runtime.host.keep_awake import NOTICE
 from drlctl.runtime.host.steal import DISTURBING_STEAL, is_disturbed
 
-VERDICTS = {"cheaper": "cheaper than", "unclear": "no clear difference to", "dearer": "more expensive than"}
+VERDICTS = {"cheaper": "beats", "unclear": "ties with", "dearer": "loses to"}
 ENOUGH_SEEDS = 5
 """With fewer seeds, intervals are several times longer."""
 OWN_SHARE = 0.99
@@ -27,43 +26,20 @@ class Conclusions(msgspec.Struct, frozen=True, kw_only=True):
     """The conclusions as sentences in plain text."""
 
     headline: str
-    differences: tuple[str, ...]
-    """One sentence per verdict, naming the policies that are cheaper than, similar to or more expensive than `Summary.reference`."""
-    wins: tuple[str, ...]
-    """The respects in which the learned policy is better."""
-    losses: tuple[str, ...]
-    """The respects in which the learned policy is worse, or the difference is not clear."""
     caveats: tuple[str, ...]
     """Conditions and limits of the figures."""
 
 
 def conclude(summary: Summary) -> Conclusions:
     """The conclusions of a run.  A difference is clear if its 95 % interval does not contain 0."""
-    if summary.comparison is None:
-        points = []
-    else:
-        points = [*_compare_with_best(summary.comparison), *_compare_metrics(summary)]
-    verdicts = group_by_verdict(summary).items()
-    return Conclusions(
-        headline=_write_headline(summary),
-        differences=tuple(f"{VERDICTS[verdict]} {summary.reference}: {'; '.join(names)}" for verdict, names in verdicts if names),
-        wins=tuple(text for is_win, text in points if is_win),
-        losses=tuple(text for is_win, text in points if not is_win),
-        caveats=tuple(_list_caveats(summary)),
-    )
-
-
-def group_by_verdict(summary: Summary) -> dict[str, list[str]]:
-    """Each key of `VERDICTS` -> the policies with that verdict against the reference, cheapest first."""
-    policies = summary.policies.items()
-    return {verdict: [name for name, one in policies if one.difference and one.difference.verdict == verdict] for verdict in VERDICTS}
+    return Conclusions(headline=_write_headline(summary), caveats=tuple(_list_caveats(summary)))
 
 
 def list_disturbances(summary: Summary) -> list[str]:
     """The names of the disturbances of a live run, which the caveats explain."""
     found = {
         "steal time": any(is_disturbed(policy.host_steal_max) for policy in summary.policies.values()),
-        "late decisions": bool(describe_fallbacks(summary)),
+        "failovers or late decisions": bool(describe_fallbacks(summary)),
         "failed episodes": bool(summary.failures),
     }
     return [name for name, has_occurred in found.items() if has_occurred]
@@ -108,7 +84,8 @@ def describe_fallbacks(summary: Summary) -> list[str]:
     if not affected or summary.system != "live":
         return []
     return [
-        f"the fallback decided {' and '.join(affected)} requests; repeat the run on a quiet machine, or raise topology.decision_budget_s"
+        f"the fallback decided {' and '.join(affected)} requests, after a failover or a late decision;"
+        " against late decisions, use a quiet machine or raise topology.decision_budget_s"
     ]
 
 
@@ -129,42 +106,11 @@ def _write_headline(summary: Summary) -> str:
             return f"{cheapest}; there are too few common episodes to compare {summary.learned} with the others."
         return f"{cheapest}."
     verdict = comparison.difference.verdict
-    verb = {"cheaper": "beats", "dearer": "does not beat", "unclear": "shows no clear difference to"}[verdict]
-    headline = f"{comparison.policy} {verb} the best heuristic, {comparison.reference}: cost {comparison.difference.phrase}."
+    outcome = "has no clear result against" if comparison.difference.interval == TOO_FEW else VERDICTS[verdict]
+    headline = f"{comparison.policy} {outcome} the best baseline, {comparison.reference}: cost {comparison.difference.phrase}."
     if verdict == "unclear" and comparison.alike_fraction is not None:
         return f"{headline} They take the same decision for {comparison.alike_fraction:.0%} of the requests."
     return headline
-
-
-def _compare_with_best(comparison: HeadToHead) -> Iterator[tuple[bool, str]]:
-    """Compare the learned policy with the best heuristic at each load and by episodes won.  Yields (whether it wins, sentence)."""
-    for row in comparison.by_load:
-        load = f"at {row.load} load ({row.arrivals_low_per_s} to {row.arrivals_high_per_s} requests/s)"
-        costs = f"cost {COST.write(row.cost)} against {COST.write(row.reference_cost)}"
-        yield row.difference.verdict == "cheaper", f"{VERDICTS[row.difference.verdict]} {comparison.reference} {load}: {costs}"
-    if num_lost := comparison.episodes - comparison.episodes_cheaper:
-        yield False, f"not cheaper than {comparison.reference} in {num_lost} of {comparison.episodes} episodes"
-    else:
-        yield True, f"cheaper than {comparison.reference} in each of the {comparison.episodes} episodes"
-
-
-def _compare_metrics(summary: Summary) -> Iterator[tuple[bool, str]]:
-    """Compare the learned policy with each metric's best heuristic, whatever that costs.  Yields (whether it wins, sentence)."""
-    heuristics = select_heuristics(summary.policies, summary.learned)
-    for metric in list_metrics("conclusions"):
-        values = {name: value for name in heuristics if (value := getattr(summary.policies[name], metric.key)) is not None}
-        mine = getattr(summary.policies[str(summary.learned)], metric.key)
-        if mine is None or not values:
-            continue
-        best = (max if metric.better == "more" else min)(values, key=values.__getitem__)
-        ours = metric.format_phrase(mine)
-        theirs = metric.format_phrase(values[best])
-        if ours == theirs:
-            continue
-        if (mine > values[best]) == (metric.better == "more"):
-            yield True, f"{metric.name}: {ours}, the best heuristic ({best}) {theirs}"
-        else:
-            yield False, f"{metric.name}: {ours}, {best} {theirs} (at a cost of {COST.write(summary.policies[best].cost_mean)} a request)"
 
 
 def _list_caveats(summary: Summary) -> list[str]:

@@ -1,39 +1,20 @@
-"""The terms of the cost in words: the definition of the cost, and the labels of its parts in figures."""
+"""The definition of the cost in words."""
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
-from drlctl.envs.objective import JOB_TERMS, TERMS, TRAINING_TERM, Objective
-
-
-class _Words(NamedTuple):
-    label: str
-    price: str
-    """The words that follow the weight in the definition of the cost."""
-    units: float = 1.0
-    """The size of the unit that `price` names, in SI units: 1e6 for MB."""
-
+from drlctl.envs.objective import JOB_TERMS, TERMS, Objective
 
 _WORDS = {
-    "latency": _Words("latency", "per second of latency"),
-    "miss": _Words("missed deadlines", "for a missed deadline"),
-    "error": _Words("wrong answers", "for a wrong or missing answer"),
-    "energy": _Words("device energy", "per joule of device energy"),
-    "uplink": _Words("uplink bytes", "per MB sent by the device", 1e6),
-    "leakage": _Words("leakage", "for sending the raw input, less for features"),
-    "memory": _Words("memory", "per GB of memory", 1e9),
-    "wan": _Words("WAN bytes", "per MB sent to the cloud", 1e6),
+    "latency": ("per second of latency", 1),
+    "miss": ("for a missed deadline", 1),
+    "error": ("for a wrong or missing prediction", 1),
+    "energy": ("per joule of device energy", 1),
+    "uplink": ("per MB sent by the device", 1e6),
+    "leakage": ("for sending the raw input, less for features", 1),
+    "memory": ("per GB of memory", 1e9),
+    "wan": ("per MB sent to the cloud", 1e6),
 }
-
-
-def get_term_label(term: str) -> str:
-    """The label of a cost term in figures."""
-    if term == TRAINING_TERM:
-        return "training job"
-    if term in _WORDS:
-        return _WORDS[term].label
-    return term
+"""Term -> the words that follow its weight, and the size of their unit in SI units."""
 
 
 def format_cost_definition(objective: Objective) -> str:
@@ -41,9 +22,9 @@ def format_cost_definition(objective: Objective) -> str:
     terms = []
     for name, term in TERMS.items():
         weight = getattr(objective, term.weight)
-        words = _WORDS.get(name, _Words(name, f"per unit of {name}"))
+        words, unit = _WORDS.get(name, (f"per unit of {name}", 1))
         if weight:
-            terms.append(f"{weight * words.units:g} {words.price}")
+            terms.append(f"{weight * unit:g} {words}")
     gains = [
         f" - {weight:g} per unit by which the training loss falls"
         for term in JOB_TERMS.values()

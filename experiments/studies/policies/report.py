@@ -30,16 +30,12 @@ from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.experiments.studies.policies.tables import make_gap_grid, make_job_grid, make_policies_grid
 from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
 
-FIRST_PLOTS = ("cost", "load")
-"""The figures below the verdict, with which the page opens."""
-MAX_LOSSES = 3
-"""Here a loss is a finding in which the learned policy is not better.  The terminal shows at most so many."""
 JOB_LEGEND = "objective of an episode: the fall of the job's loss times its weight, minus the cost of the requests"
 
 
 def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) -> Report:
     """The report of a run.  Raises InvalidInput for corrupt files, and MissingExtra for `with_plots` without matplotlib."""
-    # The demo compares in the simulator, and repeats some episodes on live nodes.  That "live check" has its own run folder.
+    # The demo compares in the simulator, and then runs a scripted episode on live nodes.  That "live check" has its own run folder.
     check = RunFolder(folder.live)
     live = load_summary(check.summary) if check.summary.exists() else None
     path = folder.records if live is None else check.records
@@ -74,19 +70,20 @@ def make_policies_report(
     """The report of a summary.  `live`: the demo's live check of a simulated comparison."""
     sheets = [Sheet("policies", [{"policy": name, **msgspec.to_builtins(policy)} for name, policy in summary.policies.items()])]
     meaning = f"difference: cost of the policy in the row compared with that of {summary.reference}"
-    first_plots = [plot for plot in plots if plot.name in FIRST_PLOTS]
+    setting = [summary.description, f"{_describe_episodes(summary)}. All policies had the same arrivals, inputs and links."]
+    jobs = make_job_grid(live or summary)
+    gap = (live or summary).sim_to_live
     sections = [
-        Section("", [Text([conclude(summary).headline], "headline"), *first_plots], only="page"),
+        Section("", [Text([conclude(summary).headline], "headline"), Text(setting, "soft"), *plots], only="page"),
         Section("", _make_overview(summary, scenario, live), only="page"),
         Section("", [Text(_list_conditions(summary))], only="terminal"),
         Section("Goals", report_goals(summary.goals)),
         Section("All policies", [make_policies_grid(summary), Text([meaning] if summary.reference else [], "soft")]),
         Section("", _make_legend(summary), only="page"),
-        Section("The training job beside the requests", [grid, Text([JOB_LEGEND], "soft")] if (grid := make_job_grid(summary)) else []),
+        Section("The training job beside the requests", [jobs, Text([JOB_LEGEND], "soft")] if jobs else []),
         Section("", [Text(_list_findings(summary))], only="terminal"),
-        Section("Simulator against live system", _describe_gap(summary.sim_to_live) if summary.sim_to_live else [], only="page"),
+        Section("Simulator against live system", _describe_gap(gap) if gap else [], only="page"),
         Section("The live check", [make_policies_grid(live, name="live")] if live else [], only="page"),
-        Section("Latency, decisions and training", [plot for plot in plots if plot.name not in FIRST_PLOTS]),
         Section(
             "Files of this run", [*_describe_files(summary, live), *sheets, *([Sheet("requests", records)] if records else [])], only="page"
         ),
@@ -117,13 +114,8 @@ def _list_conditions(summary: Summary) -> list[str]:
 
 def _list_findings(summary: Summary) -> list[str]:
     """The lines below the table in the terminal."""
-    conclusions = conclude(summary)
-    num_more = len(conclusions.losses) - MAX_LOSSES
     return [
-        *conclusions.differences,
-        conclusions.headline,
-        *(f"  but: {line}" for line in conclusions.losses[:MAX_LOSSES]),
-        *([f"  `drlctl report` writes {num_more} more such points into report.html"] if num_more > 0 else []),
+        conclude(summary).headline,
         *describe_few_seeds(summary),
         *describe_fallbacks(summary),
         *(f"  lost: {line}" for line in describe_lost_episodes(summary)),
@@ -131,22 +123,13 @@ def _list_findings(summary: Summary) -> list[str]:
 
 
 def _make_overview(summary: Summary, scenario: Scenario, live: Summary | None) -> list[Block]:
-    conclusions = conclude(summary)
-    caveats = list(conclusions.caveats)
+    caveats = list(conclude(summary).caveats)
     blocks: list[Block] = [Text([f"Cost of a request = {format_cost_definition(scenario.objective)}. Lower is better."])]
-    if live is None:
-        blocks.append(
-            Text([summary.description, f"{_describe_episodes(summary)}. All policies had the same arrivals, pictures and links."])
-        )
-        blocks.append(Text(conclusions.differences, "list"))
-    else:
-        blocks += make_verdict_blocks(summary, live, scenario.goals.in_time)
+    if live is not None:
+        blocks += make_verdict_blocks(summary, live)
         caveats += [
             f"live check: {line}" for line in (*describe_steal_time(live), *describe_fallbacks(live), *describe_lost_episodes(live))
         ]
-    if summary.comparison is not None:
-        blocks.append(Text(conclusions.wins or ["nowhere"], "good", f"Where {summary.learned} is better"))
-        blocks.append(Text(conclusions.losses or ["nowhere"], "bad", f"Where {summary.learned} is not better"))
     return [*blocks, Text(caveats, "note", "Conditions and limits")]
 
 
@@ -157,7 +140,7 @@ def _make_legend(summary: Summary) -> list[Block]:
 
 
 def _describe_gap(gap: SimToLive) -> list[Block]:
-    lines = [f"{gap.num_compared} requests were answered both live and in the event-driven simulator, with the same decisions."]
+    lines = [f"{gap.num_compared} requests completed both live and in the event-driven simulator, with the same decisions."]
     if gap.latency_median_abs_pct_error is not None and gap.latency_median_pct_error is not None:
         lines.append(
             f"Their latencies differ by {gap.latency_median_abs_pct_error:.1f}% in the median"
@@ -177,7 +160,7 @@ def _describe_gap(gap: SimToLive) -> list[Block]:
 def _describe_files(summary: Summary, live: Summary | None) -> list[Block]:
     is_live = summary.system == "live"
     facts = [
-        ("plots/", "the figures as PNG, PDF and SVG: one column of a paper wide, fonts embedded"),
+        ("plots/", "the figures as PNG, PDF and SVG: sized for a two-column paper, fonts embedded"),
         ("tables/", "the tables as CSV and LaTeX"),
         ("summary.json", "all numbers of this page"),
         *([("records.jsonl", "one line per request and policy"), ("simulated.jsonl", "the same in the simulator")] if is_live else []),

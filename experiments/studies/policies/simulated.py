@@ -14,23 +14,25 @@ from functools import partial
 from typing import NamedTuple, cast
 
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from drlctl.agents.policy import BatchPolicy, NoDecision, Policy, TauRule
 from drlctl.agents.tuning.clairvoyant import find_clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.objective import TRAINING_TERM
-from drlctl.envs.observation_batch import FloatArray, RawState
+from drlctl.envs.observation_batch import JOB_ROW, FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.simulation.supported import list_event_driven_features
-from drlctl.experiments.results.columns import Results, join_episodes, join_trainings, name_term_column, tabulate_records
+from drlctl.experiments.results.columns import ChosenAction, Results, join_episodes, join_trainings, name_term_column, tabulate_records
 from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, is_batched, run_on_all_devices
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.placement import describe_placement
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress, divide_progress, ignore_progress
 
@@ -127,7 +129,7 @@ def _run_event_driven(
     scenario: Scenario, profile: Profile, seeds: Sequence[int], fallback: Policy, policy: EvaluatedPolicy, progress: Progress
 ) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
-    annotator = Annotator("", scenario, "simulated", RecordSources())
+    annotator = Annotator("", scenario, "simulated", RecordSources(exit_ends=profile.exit_ends))
     results = []
     for seed, part in divide_progress(progress, seeds):
         part(f"event-driven simulator: {policy.name}", 0.0)
@@ -156,6 +158,7 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
         rule = policy  # it decides the taus too
     columns: dict[str, FloatArray] = defaultdict(lambda: np.full((1, len(seeds), sim.num_requests), np.nan))
     job_cost = np.zeros((1, len(seeds), 1))
+    first_actions = {}
     policy.reset(seeds[0])
     if rule is not None:
         rule.reset(seeds[0])
@@ -168,6 +171,10 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
         columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.arrival_s
         actions = policy.choose(raw)
         tau_rows = job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None
+        decision = policy.decisions[actions[0]]
+        if job is not None and tau_rows is not None and raw.job is not None and raw.job[JOB_ROW["tau_due"], 0]:
+            decision = replace(decision, tau=job.taus[tau_rows[0]])
+        first_actions[int(sim.request_ids[0])] = ChosenAction(decision, describe_placement(decision, profile.exit_ends))
         step = sim.step(actions, tau_rows)
         # Any number of requests end in a step.  `env` and `request` have the episode and the id of each.
         for name, values in _extract_columns(step.ended).items():
@@ -177,7 +184,7 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
     if job is not None:  # spread over the requests, as in records
         columns[name_term_column(TRAINING_TERM)][:] = job_cost
         columns["cost"] += job_cost
-    return Results(seeds=tuple(seeds), columns=dict(columns))
+    return Results(seeds=tuple(seeds), columns=dict(columns), first_actions=first_actions)
 
 
 def _extract_columns(ended: EndedBatch) -> dict[str, FloatArray]:

@@ -24,7 +24,6 @@ from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.results.stats import estimate_mean
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
-from drlctl.experiments.studies.policies.load import compare_by_load
 from drlctl.experiments.studies.policies.summary import (
     DecisionShare,
     HeadToHead,
@@ -183,16 +182,12 @@ def _compare_with_best(
     found = compute_difference(arm, reference)
     if found is None or not _can_compare(arm, reference):
         return None
-    episodes = zip(arm.split_by_episode("cost"), reference.split_by_episode("cost"), strict=True)
     return HeadToHead(
         policy=learned,
         reference=best,
         chosen_before=chosen_before,
         difference=found,
-        episodes=len(arm.seeds),
-        episodes_cheaper=sum(bool(own.sum() < other.sum()) for own, other in episodes),
         alike_fraction=_measure_agreement(groups[learned], groups[best]) if groups else None,
-        by_load=() if _has_job(arm) else compare_by_load(arm, reference),
     )
 
 

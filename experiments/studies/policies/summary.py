@@ -14,7 +14,6 @@ from drlctl.experiments.results.records import SystemKind
 from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.goals import GoalRow
-from drlctl.experiments.studies.policies.load import LoadRow
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json
 
@@ -90,12 +89,8 @@ class HeadToHead(msgspec.Struct, frozen=True, kw_only=True):
     chosen_before: bool
     """Whether that heuristic was chosen on other seeds."""
     difference: Difference
-    episodes: int
-    episodes_cheaper: int
-    """Episodes in which the learned policy cost less."""
     alike_fraction: float | None
     """Share of the requests for which both took the same decision; None without records."""
-    by_load: tuple[LoadRow, ...]
 
 
 class Summary(msgspec.Struct, frozen=True, kw_only=True):

@@ -79,7 +79,7 @@ def test_step_by_step(measured: dict[str, Any], scenario_path: Path, tmp_path: P
     assert summary["policies"]["learned"]["decided_by"] == {"policy": 15}
     run_path = tmp_path / "runs" / "one"
     assert (run_path / "report.html").read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
-    assert {path.suffix for path in (run_path / "plots").glob("cost.*")} == {".pdf", ".png", ".svg"}
+    assert {path.suffix for path in (run_path / "plots").glob("timeline.*")} == {".pdf", ".png", ".svg"}
     printed = run_here("report", str(run_path), "--no-html", "--json", cwd=tmp_path)
     assert json.loads(printed.stdout)["policies"] == summary["policies"]
     chosen = ("evaluate", scenario, "--policy")
@@ -93,19 +93,19 @@ def test_step_by_step(measured: dict[str, Any], scenario_path: Path, tmp_path: P
 @pytest.mark.usefixtures("measured")
 @pytest.mark.timeout(LIMIT_S)
 def test_the_demo(scenario_path: Path, tmp_path: Path) -> None:
-    """The demo prints four steps, simulates all policies, runs the agent and the best rule live, and writes a report and a bundle."""
+    """The demo prints five steps, simulates the baselines, runs the agent and the best one live, and writes a report and a bundle."""
     arguments = ("--scenario", str(scenario_path), "--out", str(tmp_path / "runs"), "--name", "demo")
     done = run_cli("demo", "--quick", *arguments, "--json", timeout_s=LIMIT_S, cwd=scenario_path.parent)
     assert done.returncode == 0, done.stderr
     result = json.loads(done.stdout)
-    assert list(result["seconds"]) == ["train", "simulate", "live", "report"]
-    assert all(f"[{number}/4]" in done.stderr for number in range(1, 5))
+    assert list(result["seconds"]) == ["prepare", "train", "simulate", "live", "report"]
+    assert all(f"[{number}/5]" in done.stderr for number in range(1, 6))
     simulated = result["summary"]
     live = result["live"]
-    assert (simulated["simulator"], len(simulated["policies"])) == ("compiled", 15)
+    assert (simulated["simulator"], len(simulated["policies"])) == ("compiled", 6)
     cheapest = [name for name in simulated["policies"] if name != "learned"][:1]
-    assert live["policies"].keys() == simulated["sim_to_live"]["cost_simulated"].keys() == {"learned", *cheapest}
+    assert live["policies"].keys() == live["sim_to_live"]["cost_simulated"].keys() == {"learned", *cheapest}
     assert live["policies"]["learned"]["decided_by"] == {"policy": 15}
     assert live["failures"] == []
-    assert "a LIVE site" in Path(result["report"]).read_text(encoding="utf-8")
+    assert "LIVE, 1 episode" in Path(result["report"]).read_text(encoding="utf-8")
     assert (Path(result["bundle"]) / "manifest.json").is_file()

@@ -7,14 +7,11 @@ import itertools
 import numpy as np
 import pytest
 
-from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.experiments.output import palette
 
 FAMILIES = {
     "policies": (palette.LEARNED, *palette.POLICIES.values(), *palette.OTHER_POLICIES),
-    "terms": tuple(palette.TERMS.values()),
     "places": tuple(palette.PLACES.values()),
-    "exits": palette.EXITS,
 }
 VISION = {
     "normal": np.eye(3),
@@ -45,11 +42,6 @@ def test_no_colour_has_two_meanings() -> None:
     assert len(set(every)) == len(every)
 
 
-def test_policies_and_cost_terms_do_not_look_alike() -> None:
-    """A difference of 2 is just visible."""
-    assert min(distance(*pair) for pair in itertools.product(FAMILIES["policies"], FAMILIES["terms"])) > 5
-
-
 @pytest.mark.parametrize("vision", VISION)
 def test_colour_blind_readers_tell_policies_apart(vision: str) -> None:
     """The shipped policies; dashes and labels tell the others."""
@@ -57,13 +49,7 @@ def test_colour_blind_readers_tell_policies_apart(vision: str) -> None:
     assert min(distance(*pair, vision) for pair in itertools.combinations(shipped, 2)) > 7
 
 
-@pytest.mark.parametrize("family", [tuple(palette.TERMS.values())[:4], FAMILIES["places"], FAMILIES["exits"]])
-def test_parts_of_a_bar_differ_in_grey(family: tuple[str, ...]) -> None:
+def test_parts_of_a_bar_differ_in_grey() -> None:
     """From dark to light, in the order in which they are stacked."""
-    lightness = np.array([appearance(shade)[0] for shade in family])
+    lightness = np.array([appearance(shade)[0] for shade in FAMILIES["places"]])
     assert (np.diff(lightness) > 8).all()
-
-
-def test_every_term_of_the_cost_has_a_colour() -> None:
-    """New terms share one until they get their own."""
-    assert set(palette.TERMS) == {*TERMS, TRAINING_TERM}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 from pathlib import Path
 
 import pytest
@@ -35,10 +36,10 @@ def test_all_forms_have_the_same_cells(tmp_path: Path) -> None:
 
 def test_sections_for_one_medium_and_empty_ones() -> None:
     sections = [
-        Section("Both", [Text(["a"], "good", "box"), Facts([("b", "c")])]),
+        Section("Both", [Text(["a"], "note", "box"), Facts([("b", "c")])]),
         Section("Short", [Text(["for the terminal"])], only="terminal"),
         Section("Long", [Text(["for the page"])], only="page"),
-        Section("Empty", [Text([], "bad", "no box")]),
+        Section("Empty", [Text([], "note", "no box")]),
     ]
     report = Report("Title", sections)
     html = as_html(report, {})
@@ -59,7 +60,7 @@ def test_figures_are_in_the_page_and_in_files(tmp_path: Path) -> None:
 
 def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
     blocks = [
-        *(Text([HOSTILE], style, HOSTILE) for style in ("plain", "list", "code", "note", "good")),
+        *(Text([HOSTILE], style, HOSTILE) for style in ("plain", "list", "code", "note")),
         Facts([(HOSTILE, HOSTILE)]),
         Grid(name="table", header=(HOSTILE, HOSTILE), rows=((HOSTILE, Cell(HOSTILE, HOSTILE, True, HOSTILE)),)),
         Sheet("table", [{HOSTILE: HOSTILE}]),
@@ -77,3 +78,9 @@ def test_text_from_a_peer_is_harmless_in_every_form(tmp_path: Path) -> None:
     assert '"\\u001b' not in html
     assert "\\input" not in latex
     assert [row[0][:2] for row in csv.reader(io.StringIO(sheet))] == ["'=", "'="]
+
+
+def test_a_table_that_is_wider_than_the_page_is_halved() -> None:
+    grid = Grid(header=tuple("abcdefghijklmnopq"), rows=(tuple("ABCDEFGHIJKLMNOPQ"),))
+    tables = as_html(Report("", [Section("", [grid])]), {}).split("<table>")[1:]
+    assert [re.sub(r"<.*?>|\s", "", table) for table in tables] == ["abcdefghiABCDEFGHI", "ajklmnopqAJKLMNOPQ"]

@@ -31,7 +31,7 @@ def test_every_field_has_its_metric() -> None:
 
 def test_every_shown_metric_has_its_words() -> None:
     """Every metric in tables has a title, and every one in sentences a name."""
-    for place in ("policies", "conclusions", "techniques"):
+    for place in ("policies", "techniques"):
         shown = list_metrics(place)  # type: ignore[arg-type]
         assert all(metric.column and metric.name for metric in shown)
         assert len({metric.title for metric in shown}) == len(shown)
@@ -44,9 +44,8 @@ def test_an_old_run_keeps_its_keys_and_values(tmp_path: Path) -> None:
     del old["modelled"], old["schema"]  # texts may change
     old["reference"] = old["learned"]
     comparison = old["comparison"]
-    comparison |= {"policy": comparison.pop("learned"), "reference": comparison.pop("best_heuristic"), "by_load": old.pop("by_load")}
-    for row in comparison["by_load"]:
-        row |= {"cost": row.pop("learned_cost"), "reference_cost": row.pop("heuristic_cost")}
+    comparison |= {"policy": comparison.pop("learned"), "reference": comparison.pop("best_heuristic")}
+    del old["by_load"]
     for policy in old["policies"].values():
         del policy["to_reference"]
         if opposite := policy.pop("of_learned", None):

@@ -5,13 +5,12 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 import numpy as np
-from matplotlib.patches import Patch
 
 from drlctl.experiments.output import palette
-from drlctl.experiments.output.style import COLUMN_INCHES, Figure, add_legend_below, label_log_axis
-from drlctl.experiments.results.records import group_by_policy
-from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, choose_dash, make_policy_rows, write_beside
+from drlctl.experiments.output.style import COLUMN_INCHES, Figure, Patch, add_legend_below
+from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, choose_dash
 
+MAX_CURVES = 8
 _ACTIVITIES = {"computing, sending": "", "waiting": "/////", "other work": "..."}
 """Activity -> its hatch pattern."""
 
@@ -42,49 +41,36 @@ _PATH = (
 """All parts of a latency, in the order in which a request meets them."""
 
 
-def draw_latency_distribution(data: PlotData) -> Figure:
-    """Share of requests answered within a time; a curve that ends below 100 % has requests without an answer."""
-    figure = Figure(figsize=(COLUMN_INCHES, 2.9))
+def draw_latency_cdf(data: PlotData) -> Figure:
+    """The latency CDF up to the SLO, for the learned policy and the best others."""
+    figure = Figure(figsize=(COLUMN_INCHES, 2.7))
     axes = figure.subplots()
-    groups = group_by_policy(data.records)
-    for name in reversed(data.policies):
-        shade = choose_colour(data, name)
-        width = 2.0 if name == data.summary.learned else 1.2
-        answered_ms = np.sort([1e3 * record.latency_s for record in groups[name] if not record.failed])
-        if len(answered_ms):
-            share = 100 * np.arange(1, len(answered_ms) + 1) / len(groups[name])
-            axes.step(answered_ms, share, where="post", color=shade, linestyle=choose_dash(data, name), linewidth=width, label=name)
-            axes.plot(answered_ms[-1], share[-1], ".", markersize=4, color=shade)
-        else:
-            axes.plot([], [], color=shade, linestyle=choose_dash(data, name), label=f"{name} (no answers)")
-    deadlines_s = {record.deadline_s for record in data.records if record.deadline_s > 0}
-    if len(deadlines_s) == 1:
-        deadline_ms = 1e3 * deadlines_s.pop()
-        axes.axvline(deadline_ms, color=palette.SOFT, linewidth=1)
-        axes.annotate("deadline", (deadline_ms, 1.0), (0, 2), ("data", "axes fraction"), "offset points", ha="center", fontsize=7)
-    axes.set_xscale("log")
-    label_log_axis(axes.xaxis)
-    axes.set(xlabel="latency, ms", ylabel="requests answered within it, %", ylim=(0, 101))
-    handles, labels = axes.get_legend_handles_labels()
-    add_legend_below(figure, handles[::-1], labels[::-1], handlelength=3)
+    summary = data.summary
+    for name in sorted(summary.policies, key=lambda name: name != summary.learned)[:MAX_CURVES]:
+        latencies_ms = 1e3 * np.array(data.traces[name].quantiles_s)
+        percent = np.linspace(0, 100 * (1 - summary.policies[name].miss_fraction), len(latencies_ms))
+        axes.plot(latencies_ms, percent, color=choose_colour(data, name), linestyle=choose_dash(data, name), label=name)
+    axes.axvline(1e3 * data.scenario.workload.deadline_s, color=palette.INK, linestyle="--", linewidth=0.8, label="SLO")
+    axes.set(xlabel="latency, ms", ylabel="requests, %", xlim=(0, None), ylim=(0, 101))
+    add_legend_below(figure, *axes.get_legend_handles_labels(), handlelength=2.4)
     return figure
 
 
 def draw_latency_breakdown(data: PlotData) -> Figure | None:
     """Mean latency of answered requests by place and activity; the parts sum to the whole."""
-    names = [name for name in data.policies if data.summary.policies[name].latency_parts_s]
+    names = [name for name, policy in data.summary.policies.items() if policy.latency_parts_s]
     if not names:
         return None
-    figure, axes = make_policy_rows(data, names, "mean latency of answered requests, ms", 1.05)
+    figure = Figure(figsize=(COLUMN_INCHES, 1.05 + 0.2 * len(names)))
+    axes = figure.subplots()
+    axes.set_xlabel("mean latency, ms")
+    axes.invert_yaxis()
     start = np.zeros(len(names))
     for place, activity, parts in _PATH:
         mean_ms = np.array([1e3 * sum(data.summary.policies[name].latency_parts_s.get(part, 0.0) for part in parts) for name in names])
         if mean_ms.any():
-            axes.barh(range(len(names)), mean_ms, left=start, height=0.7, **_make_style(palette.PLACES[place], activity))
+            axes.barh(names, mean_ms, left=start, height=0.7, **_make_style(palette.PLACES[place], activity))
         start += mean_ms
-    for row, total in enumerate(start):
-        write_beside(axes, f"{total:.0f}", total, row)
-    axes.margins(x=0.1)
     places = [
         Patch(label="link to the cloud" if place == "wan" else place, **_make_style(shade)) for place, shade in palette.PLACES.items()
     ]

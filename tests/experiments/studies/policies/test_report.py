@@ -15,22 +15,24 @@ from PIL import Image
 from drlctl.envs.objective import TERMS, Objective
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.output.page import as_html
-from drlctl.experiments.output.report import Plot
-from drlctl.experiments.output.style import COLUMN_INCHES, PNG_DOTS_PER_INCH, write_figure
+from drlctl.experiments.output.style import COLUMN_INCHES, PAGE_INCHES, PNG_DOTS_PER_INCH, write_figure
+from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import compare
 from drlctl.experiments.studies.policies.cost_terms import format_cost_definition
-from drlctl.experiments.studies.policies.figures import make_live_plots, make_summary_plots
-from drlctl.experiments.studies.policies.figures.cost import draw_cost_by_policy
+from drlctl.experiments.studies.policies.figures import make_plots, make_run_plots
 from drlctl.experiments.studies.policies.figures.data import PlotData, choose_colour, choose_dash
-from drlctl.experiments.studies.policies.figures.decisions import draw_cuts
+from drlctl.experiments.studies.policies.figures.latency import draw_latency_cdf
+from drlctl.experiments.studies.policies.figures.timeline import draw_timeline
 from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
+from drlctl.experiments.studies.policies.traces import collect_traces
 from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import write_json
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import save_profile
+from drlctl.runtime.transport.link_rates import draw_trace
 from tests.envs.profiles import make_profile, with_files
 from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_comparison import make_matchup, make_run
@@ -50,16 +52,17 @@ def reported(tmp_path_factory: pytest.TempPathFactory) -> RunFolder:
     matchup = make_matchup()
     sources = msgspec.structs.replace(matchup.sources, forecast=lambda observation, decision: 0.05)
     compare(msgspec.structs.replace(matchup, sources=sources), folder)
-    write_json(folder.training / "bundle" / "manifest.json", {"scores": {"learned": 1.0, "greedy": 1.1, "device-only": 50.0}})
+    folder.training.mkdir()
     (folder.training / "curve.jsonl").write_bytes(CURVE + b'{"timesteps":81')
     save_profile(with_files(make_profile()), folder.profile)
     write_report(folder)
     return folder
 
 
-def all_plots(data: PlotData) -> list[Plot]:
-    """The figures of a live run."""
-    return [*make_summary_plots(data), *make_live_plots(data)]
+def make_data(*groups: list[Record]) -> PlotData:
+    """The data of a live run with these records."""
+    traces = collect_traces(tabulate_arms(record for group in groups for record in group))
+    return PlotData(summary=summary_of(*groups), scenario=load_scenario("outages"), traces=traces)
 
 
 class Page(HTMLParser):
@@ -100,14 +103,15 @@ def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
 
 @pytest.mark.long
 def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> None:
-    """PNG, PDF and SVG, one column wide, with embedded fonts; the PNG is in the page."""
-    names = {plot.name for plot in all_plots(PlotData(summary=load_summary(reported.summary), records=()))}
+    """PNG, PDF and SVG, one or two columns wide, with embedded fonts; the PNG is in the page."""
+    names = {"timeline", "learning", "latency", "breakdown"}
     assert {path.name for path in reported.plots.iterdir()} == {f"{name}.{kind}" for name in names for kind in ("png", "pdf", "svg")}
     for name in names:
+        inches = PAGE_INCHES if name == "timeline" else COLUMN_INCHES
         with Image.open(reported.plots / f"{name}.png") as image:
-            assert image.width == round(COLUMN_INCHES * PNG_DOTS_PER_INCH)
+            assert image.width == round(inches * PNG_DOTS_PER_INCH)
         pdf = (reported.plots / f"{name}.pdf").read_bytes()
-        assert f"/MediaBox [ 0 0 {COLUMN_INCHES * 72:g} ".encode() in pdf
+        assert f"/MediaBox [ 0 0 {inches * 72:g} ".encode() in pdf
         assert b"/FontFile2" in pdf  # an embedded TrueType font
         assert b"/Type3" not in pdf
         assert "<text" not in (reported.plots / f"{name}.svg").read_text()  # letters are outlines, which need no font
@@ -118,8 +122,9 @@ def test_every_figure_has_files_for_screens_and_papers(reported: RunFolder) -> N
 def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
     """The verdict and its chart come before the definition of the cost. The page names what is emulated, the command and the files."""
     text = reported.report.read_text()
-    definition = "Cost of a request = 4 per second of latency + 1 for a missed deadline + 2 for a wrong or missing answer + 0.2 per joule"
-    assert text.index('class="headline"') < text.index("<figure") < text.index(definition) < text.index("All policies")
+    definition = "Cost of a request = 4 per second of latency + 1 for a missed deadline + 2 for a wrong or missing prediction"
+    assert text.index('class="headline"') < text.index("Timeline") < text.index("Learning curve") < text.index("Latency CDF")
+    assert text.index("Latency CDF") < text.index(definition) < text.index("<h2>All policies")
     for words in ("EMULATED", "MODELLED", "drlctl evaluate toy", "1, 2, 3", "records.jsonl", "PNG, PDF and SVG", "Student"):
         assert words in text
 
@@ -148,10 +153,10 @@ def test_the_traced_figure_is_the_one_shown(reported: RunFolder) -> None:
 @pytest.mark.long
 def test_a_report_can_be_made_again(reported: RunFolder, tmp_path: Path) -> None:
     """The same files give the same bytes."""
-    data = PlotData(summary=load_summary(reported.summary), records=read_records(reported.records))
-    write_figure(tmp_path / "cost", lambda: draw_cost_by_policy(data))
+    timeline, *_ = make_run_plots(reported, load_summary(reported.summary), None, read_records(reported.records))
+    write_figure(tmp_path / "timeline", timeline.draw)
     for kind in ("png", "pdf", "svg"):
-        assert (tmp_path / f"cost.{kind}").read_bytes() == (reported.plots / f"cost.{kind}").read_bytes()
+        assert (tmp_path / f"timeline.{kind}").read_bytes() == (reported.plots / f"timeline.{kind}").read_bytes()
 
 
 def hostile_summary() -> tuple[Summary, list[Record]]:
@@ -166,14 +171,14 @@ def hostile_summary() -> tuple[Summary, list[Record]]:
 def test_names_are_never_markup(tmp_path: Path) -> None:
     """Whatever scenarios and policies are called, they are text, in HTML and in plots."""
     summary, records = hostile_summary()
-    data = PlotData(summary=summary, records=records)
+    data = make_data(records)
     text = as_html(make_policies_report(summary, load_scenario("calm"), records), {})
     page = Page(text)
     assert "script" not in page.tags
     assert "i" not in page.tags
     assert "<script>" not in text
     assert "<img src=x" not in text
-    for plot in all_plots(data):
+    for plot in make_plots(data):
         write_figure(tmp_path / plot.name, plot.draw)  # a `$` in a name is no mathematics: it must not raise
 
 
@@ -181,29 +186,45 @@ def test_names_are_never_markup(tmp_path: Path) -> None:
 def test_plots_leave_out_what_is_not_known(tmp_path: Path) -> None:
     """Nothing answered, nobody decided, one policy, no replay: fewer pictures, no crash."""
     records = [make_record(request_id=index, status="overload", decision=None, correct=None, cost=3.0) for index in range(5)]
-    data = PlotData(summary=summary_of(records, learned=None), records=records)
-    drawn = {plot.name for plot in all_plots(data) if write_figure(tmp_path / plot.name, plot.draw)}
-    assert drawn == {"cost", "latency"}
+    data = make_data(records)
+    drawn = {plot.name for plot in make_plots(data) if write_figure(tmp_path / plot.name, plot.draw)}
+    assert drawn == {"timeline", "latency"}
 
 
-def test_the_labels_of_the_cuts_fit_beside_one_row_of_panels() -> None:
-    """The demo's live check has only three policies."""
-    records = three_seeds("learned", NOISE)
-    figure = draw_cuts(PlotData(summary=summary_of(records), records=records))
-    assert figure is not None
-    figure.draw_without_rendering()
-    assert all(text.get_window_extent().height < figure.bbox.height for text in figure.texts)
+@pytest.mark.slow
+def test_timeline_and_cdf_show_each_request_where_it_belongs() -> None:
+    split = Decision(model="m", variant="int8", cuts=(3, 7), exit=2, tau=5)
+    local = Decision(model="m", variant="fp32", cuts=(3, 3), exit=0)
+    data = make_data(
+        [
+            make_record(seed=4, request_id=0, arrival_s=1.0, latency_s=0.1, decision=split, placement="device+edge"),
+            make_record(seed=4, request_id=1, arrival_s=2.0, latency_s=0.9, decision=local, placement="device"),
+            make_record(seed=4, request_id=2, arrival_s=3.0, latency_s=0.1, decision=local, placement="device", device=1),
+            make_record(seed=5, request_id=0, arrival_s=4.0, latency_s=0.1, decision=local, placement="device"),
+        ]
+    )
+    _, bandwidth, *panels, latency = draw_timeline(data).axes
+    ticks = {
+        label.get_text(): [segment[0, 0] for segment in row.get_segments()]
+        for axes in panels
+        for label, row in zip(axes.get_yticklabels(), axes.collections, strict=True)
+    }
+    assert ticks == {"device only": [2], "device+edge at 3": [1], "0": [2], "2": [1], "fp32": [2], "int8": [1], "5": [1]}
+    assert {line.get_marker(): line.get_xydata().tolist() for line in latency.lines[:2]} == {".": [[1, 100]], "x": [[2, 900]]}
+    rates = draw_trace(data.scenario.topology.uplink.rate, 4, "uplink", "up")
+    assert bandwidth.lines[0].get_ydata()[0] == pytest.approx(8e-6 * rates[0])
+    assert draw_latency_cdf(data).axes[0].lines[0].get_xydata()[-1].tolist() == [100, 75]
 
 
 def test_policies_look_different_and_always_the_same() -> None:
     """Eight policies and three strangers: eleven looks, and one colour per policy whoever else plays."""
     names = ["device-only", "edge-only", "cloud-only", "random", "neurosurgeon", "edgent", "greedy", "mine", "yours", "theirs"]
     groups = [three_seeds(name, NOISE[:4]) for name in ["learned", *names]]
-    data = PlotData(summary=summary_of(*groups), records=())
+    data = make_data(*groups)
     looks = {name: (choose_colour(data, name), choose_dash(data, name)) for name in ["learned", *names]}
     assert len({shade for shade, _ in looks.values()}) == 11
-    fewer = PlotData(summary=summary_of(groups[0], groups[7]), records=())
-    assert (choose_colour(fewer, "greedy"), choose_dash(fewer, "greedy")) == looks["greedy"]
+    fewer = make_data(groups[0], groups[6])
+    assert (choose_colour(fewer, "edgent"), choose_dash(fewer, "edgent")) == looks["edgent"]
 
 
 @pytest.mark.slow

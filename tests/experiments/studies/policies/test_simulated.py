@@ -63,6 +63,9 @@ def test_both_simulators_give_the_same_table(short: Pair, name: str) -> None:
     assert (together.simulator, one_by_one.simulator) == ("compiled", "event-driven")
     for column, values in together.results[name].columns.items():
         assert values == pytest.approx(one_by_one.results[name].columns[column], abs=1e-6), column
+    chosen = together.results[name].first_actions
+    assert len(chosen) == 60
+    assert sum(chosen[index] == action for index, action in one_by_one.results[name].first_actions.items()) > 50  # but for failovers
 
 
 class Undecided(Greedy):

@@ -116,17 +116,14 @@ def test_a_win_is_paired_and_signed() -> None:
     assert (absolute.low, absolute.high) == pytest.approx((-0.2, -0.2))
     assert (relative.low, relative.high) == pytest.approx((-0.2 / np.mean(DEARER),) * 2)
     assert list(summary.policies) == ["learned", "greedy", "random"]
-    assert conclude(summary).headline.startswith("learned beats the best heuristic, greedy: cost -16.0% (95 % interval -16.0% to -16.0%).")
-    assert conclude(summary).differences == ("more expensive than learned: greedy; random",)
+    assert conclude(summary).headline.startswith("learned beats the best baseline, greedy: cost -16.0% (95 % interval -16.0% to -16.0%).")
 
 
 def test_a_loss_is_called_one() -> None:
     """If the learned policy costs more, the headline says so."""
     conclusions = conclude(summary_of(three_seeds("learned", DEARER), three_seeds("greedy", NOISE)))
-    assert "does not beat the best heuristic, greedy" in conclusions.headline
+    assert "loses to the best baseline, greedy" in conclusions.headline
     assert "cost +19.0%" in conclusions.headline
-    assert any("not cheaper than greedy in 3 of 3 episodes" in line for line in conclusions.losses)
-    assert conclusions.differences == ("cheaper than learned: greedy",)
 
 
 def test_noise_is_not_called_a_win() -> None:
@@ -137,7 +134,7 @@ def test_noise_is_not_called_a_win() -> None:
     summary = summary_of(lucky, three_seeds("greedy", NOISE))
     assert summary.comparison is not None
     assert summary.comparison.difference.absolute.mean < 0
-    assert "shows no clear difference to the best heuristic, greedy: cost -" in conclude(summary).headline
+    assert "ties with the best baseline, greedy: cost -" in conclude(summary).headline
 
 
 def test_one_episode_of_a_job_decides_nothing() -> None:
@@ -152,7 +149,6 @@ def test_one_episode_of_a_job_decides_nothing() -> None:
     assert "too few common episodes to compare learned" in conclude(summary).headline
     three = summary_of(learned_records, other_records)
     assert three.comparison is not None
-    assert three.comparison.by_load == ()
 
 
 def test_the_headline_has_the_share_of_equal_decisions() -> None:
@@ -174,20 +170,6 @@ def test_a_tau_makes_no_other_decision() -> None:
     summary = summary_of(three_seeds("learned", NOISE, decision=with_tau), three_seeds("greedy", DEARER, decision=EDGE))
     assert summary.comparison is not None
     assert summary.comparison.alike_fraction == 1.0
-
-
-def test_metrics_with_a_better_policy_are_listed() -> None:
-    """Metrics in which another policy is better are listed, even if the learned one costs less."""
-    conclusions = conclude(
-        summary_of(
-            three_seeds("learned", NOISE, latency_s=0.2, energy_joules=0.5),
-            three_seeds("greedy", DEARER, latency_s=0.1, energy_joules=0.6),
-            three_seeds("edge-only", [9.0] * 40, latency_s=0.25, energy_joules=0.0, correct=False),
-        )
-    )
-    assert any(line.startswith("median latency: 200 ms, greedy 100 ms") for line in conclusions.losses)
-    assert any(line.startswith("device energy: 500 mJ, edge-only 0 mJ (at a cost of 9.000") for line in conclusions.losses)
-    assert not any("accuracy" in line for line in (*conclusions.losses, *conclusions.wins))  # as good as greedy
 
 
 def test_an_incomplete_policy_is_neither_best_nor_hidden() -> None:
@@ -266,12 +248,6 @@ def test_a_difference_is_the_row_against_the_reference(reference: str | None, si
     (row,) = differences.values()
     assert row is not None
     assert row.absolute.mean == pytest.approx(sign * 0.2)
-
-
-def test_policies_are_grouped_by_their_verdict() -> None:
-    """A policy that equals the reference shows no clear difference."""
-    summary = summary_of(three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), three_seeds("own:same", NOISE), reference="greedy")
-    assert conclude(summary).differences == ("no clear difference to greedy: own:same", "more expensive than greedy: edge-only")
 
 
 def test_neither_the_bound_nor_a_fixed_tau_is_the_best_heuristic() -> None:

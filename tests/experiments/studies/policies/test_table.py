@@ -9,9 +9,8 @@ import pytest
 
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.output.terminal import print_report
-from drlctl.experiments.studies.policies.conclusions import conclude
 from drlctl.experiments.studies.policies.gains import describe_gains
-from drlctl.experiments.studies.policies.report import MAX_LOSSES, make_policies_report
+from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.tables import make_policies_grid
 from tests.experiments.studies.policies.test_summarise import DEARER, NOISE, summary_of, three_seeds
@@ -49,17 +48,6 @@ def test_unknown_figures_are_not_shown_as_0() -> None:
     assert grid.get_column(grid.header.index("accuracy")) == ["", "100.0%"]
     assert {"decide us", "difference"}.isdisjoint(grid.header)
     assert grid.emphasised is None
-
-
-def test_few_points_against_the_learned_policy_are_printed() -> None:
-    """The terminal has the first ones and the number of the others, which are in the report."""
-    others = [three_seeds(name, NOISE, latency_s=0.01, energy_joules=0.001, link_bytes=(1, 1)) for name in ("greedy", "edge-only")]
-    summary = summary_of(three_seeds("learned", DEARER, latency_s=0.2, energy_joules=0.5, link_bytes=(900, 900)), *others)
-    lines = [line for line in printed(summary).splitlines() if line.startswith("  but: ")]
-    losses = conclude(summary).losses
-    assert len(losses) > MAX_LOSSES
-    assert lines == [f"  but: {line}" for line in losses[:MAX_LOSSES]]
-    assert f"  `drlctl report` writes {len(losses) - MAX_LOSSES} more such points into report.html" in printed(summary)
 
 
 def test_the_difference_to_a_reference_is_explained() -> None:
