@@ -79,7 +79,7 @@ def test_step_by_step(measured: dict[str, Any], scenario_path: Path, tmp_path: P
     assert summary["policies"]["learned"]["decided_by"] == {"policy": 15}
     run_path = tmp_path / "runs" / "one"
     assert (run_path / "report.html").read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
-    assert {path.suffix for path in (run_path / "plots").glob("cost.*")} == {".pdf", ".png", ".svg"}
+    assert {path.suffix for path in (run_path / "plots").glob("timeline.*")} == {".pdf", ".png", ".svg"}
     printed = run_here("report", str(run_path), "--no-html", "--json", cwd=tmp_path)
     assert json.loads(printed.stdout)["policies"] == summary["policies"]
     chosen = ("evaluate", scenario, "--policy")
