@@ -27,7 +27,7 @@ from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork
 from drlctl.envs.cost.catalogue import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
-from drlctl.envs.features.encoder import CANDIDATE_FIELDS, get_schema, list_state_fields
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
@@ -314,6 +314,9 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     schema = get_schema(manifest.cost_model)
     num_state = len(list_state_fields(manifest.cost_model))
     num_candidate = len(CANDIDATE_FIELDS)
+    number = manifest.feature_schema.partition("+")[0][:9]
+    if number.isdecimal() and int(number) > int(SCHEMA):
+        raise InvalidBundle(describe_newer_file(where, f"features {number} against {SCHEMA}"))
     if manifest.feature_schema != schema:
         raise InvalidBundle(f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema}; train it with this drlctl")
     job = manifest.cost_model.job

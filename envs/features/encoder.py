@@ -259,7 +259,7 @@ class Encoder:
 
     def _encode_state(self, raw: RawState, timeline: Timeline, deadline_s: FloatArray, miss_cost: FloatArray) -> Float32Array:
         """[S, N], not clipped, and without `log_stakes`."""
-        fields: Float32Array = self._state_matrix @ timeline.inputs.rows
+        fields: npt.NDArray[Any] = self._state_matrix @ timeline.inputs.rows
         fields[_STATE_TIMES] /= deadline_s
         fields[STATE["arrivals"]] *= deadline_s
         fields[STATE["log_gap"]] -= np.log(deadline_s) / 2

@@ -74,7 +74,9 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
     others = price_of_second(model) * lost_s
     np.testing.assert_allclose(predictor.compute_queue_cost(predictor.run(raw)) - alone, queues + risk + others, atol=1e-8)
     seen = Encoder(model).encode(raw).candidates.T
-    np.testing.assert_allclose(seen[CANDIDATE["contention_miss"]], risk / 3, atol=1e-5)
+    usual_margin = FleetFactors().margin + 0.15 / 4 + 1 / np.e  # features do not depend on the heuristic's tuning
+    usual_chance = (1 - timeline.miss) * np.exp(-np.maximum(0.75 - timeline.latency_s, 0) / (usual_margin * 0.75)) / 2
+    np.testing.assert_allclose(seen[CANDIDATE["contention_miss"]], usual_chance * (risk > 0), atol=1e-5)
     np.testing.assert_allclose(seen[CANDIDATE["others_imposed"]], lost_s / FleetFactors().edge / 0.75, atol=1e-5)
 
 

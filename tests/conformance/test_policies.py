@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import compress
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -11,6 +12,7 @@ from hypothesis import strategies as st
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
+from drlctl.envs.features.encoder import Encoder
 from drlctl.runtime.messages import Decision, LinkView, NodeView, Observation
 from tests.agents.bundles import cost_models, make_bundle, record_observations
 from tests.envs.profiles import make_observation
@@ -111,11 +113,11 @@ def test_the_registry_is_sorted() -> None:
 
 
 def test_random_draws_differ_between_seeds() -> None:
-    """Another seed gives other random decisions, and all candidates are drawn."""
+    """Another seed gives other random decisions, and all unmasked candidates are drawn."""
     policy = MAKERS["random"]()
     _, catalogue = cost_models()
     policy.reset(1)
     first = [policy.decide(make_observation()) for _ in range(500)]
     policy.reset(2)
     assert [policy.decide(make_observation()) for _ in range(500)] != first
-    assert set(first) == set(catalogue.decisions)
+    assert set(first) == set(compress(catalogue.decisions, Encoder(catalogue).encode_one(make_observation()).mask[0]))

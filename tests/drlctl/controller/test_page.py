@@ -65,7 +65,7 @@ def test_an_explanation_has_the_predictions_by_which_the_request_was_decided(slo
     world.slowdowns = dict.fromkeys(("device", "edge", "uplink"), slowdown)
     world.run(30)
     explained = explain(supervisor.history.requests.list_entries()[-1], supervisor.loaded.policies)
-    best = explained.candidates[0]
+    best = max(explained.candidates, key=lambda candidate: candidate.preference or 0)
     assert best.is_chosen
     assert best.parts_s == pytest.approx(explained.request.ended.parts_s, abs=0.002)
     assert (explained.decider, best.preference is None) == (
