@@ -3,6 +3,8 @@
 After imitating the queue price, PPO learns in many random worlds at once.
 Rewards are relative to what the queue price costs in each world, so that no world dominates.
 The last weights are written into the package.  Other random worlds only show the progress, since one rare miss can dominate their mean.
+The shipped weights come from three runs, each with --start from the last: 5, 4 and 3.5 million steps in 300, 400 and 220 worlds.
+The first had no noisy service times, and only the third had servers that are slower than the device.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from drlctl.experiments.studies.policies.summary import Summary
     from drlctl.workflows.comparison.on_site import SiteComparison
 
-NUM_EPISODES = 200
+NUM_EPISODES, NUM_SITE_EPISODES = 200, 60
 LIVE_KEYS = ("evaluation.", "objective.", "workload.deadline_s", "workload.rate_per_s", "workload.burst_rate_per_s")
 """Beginnings of the only keys that --set may change when the policies run on a site's machines."""
 
@@ -67,7 +67,7 @@ def command(
     episodes: Annotated[
         int | None,
         typer.Option(
-            min=2, help=f"With --simulated or --site: number of simulated episodes [default: {NUM_EPISODES}, fewer with several devices]."
+            min=2, help=f"With --simulated or --site: number of simulated episodes [default: {NUM_EPISODES}, fewer for a site or a fleet]."
         ),
     ] = None,
     ray: RayOption = "",
@@ -131,15 +131,15 @@ def command(
     first_bundle = bundles[0] if bundles else None
     model = model or read_bundled_model(first_bundle)
     if site:
-        from drlctl.workflows.comparison.on_site import choose_seeds, evaluate_site, plan_comparison, simulate_site
+        from drlctl.workflows.comparison.on_site import choose_seeds, count_requests, evaluate_site, plan_comparison, simulate_site
 
         found = measure_site(scenario[0] if scenario else "", model, settings, only_connected=not simulated)
-        world = override_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests)
+        world = override_evaluation(found.pair.scenario, parse_seeds(seeds) or choose_seeds(found), requests or count_requests(found))
         with ProgressLine() as progress:
-            progress("tuning the rules", 0.0)
+            progress("tuning the heuristics", 0.0)
             plan = plan_comparison(found._replace(pair=found.pair._replace(scenario=world)), first_bundle, names, reference)
             run = simulate_site if simulated else partial(evaluate_site, num_requests=requests)
-            folder, summary = run(plan, episodes or world.scale_episodes(NUM_EPISODES), out, name, ray, progress)
+            folder, summary = run(plan, episodes or world.scale_episodes(NUM_SITE_EPISODES), out, name, ray, progress)
         show_run(folder, wide=wide, as_json=as_json)
         _show_taus(plan, episodes or NUM_EPISODES, folder, ray, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)

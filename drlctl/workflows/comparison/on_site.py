@@ -42,6 +42,8 @@ from drlctl.workflows.comparison.simulation import SimulatedPart, evaluate_simul
 from drlctl.workflows.profiles.recorded_world import keep_world
 from drlctl.workflows.training.measured_site import MeasuredSite, read_timelines
 
+MOST_SIMULATED_REQUESTS = 1000
+
 
 class SiteComparison(NamedTuple):
     """The policies that are compared for a site.  `plan_comparison` makes it."""
@@ -63,6 +65,14 @@ def choose_seeds(site: MeasuredSite) -> Sequence[int]:
     if seeds != EvaluationConfig().seeds:
         return seeds
     return range(seeds[0], seeds[0] + ENOUGH_SEEDS)
+
+
+def count_requests(site: MeasuredSite) -> int:
+    """The length of a simulated episode.  By default it covers the records twice, since empty queues at its start hide an overload."""
+    num_requests = site.pair.scenario.evaluation.num_requests
+    if num_requests != EvaluationConfig().num_requests:
+        return num_requests
+    return min(MOST_SIMULATED_REQUESTS, max(num_requests, 2 * len(site.devices[0].requests)))
 
 
 def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str], reference: str | None) -> SiteComparison:

@@ -61,14 +61,14 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
 def trace_speeds(profile: Profile, scenario: Scenario, device: Timeline) -> SpeedTrace:
     """The variation of a fitted profile's speeds, with a step for each of the device's latest requests.
 
-    A tier that computed the request has its measured time.  The others have the speed that they reported then.
+    A tier that computed the request has its measured time.  The others have the pace that they reported then.
     """
     comparer = RequestComparer(build_cost_model(profile, scenario))
-    usual = {tier: device.find_slowdown(tier) for tier in TIERS if any(tier in one.speeds for one in device.requests)}
+    usual = {tier: median([one.paces[tier] for one in device.requests if tier in one.paces] or [1]) for tier in TIERS}
     usual_scale = median(one.observation.input_scale for one in device.requests)  # the profile's times include it
     steps = []
     for request in device.requests[-MOST_STEPS:]:
-        factors: dict[str, float] = {tier: each.speed.slowdown / usual[tier] for tier, each in request.speeds.items()}
+        factors: dict[str, float] = {tier: pace / usual[tier] for tier, pace in request.paces.items()}
         if request.ended.status in ANSWERED:
             for part, times in comparer.compare_times(request.observation, request.ended).items():
                 factors[part] = usual_scale * times.measured_s / times.expected_s

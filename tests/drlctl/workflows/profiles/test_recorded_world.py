@@ -174,15 +174,12 @@ def test_devices_keep_the_bursts_that_they_share(tmp_path: Path, seed: int) -> N
     assert one == pytest.approx(other, abs=1e-3)
 
 
-def test_the_speed_trace_has_measured_times_and_else_reported_speeds(tmp_path: Path) -> None:
-    usual = requests_at(STEADY_S[:150], tensor_bytes=1000)
+def test_the_speed_trace_has_measured_times_and_else_reported_paces(tmp_path: Path) -> None:
+    usual = [replace(one, paces={"edge": 0.5}) for one in requests_at(STEADY_S[:150], tensor_bytes=1000)]
     scenario, profile = measure(tmp_path, usual)
     local = profile.list_tier_decisions("fp32")[0]
     ended = replace(usual[0].ended, decision=local, is_comparable=True, busy_s=(3 * 20 * 0.031, 0.0, 0.0))
-    slowed = [
-        replace(one, ended=ended, speeds=one.speeds | {"edge": TierSpeed(Speed((("fp32", 5.0),)))})
-        for one in requests_at(STEADY_S[150:], tensor_bytes=1000)
-    ]
+    slowed = [replace(one, ended=ended, paces={"edge": 5.0}) for one in requests_at(STEADY_S[150:], tensor_bytes=1000)]
     trace = trace_speeds(profile, scenario, Timeline(usual + slowed))
     assert trace.step_s == pytest.approx(0.2)
     np.testing.assert_allclose(trace.time_factors, [(1, 1, 1)] * 150 + [(3, 10, 1)] * 50, rtol=0.01)
