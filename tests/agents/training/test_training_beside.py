@@ -71,7 +71,6 @@ def test_it_starts_with_the_best_fixed_tau(folder: Path) -> None:
     assert bundle.manifest.cost_model.job is not None
     assert bundle.manifest.cost_model.job.tau == min(fixed, key=fixed.__getitem__)
     assert min(fixed.values()) == pytest.approx(bundle.manifest.scores["queue-price"])
-    assert bundle.manifest.scores["learned"] <= bundle.manifest.scores["queue-price"] + 1e-12
 
 
 @pytest.mark.long

@@ -59,9 +59,10 @@ def test_the_world_has_the_description_and_the_busy_members_and_shows_a_worse_po
     catalogue = released.manifest.cost_model
     first_exits = catalogue.restrict([decision for decision in catalogue.decisions if decision.exit == 0])
     inaccurate = replace(released.manifest, cost_model=first_exits, catalogue_digest=hash_decisions(first_exits.decisions))
-    for manifest_of_bundle, is_offered in ((released.manifest, True), (inaccurate, False)):
-        save_bundle(replace(released, manifest=manifest_of_bundle), tmp_path / "trained")
-        assert may_offer(found, tmp_path / "trained") == is_offered
+    worse = replace(released, manifest=inaccurate)
+    for in_use, trained, is_offered in ((worse, released, True), (released, released, False), (released, worse, False)):
+        save_bundle(trained, tmp_path / "trained")
+        assert may_offer(found._replace(policy=found.policy._replace(bundle=in_use)), tmp_path / "trained") == is_offered
 
 
 @pytest.mark.slow

@@ -124,7 +124,7 @@ def test_readers_find_cost_limits_and_files(reported: RunFolder) -> None:
     text = reported.report.read_text()
     definition = "Cost of a request = 4 per second of latency + 1 for a missed deadline + 2 for a wrong or missing prediction"
     assert text.index('class="headline"') < text.index("Timeline") < text.index("Learning curve") < text.index("Latency CDF")
-    assert text.index("Latency CDF") < text.index(definition) < text.index("All policies")
+    assert text.index("Latency CDF") < text.index(definition) < text.index("<h2>All policies")
     for words in ("EMULATED", "MODELLED", "drlctl evaluate toy", "1, 2, 3", "records.jsonl", "PNG, PDF and SVG", "Student"):
         assert words in text
 
