@@ -96,7 +96,7 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
 
     monkeypatch.setattr("drlctl.commands.train.follow_order", lambda *_, **__: None)  # a trial takes a minute, and has its own tests
     # Whether so short a training beats the generalist depends on the measured speeds.  test_measured_site.py tests that comparison.
-    monkeypatch.setattr("drlctl.workflows.training.site_offer.is_clearly_less", lambda *_: False)
+    monkeypatch.setattr("drlctl.workflows.training.site_offer.may_offer", lambda *_: True)
     run("train --site --model digits-cnn -n 512 --release --out own")
     world = load_scenario(tmp_path / "own/scenario.toml")
     assert (world.topology.num_devices, world.workload.deadline_s, world.objective.error) == (2, DEADLINE_S, 7)
