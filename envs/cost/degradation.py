@@ -5,6 +5,7 @@ About `arrival rate * wait` requests arrive while this one waits (Little's law).
 as long as it does.  So under lasting overload the wait settles where the best variant that keeps up is just sufficient.
 
 All decisions that are at least as accurate as the best sufficient one stay allowed, and the policy chooses among them.
+It may not choose one that leaves less than half of that time, if a less accurate one does: the queue would grow until requests are shed.
 The constants are not tuned.  `python -m benchmarks.busy_site.simulated --degrade` shows their effect.
 """
 
@@ -38,9 +39,20 @@ class DegradationMask:
         self, allowed: npt.NDArray[np.bool_], state: Inputs, risk: FloatArray, latency_s: FloatArray, wait_s: FloatArray, link_s: FloatArray
     ) -> npt.NDArray[np.bool_]:
         """`allowed` without the needlessly degraded decisions.  All arrays are [D, N].  `link_s`: the time on the slower link."""
-        bottleneck_s = self._occupancy.find_bottleneck_s(state, link_s)
-        num_following = state["arrival_rate_per_s"] * (state["waited_s"] + wait_s)
-        reserve_s = FOLLOWING_SHARE * num_following * bottleneck_s + SAFETY_SHARE * (state["waited_s"] + state.deadline_s)
+        reserve_s = self._reserve_s(state, wait_s, link_s) + SAFETY_SHARE * (state["waited_s"] + state.deadline_s)
         suffices = allowed & (risk <= MAX_RISK) & (latency_s + reserve_s <= state.deadline_s)
         needed: npt.NDArray[np.bool_] = self._errors <= np.where(suffices, self._errors, np.inf).min(axis=0)
         return allowed & needed
+
+    def drop_overloading(
+        self, allowed: npt.NDArray[np.bool_], state: Inputs, latency_s: FloatArray, wait_s: FloatArray, link_s: FloatArray
+    ) -> npt.NDArray[np.bool_]:
+        """`allowed` without the decisions that leave the next requests far too little time, if a less accurate one leaves enough."""
+        keeps_up = allowed & (latency_s + self._reserve_s(state, wait_s, link_s) / 2 <= state.deadline_s)
+        has_no_alternative: npt.NDArray[np.bool_] = self._errors >= np.where(keeps_up, self._errors, -1.0).max(axis=0)
+        return keeps_up | (allowed & has_no_alternative)
+
+    def _reserve_s(self, state: Inputs, wait_s: FloatArray, link_s: FloatArray) -> FloatArray:
+        """The time for the requests that arrive while this one waits."""
+        num_following = state["arrival_rate_per_s"] * (state["waited_s"] + wait_s)
+        return FOLLOWING_SHARE * num_following * self._occupancy.find_bottleneck_s(state, link_s)

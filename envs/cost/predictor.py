@@ -385,6 +385,9 @@ class Predictor:
             can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (raw.deadline_s + raw.waited_s)
             other_cost = np.where(sensible & can_be_on_time, rest / self.price_of_miss, np.nan)
             sensible &= ~self._occupancy.find_blocking(timeline.inputs, link_s, other_cost)
+        if self._degradation is not None:
+            link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
+            sensible = self._degradation.drop_overloading(sensible, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s)
         cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
         sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
         return sensible

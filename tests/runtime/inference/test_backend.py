@@ -265,7 +265,7 @@ def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tm
     with serve(tls) as server:
         server.token = "new"
         urls = {"net": f"https://127.0.0.1:{server.server_port}/v2/models/net"}
-        for ca_file, reason in (("", "certificate verify failed"), (str(tmp_path / "http.crt"), "answers 401")):
+        for ca_file, reason in (("", "certificate verify failed"), (str(tmp_path / "http.crt"), "returned 401")):
             engine = Engine(model, backend=BackendConfig(urls=urls, token_file=str(token), ca_file=ca_file))
             run(engine, X)
             engine.check()
