@@ -5,7 +5,7 @@ About `arrival rate * wait` requests arrive while this one waits (Little's law).
 as long as it does.  So under lasting overload the wait settles where the best variant that keeps up is just sufficient.
 
 All decisions that are at least as accurate as the best sufficient one stay allowed, and the policy chooses among them.
-It may not choose one that leaves less than half of that time, if a less accurate one does: the queue would grow until requests are shed.
+It may not choose one that leaves less than half of that time, if a less accurate one leaves enough or the most: the queue would grow.
 The constants are not tuned.  `python -m benchmarks.busy_site.simulated --degrade` shows their effect.
 """
 
@@ -47,8 +47,10 @@ class DegradationMask:
     def drop_overloading(
         self, allowed: npt.NDArray[np.bool_], state: Inputs, latency_s: FloatArray, wait_s: FloatArray, link_s: FloatArray
     ) -> npt.NDArray[np.bool_]:
-        """`allowed` without the decisions that leave the next requests far too little time, if a less accurate one leaves enough."""
-        keeps_up = allowed & (latency_s + self._reserve_s(state, wait_s, link_s) / 2 <= state.deadline_s)
+        """`allowed` without the decisions that leave the next requests far too little time, if a less accurate one leaves more."""
+        is_on_time = allowed & (latency_s <= state.deadline_s)
+        needed_s = np.where(is_on_time, latency_s + self._reserve_s(state, wait_s, link_s) / 2, np.inf)
+        keeps_up: npt.NDArray[np.bool_] = is_on_time & (needed_s <= np.maximum(state.deadline_s, needed_s.min(axis=0)))
         has_no_alternative: npt.NDArray[np.bool_] = self._errors >= np.where(keeps_up, self._errors, -1.0).max(axis=0)
         return keeps_up | (allowed & has_no_alternative)
 
