@@ -22,7 +22,10 @@ def device() -> DeviceMachine:
     outputs = ((TensorSpec(shape=(1, 10_000), dtype="float32"),),) * 2
     variant = replace(manifest.variants["fp32"], varying=True, outputs=outputs)
     manifest = replace(manifest, own_inputs=(TensorType(name="x", dtype="float32", shape=None),), variants={"fp32": variant})
-    return make_device(manifest=manifest, fallback=lambda _: decision((0, 3)))
+    device = make_device(manifest=manifest, fallback=lambda _: decision((0, 3)))
+    assert device.node.peers.up is not None
+    assert device.node.peers.up.take_large_probe(np.inf, 1.0), "so no request waits for another probe"
+    return device
 
 
 def offload(device: DeviceMachine, request_id: int, num_values: int) -> Observation:
