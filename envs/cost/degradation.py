@@ -5,8 +5,8 @@ About `arrival rate * wait` requests arrive while this one waits (Little's law).
 as long as it does.  So under lasting overload the wait settles where the best variant that keeps up is just sufficient.
 
 All decisions that are at least as accurate as the best sufficient one stay allowed, and the policy chooses among them.
-It may not choose one that leaves less than half of that time, if a less accurate one leaves enough or the most: the queue would grow.
-The constants are not tuned.  `python -m benchmarks.busy_site.simulated --degrade` shows their effect.
+`drop_overloading` then removes those that would let the queue grow until requests are shed.  It was developed on busy_site's row `3x`.
+The other constants are not tuned.  `python -m benchmarks.busy_site.simulated --degrade` shows their effect.
 """
 
 from __future__ import annotations
