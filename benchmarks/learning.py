@@ -3,7 +3,7 @@
     python -m benchmarks.learning [SCENARIO...] [--seeds 5] [--ray ADDRESS]
 
 It prints a table, and draws the learning curves into OUT/curves.png.  Trainings that OUT has already are continued.
-The table's episodes have served neither to tune the heuristic nor to select a checkpoint.
+The table's episodes have served neither to tune the heuristic nor to select a checkpoint.  Under goals, its costs include their prices.
 Beside a training job, it has the cost of the requests at the job's first tau; benchmarks.tau compares the taus.
 """
 
@@ -21,9 +21,11 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.configs import CONFIGS
 from drlctl.agents.training.folder import CURVE_NAME, read_curve
+from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.rules import tune_queue_price
 from drlctl.console.output import ProgressLine
+from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.scenario import SCENARIO_DIR, load_scenario
 from drlctl.workflows.profiles.profiling import ensure_pair
 from drlctl.workflows.training.policy_training import Training, train_seeds
@@ -36,7 +38,8 @@ NUM_COLUMNS = 3
 def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[str]:
     """Train and plot in one scenario.  Returns a cell for each algorithm: the mean over the seeds, and the worst one."""
     scenario, profile = ensure_pair(load_scenario(name))
-    episodes = HeldOut(scenario, profile, None, given.episodes, first_seed=FIRST_EPISODE)
+    decisions = build_catalogue_costs(scenario, profile).decisions
+    episodes = HeldOut(fix_prices(scenario, profile), profile, decisions, given.episodes, first_seed=FIRST_EPISODE)
     tuned = episodes.evaluate_policy(tune_queue_price(scenario, profile, episodes.cost_model), with_job=False).mean()
     cells = []
     for index, algo in enumerate(given.algos):

@@ -50,17 +50,14 @@ class ExploringDQN(DQN):
         episode_start: NDArray[Any] | None = None,
         deterministic: bool = False,
     ) -> tuple[NDArray[Any], tuple[NDArray[Any], ...] | None]:
-        """Actions [N]: each is drawn with probability `exploration_rate`, and otherwise has the highest Q-value."""
+        """Actions [N]: drawn from the softmax, or those with the highest Q-values if `deterministic`."""
         tensors, _ = self.policy.obs_to_tensor(observation)
         with torch.no_grad():
             q_values = self.q_net(tensors)
-            actions = q_values.argmax(dim=1)
-            if not deterministic:
-                probabilities = torch.softmax(self.exploration_sharpness * q_values, dim=1)
-                drawn = torch.multinomial(probabilities, 1).squeeze(1)
-                explore = torch.rand(len(actions)) < self.exploration_rate
-                actions = torch.where(explore, drawn, actions)
-        return actions.numpy(), state
+        if deterministic:
+            return q_values.argmax(dim=1).numpy(), state
+        probabilities = torch.softmax(self.exploration_sharpness * q_values, dim=1)
+        return torch.multinomial(probabilities, 1).squeeze(1).numpy(), state
 
     def _sample_action(self, learning_starts: int, action_noise: Any = None, n_envs: int = 1) -> tuple[NDArray[Any], NDArray[Any]]:
         """Explore by `predict` from the first step on.  Before `learning_starts`, the base class would also draw masked candidates."""
@@ -105,9 +102,6 @@ def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int) -> ExploringDQN:
         train_freq=1,
         gradient_steps=config.gradient_steps,
         target_update_interval=config.target_update_interval,
-        exploration_initial_eps=config.exploration_initial,
-        exploration_final_eps=config.exploration_final,
-        exploration_fraction=config.exploration_fraction,
         max_grad_norm=config.max_grad_norm,
         policy_kwargs={"scoring": scoring},
         seed=seed,

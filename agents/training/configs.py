@@ -69,9 +69,6 @@ class DQNConfig(Config, kw_only=True):
     target_update_interval: AtLeastOne = 2_000
     exploration_sharpness: Positive = 30.0
     """Exploration draws candidates from the softmax of this times Q, Q in units of cost."""
-    exploration_initial: Fraction = 1.0
-    exploration_final: Fraction = 1.0
-    exploration_fraction: Fraction = 0.5
     max_grad_norm: Positive = 10.0
 
 

@@ -63,8 +63,6 @@ def test_a_saved_agent_decides_as_before(make: MakeAgent, tmp_path: Path) -> Non
 def test_masked_candidates_are_never_taken(make: MakeAgent) -> None:
     """An agent never takes a masked candidate, not even when it explores."""
     agent, features = make(), _masked()
-    if isinstance(agent, ExploringDQN):
-        agent.exploration_rate = 1.0
     for deterministic in (True, *[False] * 50):
         actions, _ = agent.predict(features, deterministic=deterministic)
         assert (features["mask"][np.arange(len(BACKLOGS)), actions] == 1).all()
@@ -74,7 +72,6 @@ def test_exploring_tries_every_allowed_candidate() -> None:
     """DQN's softmax exploration takes every allowed candidate at some time."""
     agent = _dqn()
     assert isinstance(agent, ExploringDQN)
-    agent.exploration_rate = 1.0
     features = shared_queue.features(BACKLOGS[:1])
     taken = {int(agent.predict(features, deterministic=False)[0][0]) for _ in range(500)}
     assert taken == {0, 1, 2}
