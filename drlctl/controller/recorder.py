@@ -59,8 +59,6 @@ class Recorded(msgspec.Struct, frozen=True, kw_only=True):
     cost: float = 0.0
     num_omitted: int = 0
     """Requests just before it that the device has not reported."""
-    paces: dict[Tier, float] = {}
-    """Each tier's `NodeTelemetry.pace`, if it has one.  Unlike a speed, it reflects computations that were too slow to finish."""
 
 
 class Recorder:

@@ -331,7 +331,6 @@ class Supervisor:
                         observation=observation,
                         speeds=speeds,
                         memory_bytes={node.tier: node.memory_bytes for node in report.nodes},
-                        paces={node.tier: node.pace for node in report.nodes if node.pace},
                         reason=origin.reason,
                         digest=origin.digest,
                         ended=ended,

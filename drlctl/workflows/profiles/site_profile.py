@@ -9,6 +9,7 @@ Any device can report anything, so each figure is a median, a trimmed mean, or c
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
 from statistics import median, median_low
 
 import numpy as np
@@ -22,6 +23,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
 from drlctl.policy.generalist import restrict_to_profile
 from drlctl.runtime.inference.speed import slow_down
+from drlctl.runtime.latency import STALL_S
 from drlctl.runtime.messages import ANSWERED, TIERS
 from drlctl.runtime.profiling.profile import Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
@@ -61,20 +63,37 @@ def fit_to_requests(reference: Profile, description: Scenario, requests: Sequenc
 def trace_speeds(profile: Profile, scenario: Scenario, device: Timeline) -> SpeedTrace:
     """The variation of a fitted profile's speeds, with a step for each of the device's latest requests.
 
-    A tier that computed the request has its measured time.  The others have the pace that they reported then.
+    A tier keeps the speed of the last request that it computed.  A server that lets all offloads fail takes a whole deadline for each.
     """
     comparer = RequestComparer(build_cost_model(profile, scenario))
-    usual = {tier: median([one.paces[tier] for one in device.requests if tier in one.paces] or [1]) for tier in TIERS}
     usual_scale = median(one.observation.input_scale for one in device.requests)  # the profile's times include it
+    deadline_s = scenario.workload.deadline_s
+    too_slow = deadline_s / profile.variants[profile.full_variant].sum_whole_s("edge")
+    factors: dict[str, float] = dict.fromkeys(TIERS, 1.0)
     steps = []
-    for request in device.requests[-MOST_STEPS:]:
-        factors: dict[str, float] = {tier: pace / usual[tier] for tier, pace in request.paces.items()}
-        if request.ended.status in ANSWERED:
-            for part, times in comparer.compare_times(request.observation, request.ended).items():
-                factors[part] = usual_scale * times.measured_s / times.expected_s
-        steps.append([factors.get(tier, 1.0) for tier in TIERS])
+    for is_served, group in groupby(device.requests[-MOST_STEPS:], _is_served):
+        requests = list(group)
+        if not is_served and _shows_slow_server(requests, deadline_s):
+            factors["edge"] = max(factors["edge"], too_slow)
+        for request in requests:
+            if request.ended.status in ANSWERED:
+                for part, times in comparer.compare_times(request.observation, request.ended).items():
+                    factors[part] = usual_scale * times.measured_s / times.expected_s
+            steps.append([factors[tier] for tier in TIERS])
     clipped = np.clip(steps, 1 / LARGEST_TIME_FACTOR, LARGEST_TIME_FACTOR).round(3)
     return SpeedTrace(tuple(map(tuple, clipped.tolist())), float(device.gaps_s.mean()))
+
+
+def _is_served(request: Recorded) -> bool:
+    """Whether a server has computed the response."""
+    return request.ended.status in ANSWERED and any(request.ended.busy_s[1:])
+
+
+def _shows_slow_server(unserved: Sequence[Recorded], deadline_s: float) -> bool:
+    """Whether offloads failed for longer than a deadline, over a link that worked.  The link's own trace has its outages."""
+    failed_at_s = [one.at_s for one in unserved if one.ended.link_bytes[0]]
+    is_connected = all(one.observation.nodes[1].reachable and one.observation.links[0].overdue_s < STALL_S for one in unserved)
+    return is_connected and len(failed_at_s) > 2 and failed_at_s[-1] - failed_at_s[0] > deadline_s
 
 
 def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
