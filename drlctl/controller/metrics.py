@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, Summary, generate_latest
 
@@ -32,53 +33,43 @@ DECISIONS = (("policy", "policy"), *(("fallback", reason) for reason in REASONS 
 CANDIDATE_RESULTS = ("accepted", "rolled_back", "refused")
 
 
-class _ByReason:
-    """A counter with the labels `by` and `reason`.  The usual pairs are there from the start."""
-
-    def __init__(self, counter: Counter) -> None:
-        self._counter = counter
-        for pair in DECISIONS:
-            counter.labels(*pair)
-
-    def count(self, by: str, reason: str) -> None:
-        self._counter.labels(by, reason).inc()
-
-    def read_totals(self) -> dict[str, int]:
-        """`by/reason` -> its count, unless that is 0."""
-        (family,) = self._counter.collect()
-        counts = [sample for sample in family.samples if sample.name.endswith("_total") and sample.value]
-        return {"{by}/{reason}".format(**sample.labels): int(sample.value) for sample in counts}
-
-
 class Metrics:
     """The daemon's counters.  All methods are thread-safe."""
 
     def __init__(self, ready: Callable[[], bool]) -> None:
         self.registry = CollectorRegistry()
         ProcessCollector(registry=self.registry)
+        make_counter = partial(Counter, registry=self.registry)
+        make_gauge = partial(Gauge, registry=self.registry)
         decisions = "Decisions that devices have executed and reported"
-        self.decisions = _ByReason(Counter("drlctl_decisions", decisions, ("by", "reason"), registry=self.registry))
-        self.malformed = Counter("drlctl_malformed", "Messages that are malformed or not for a controller", registry=self.registry)
-        self.undeliverable = Counter(
-            "drlctl_undeliverable", "Responses to clients that were disconnected or too slow", registry=self.registry
-        )
-        gauge = Gauge("drlctl_ready", "1 while the controller runs and is not stopping", registry=self.registry)
+        self.decisions = make_counter("drlctl_decisions", decisions, ("by", "reason"))
+        for pair in DECISIONS:
+            self.decisions.labels(*pair)
+        self.malformed = make_counter("drlctl_malformed", "Messages that are malformed or not for a controller")
+        self.undeliverable = make_counter("drlctl_undeliverable", "Responses to clients that were disconnected or too slow")
+        gauge = make_gauge("drlctl_ready", "1 while the controller runs and is not stopping")
         gauge.set_function(lambda: float(ready()))
         info = "Always 1; the labels are a model and the digest of its policy in use"
-        self._info = Gauge("drlctl_policy_info", info, ("model", "digest"), registry=self.registry)
+        self._info = make_gauge("drlctl_policy_info", info, ("model", "digest"))
         cost = "Cost of the requests that devices have reported; wrong predictions count with the profile's error rates"
         self.cost = Summary("drlctl_request_cost", cost, registry=self.registry)
         drift = "Measured time over the time that the policy expects, of the device where they differ most; NaN if not measured"
-        self._drift = Gauge("drlctl_drift_ratio", drift, ("part",), registry=self.registry)
-        self._devices = Gauge("drlctl_devices", "Devices that are reporting", registry=self.registry)
-        self._problems = Gauge("drlctl_problems", "The problems that `drlctl status` names", ("kind",), registry=self.registry)
-        self._goals = Gauge("drlctl_goal_devices", "Devices by their state in each goal", ("goal", "state"), registry=self.registry)
+        self._drift = make_gauge("drlctl_drift_ratio", drift, ("part",))
+        self._devices = make_gauge("drlctl_devices", "Devices that are reporting")
+        self._problems = make_gauge("drlctl_problems", "The problems that `drlctl status` names", ("kind",))
+        self._goals = make_gauge("drlctl_goal_devices", "Devices by their state in each goal", ("goal", "state"))
         tested = "Releases: promoted or rolled back after their canary, or rejected without one"
-        candidates = Counter("drlctl_candidates", tested, ("result",), registry=self.registry)
+        candidates = make_counter("drlctl_candidates", tested, ("result",))
         self.candidates = {result: candidates.labels(result) for result in CANDIDATE_RESULTS}
         self.set_drift(())
         self.set_goals(())
         self.set_problems(())
+
+    def count_decisions(self) -> dict[str, int]:
+        """`by/reason` -> its count, unless that is 0."""
+        (family,) = self.decisions.collect()
+        counts = [sample for sample in family.samples if sample.name.endswith("_total") and sample.value]
+        return {"{by}/{reason}".format(**sample.labels): int(sample.value) for sample in counts}
 
     def set_drift(self, devices: Collection[tuple[Drift, ...]]) -> None:
         """Set the drift, given for each device."""

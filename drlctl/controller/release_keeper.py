@@ -1,7 +1,7 @@
 """Brings new releases from the disk to the supervisor, and its state back to the disk, so that a rollout survives a restart.
 
 An order is the operator's instruction to bring a release into use.  Commands write it into the site's folder, each with a higher id.
-The supervisor is the part of the controller that rolls a release out.  It gets each one as a Proposal: loaded, with its mode of rollout.
+The supervisor is the part of the controller that rolls a release out.
 The controller calls `check` to find and load a new order's release, `take_loaded` to pass it on, and `save` to keep the progress.
 """
 
@@ -9,23 +9,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import partial
-from typing import NamedTuple
 
-from drlctl.controller.release_source import Proposal, ReleaseSource
+import msgspec
+
+from drlctl.controller.candidate import LoadedRelease
+from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.supervisor import Supervisor
+from drlctl.controller.trial import TrialState
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.site.releases import Order, RolloutState
 
 log = logging.getLogger(__name__)
-
-
-class _Job(NamedTuple):
-    load: Callable[[], Proposal]
-    name: str
-    """The release's name in messages."""
-    order_id: int = 0
-    """0 for the candidate that was under way before a restart."""
 
 
 class ReleaseKeeper:
@@ -34,14 +29,14 @@ class ReleaseKeeper:
     def __init__(self, source: ReleaseSource, supervisor: Supervisor, wake: Callable[[], None]) -> None:
         self._source = source
         self._supervisor = supervisor
-        self._thread = JobThread("releases", _load, wake)
+        self._thread = JobThread("releases", self._load, wake)
         self._seen_id = self._taken_id = source.state.order_id
         """The ids of the last order that was read, and of the last one that was passed to the supervisor."""
         self._error = ""
         supervisor.restore(source.state)
         supervisor.limits = source.read_limits()
-        if number := source.state.view.candidate:
-            self._offer(*_load(_Job(source.load_resumed, f"release {number}")))
+        if source.state.view.candidate:
+            self._resume(source.state)
 
     def close(self) -> None:
         """Save the state, and stop the thread."""
@@ -58,12 +53,19 @@ class ReleaseKeeper:
         if order.id > self._seen_id:
             self._seen_id = order.id
             self._supervisor.limits = self._source.read_limits()
-            self._thread.submit(_Job(partial(self._source.ordered, order.number, order.mode), f"release {order.number}", order.id))
+            self._thread.submit(order)
 
     def take_loaded(self) -> None:
         """Give the supervisor the releases that are loaded."""
         while self._thread.done:
-            self._offer(*self._thread.done.popleft())
+            order, loaded = self._thread.done.popleft()
+            self._taken_id = order.id
+            try:
+                if isinstance(loaded, Exception):
+                    raise loaded
+                self._supervisor.offer(loaded, order.mode)
+            except Exception as exc:  # noqa: BLE001  # serving goes on with any content of those folders
+                self._supervisor.refuse(f"release {order.number}", _explain(exc))
 
     def save(self) -> None:
         """Write the supervisor's state if it has changed.  On a full disk the rollout goes on, and a restart repeats a part of it."""
@@ -72,14 +74,22 @@ class ReleaseKeeper:
         except OSError as exc:
             self._warn(f"the state of the rollout is not saved in {self._source.folder.path}: {exc.strerror}")
 
-    def _offer(self, job: _Job, proposal: Proposal | DrlctlError) -> None:
-        self._taken_id = job.order_id or self._taken_id
+    def _load(self, order: Order) -> tuple[Order, LoadedRelease | Exception]:
         try:
-            if isinstance(proposal, DrlctlError):
-                raise proposal
-            self._supervisor.offer(*proposal)
-        except DrlctlError as exc:
-            self._supervisor.refuse(job.name, str(exc), is_ordered=bool(job.order_id))
+            return order, self._source.load_ordered(order.number)
+        except Exception as exc:  # noqa: BLE001  # `take_loaded` reports it
+            return order, exc
+
+    def _resume(self, state: RolloutState) -> None:
+        """Offer the candidate from before the restart."""
+        try:
+            trial = msgspec.json.decode(state.trial, type=TrialState | None)
+        except msgspec.MsgspecError:  # another version of drlctl has written it, and the trial begins again
+            trial = None
+        try:
+            self._supervisor.offer(self._source.load(state.view.candidate), state.mode, trial)
+        except Exception as exc:  # noqa: BLE001  # as in `take_loaded`
+            self._supervisor.refuse(f"release {state.view.candidate}", _explain(exc))
 
     def _warn(self, error: str) -> None:
         if error != self._error:
@@ -87,10 +97,7 @@ class ReleaseKeeper:
             log.warning("%s", error)
 
 
-def _load(job: _Job) -> tuple[_Job, Proposal | DrlctlError]:
-    try:
-        return job, job.load()
-    except DrlctlError as exc:
-        return job, exc
-    except Exception as exc:  # noqa: BLE001  # serving goes on with any content of those folders
-        return job, InvalidRelease(f"it cannot be used: {type(exc).__name__}: {exc}")
+def _explain(error: Exception) -> str:
+    if isinstance(error, DrlctlError):
+        return str(error)
+    return f"it cannot be used: {type(error).__name__}: {error}"

@@ -9,29 +9,18 @@ from __future__ import annotations
 import logging
 from contextlib import ExitStack
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
 from drlctl.controller.candidate import LoadedRelease
-from drlctl.controller.trial import TrialState
 from drlctl.runtime.artifacts.release import StoredRelease
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
 from drlctl.runtime.keys.keyring import Keyring
 from drlctl.site.description import read_limits
 from drlctl.site.folder import occupy
-from drlctl.site.releases import ReleaseFolder, RolloutMode, RolloutState
+from drlctl.site.releases import ReleaseFolder, RolloutState
 
 log = logging.getLogger(__name__)
-
-
-class Proposal(NamedTuple):
-    """A release that should come into use."""
-
-    loaded: LoadedRelease
-    mode: RolloutMode
-    trial: TrialState | None = None
-    """The state of its trial before the controller restarted."""
 
 
 class ReleaseSource:
@@ -71,14 +60,6 @@ class ReleaseSource:
         # No release is in use yet, or it is damaged.  Start with the one that was ordered last, or else with the newest.
         return RolloutState(order_id=order.id, earlier=state.earlier), self.load(order.number or self.folder.numbers()[-1])
 
-    def load_resumed(self) -> Proposal:
-        """The candidate from before the restart.  Raises like `load`."""
-        try:
-            trial = msgspec.json.decode(self.state.trial, type=TrialState | None)
-        except msgspec.MsgspecError:  # another version of drlctl has written it, and the trial begins again
-            trial = None
-        return Proposal(self.load(self.state.view.candidate), self.state.mode, trial)
-
     # ------------------------------------------------------------ the operator
 
     def load(self, number: int) -> LoadedRelease:
@@ -95,8 +76,8 @@ class ReleaseSource:
             log.warning("the nodes keep their limits: %s", exc)
             return b""
 
-    def ordered(self, number: int, mode: RolloutMode) -> Proposal:
-        """The release of an order.  Raises like `load`."""
+    def load_ordered(self, number: int) -> LoadedRelease:
+        """Like `load`, and check that nodes can fetch all files of the release."""
         loaded = self.load(number)
         self.folder.check_files(StoredRelease(loaded.release, loaded.file))
-        return Proposal(loaded, mode)
+        return loaded

@@ -317,7 +317,7 @@ class Supervisor:
                 self.history.add(device.name, ended, shown_cost)
                 continue
             if ended.decision is not None:
-                self._metrics.decisions.count(ended.decided_by, origin.reason)
+                self._metrics.decisions.labels(ended.decided_by, origin.reason).inc()
             observation = origin.observation
             speeds = read_reported_speeds(report.nodes, observation.version)
             policy = loaded.find_policy(origin)
@@ -362,10 +362,9 @@ class Supervisor:
         else:
             self._begin(candidate)
 
-    def refuse(self, name: str, reason: str, *, is_ordered: bool = False) -> None:
-        """Record that the named release cannot be used.  If the operator has ordered it, an earlier candidate is withdrawn too."""
-        if is_ordered:
-            self._withdraw()
+    def refuse(self, name: str, reason: str) -> None:
+        """Record that the named release cannot be used.  An earlier candidate is withdrawn too."""
+        self._withdraw()
         self._metrics.candidates["refused"].inc()
         self._has_failed = True
         self._last_verdict = f"{name} is refused: {reason}"

@@ -53,6 +53,11 @@ class SystemStatus(msgspec.Struct, frozen=True, kw_only=True):
         nodes = [(name, report) for name, report in self.processes.items() if isinstance(report, StatusReport)]
         return dict(sorted(nodes, key=lambda node: (TIERS.index(node[1].tier), node[0])))
 
+    @property
+    def controllers(self) -> dict[str, ControllerReport]:
+        """The controllers that answer."""
+        return {name: report for name, report in self.processes.items() if isinstance(report, ControllerReport)}
+
 
 class Questions:
     """Connections to all processes of a system.  Not thread-safe."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import TextIO
 
 from drlctl.experiments.output.report import Grid
@@ -20,7 +20,6 @@ from drlctl.runtime.messages import (
     ANSWERED,
     LATENCY_BOUNDS_S,
     TIERS,
-    ControllerReport,
     DecisionCount,
     NodeTelemetry,
     RolloutView,
@@ -38,33 +37,26 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
     """Print what is wrong, then nodes, links, routes, decisions and the controller.  `since`: the time in which requests were counted."""
     nodes = list(status.nodes.values())
     devices = [node for node in nodes if node.tier == "device"]
-    _print_text(status.problems or ["everything works"], file)
-    _print_text([goal.describe() for goal in status.goals if goal.worst.state == "met"], file)
     has_map = len(status.routes.edges) > 1 or status.routes.num_devices > FEW_DEVICES
-    for grid in (_tabulate_nodes(status), _tabulate_links(nodes, has_map=has_map), *([_tabulate_edges(status.routes)] if has_map else [])):
-        if grid.rows:
-            _print_text([""], file)
-            print_grid(grid, file)
+    blocks: list[Grid | list[str]] = [_tabulate_nodes(status), _tabulate_links(nodes, has_map=has_map)]
     if has_map:
-        _print_text(["", *_describe_routes(status.routes)], file)
-    if edges := [line for node in nodes for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)]:
-        _print_text(["", *edges], file)
-    if contents := [*_describe_models(status), *_describe_software(status)]:
-        _print_text(["", *contents], file)
-    if devices:
-        _print_text(["", *_describe_answers(devices, since)], file)
-    if decisions := [one for device in devices for one in device.decisions]:
-        _print_text([""], file)
-        print_grid(_tabulate_decisions(decisions), file)
-    for report in status.processes.values():
-        if isinstance(report, ControllerReport) and report.rollout.nodes:
-            _print_text([""], file)
-            print_grid(_tabulate_releases(report.rollout), file)
-    _print_text(["", *_describe_controllers(status)], file)
-
-
-def _print_text(lines: Iterable[str], file: TextIO) -> None:
-    print_lines(lines, file, wrap=True)
+        blocks += [_tabulate_edges(status.routes), _describe_routes(status.routes)]
+    blocks += [
+        [line for node in nodes for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)],
+        [*_describe_models(status), *_describe_software(status)],
+        _describe_answers(devices, since) if devices else [],
+        _tabulate_decisions([one for device in devices for one in device.decisions]),
+        *(_tabulate_releases(report.rollout) for report in status.controllers.values()),
+        _describe_controllers(status),
+    ]
+    goals = [goal.describe() for goal in status.goals if goal.worst.state == "met"]
+    print_lines([*(status.problems or ["everything works"]), *goals], file, wrap=True)
+    for block in filter(None, blocks):
+        if isinstance(block, list):
+            print_lines(["", *block], file, wrap=True)
+        elif block.rows:
+            print_lines([""], file)
+            print_grid(block, file)
 
 
 def _find_unasked(status: SystemStatus) -> dict[str, NodeTelemetry]:
@@ -137,12 +129,7 @@ def _describe_models(status: SystemStatus) -> list[str]:
 def _describe_software(status: SystemStatus) -> list[str]:
     """The versions of drlctl, with the processes that run them."""
     answers = {name: report for name, report in status.processes.items() if not isinstance(report, Silent)}
-    told = {
-        name: version
-        for report in answers.values()
-        if isinstance(report, ControllerReport)
-        for name, version in report.device_software.items()
-    }
+    told = {name: version for report in status.controllers.values() for name, version in report.device_software.items()}
     runners: dict[str, list[str]] = {}
     for name, version in (told | {name: report.software for name, report in answers.items()}).items():
         runners.setdefault(version, []).append(name)
@@ -262,14 +249,13 @@ def _tabulate_releases(rollout: RolloutView) -> Grid:
 def _describe_controllers(status: SystemStatus) -> list[str]:
     """The controller with its release and its counts."""
     lines = []
-    for name, report in status.processes.items():
-        if isinstance(report, ControllerReport):
-            if report.rollout.present:
-                lines.append(f"{name}  release {report.rollout.present} is in use: {report.rollout.label}")
-            if report.num_devices > 1:
-                lines.append(f"{name}  follows {report.num_devices} devices")
-            lines.append(f"{name}  reported decisions since its start: {_format_counts(report.decisions) or 'none yet'}")
-            lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"dashboard: {report.page}") if text]
+    for name, report in status.controllers.items():
+        if report.rollout.present:
+            lines.append(f"{name}  release {report.rollout.present} is in use: {report.rollout.label}")
+        if report.num_devices > 1:
+            lines.append(f"{name}  follows {report.num_devices} devices")
+        lines.append(f"{name}  reported decisions since its start: {_format_counts(report.decisions) or 'none yet'}")
+        lines += [f"{name}  {text}" for text in (report.rollout.news, report.page and f"dashboard: {report.page}") if text]
     if "controller" not in status.processes:
         lines.append("controller  not queried; `decided by` shows who decides")
     return lines

@@ -63,15 +63,10 @@ def pack_generalist(profile: Profile, scenario: Scenario | None = None, created_
     Links and load never count as drift for it.  `created_at` is stored in its Provenance.
     """
     chosen = scenario or load_scenario(SCENARIO)
-    cost_model = build_general_cost_model(profile, chosen)
+    cost_model = build_general_catalogue(build_all_decisions(profile, chosen))
     digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
     provenance = Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at)
     return pack_bundle(build_generalist(cost_model, provenance))
-
-
-def build_general_cost_model(profile: Profile, scenario: Scenario) -> CostModel:
-    """The cost model of a reference profile, with a catalogue for any machines."""
-    return build_general_catalogue(build_all_decisions(profile, scenario))
 
 
 def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:

@@ -12,10 +12,11 @@ import contextlib
 import logging
 import multiprocessing
 import os
-import queue
 import tempfile
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -74,37 +75,23 @@ def spread(
 
     Raises what the function raises; InvalidInput if no cluster answers at the address, SystemFailure if a part loses worker after worker.
     """
-    shares = _Shares(progress, len(parts))
+    shares = [0.0] * len(parts)
+
+    def show(index: int, step: str, share: float) -> None:
+        shares[index] = share
+        name = parts[index].name
+        progress(f"{name}: {step}" if name else step, sum(shares) / len(parts))
+
     processes = min(int(count_usable_processors()), len(parts))
     if not ray and processes <= 1:
         for index, part in enumerate(parts):
-            yield part, function(part, shares.make_callback(index, part))
-            shares.done(index)
+            yield part, function(part, partial(show, index))
+            shares[index] = 1.0
         return
     with _start_ray_workers(function, ray) if ray else _start_local_workers(function, processes) as workers:
-        yield from _run(workers, parts, shares)
-
-
-class _Shares:
-    """Combines the progress of all parts into one overall progress."""
-
-    def __init__(self, progress: Progress, num_parts: int) -> None:
-        self._progress = progress
-        self._shares = dict[int, float]()
-        self._num_parts = num_parts
-
-    def make_callback(self, index: int, part: Part) -> Progress:
-        """The progress callback of one part."""
-
-        def show(step: str, share: float) -> None:
-            self._shares[index] = share
-            self._progress(f"{part.name}: {step}" if part.name else step, sum(self._shares.values()) / self._num_parts)
-
-        return show
-
-    def done(self, index: int) -> None:
-        """The part is done."""
-        self._shares[index] = 1.0
+        for index, result in _run(workers, parts, show):
+            shares[index] = 1.0
+            yield parts[index], result
 
 
 class _Workers(NamedTuple, Generic[Result]):
@@ -120,45 +107,39 @@ class _Workers(NamedTuple, Generic[Result]):
     """A queue of News."""
 
 
-def _run(workers: _Workers[Result], parts: Sequence[Part], shares: _Shares) -> Iterator[tuple[Part, Result]]:
-    """Keep the workers busy, and yield each part with its result.  A part whose worker was lost starts again."""
-    waiting = enumerate(parts)
-    known: dict[int, tuple[Part, Progress]] = {}
-    losses: dict[int, int] = {}
+def _run(workers: _Workers[Result], parts: Sequence[Part], show: Callable[[int, str, float], None]) -> Iterator[tuple[int, Result]]:
+    """Keep the workers busy, and yield each part's index with its result.  A part whose worker was lost is the next to start."""
+    waiting = deque(range(len(parts)))
+    losses = [0] * len(parts)
     running: dict[Future[Result], int] = {}
-
-    def read_news() -> None:
-        for index, step, share, files in _drain_news(workers.news):
-            part, show = known[index]
-            for name, content in files.items():
-                assert part.folder is not None, "only a part with a folder sends files"
-                write_atomically(part.folder / name, content)
-            losses[index] = 0
-            show(step, share)
-
-    while True:
-        while len(running) < workers.capacity() and (following := next(waiting, None)) is not None:
-            index, part = following
-            known[index] = part, shares.make_callback(index, part)
-            running[workers.start(index, part)] = index
-        if not running:
-            return
+    while waiting or running:
+        while waiting and len(running) < workers.capacity():
+            index = waiting.popleft()
+            running[workers.start(index, parts[index])] = index
         done, _ = wait(running, timeout=POLL_S, return_when=FIRST_COMPLETED)
-        read_news()
+        while not workers.news.empty():
+            index, step, share, files = workers.news.get()
+            if folder := parts[index].folder:
+                _write_files(folder, files)
+            losses[index] = 0
+            show(index, step, share)
         for future in done:
             index = running.pop(future)
-            part, show = known[index]
             try:
-                result = workers.result(future)
+                yield index, workers.result(future)
             except PeerLost as exc:
-                losses[index] = losses.get(index, 0) + 1
+                losses[index] += 1
                 if losses[index] > MAX_LOSSES:
-                    raise SystemFailure(f"{part.name} lost {losses[index]} workers without progress, the last one with: {exc}") from exc
-                show("its worker was lost, so it goes on elsewhere", 0.0)
-                running[workers.start(index, part)] = index
-                continue
-            shares.done(index)
-            yield part, result
+                    raise SystemFailure(
+                        f"{parts[index].name} lost {losses[index]} workers without progress, the last one with: {exc}"
+                    ) from exc
+                show(index, "its worker was lost, so it goes on elsewhere", 0.0)
+                waiting.appendleft(index)
+
+
+def _write_files(folder: Path, files: Files) -> None:
+    for name, content in files.items():
+        write_atomically(folder / name, content)
 
 
 # ---------------------------------------------------------------- processes of this host
@@ -180,12 +161,6 @@ def _start_local_workers(function: Function[Result], capacity: int) -> Iterator[
 
 def _work_here(function: Function[Result], index: int, part: Part, news: Any) -> Result:
     return function(part, lambda step, share: news.put(News(index, step, share, {})))
-
-
-def _drain_news(news: Any) -> Iterator[News]:
-    with contextlib.suppress(queue.Empty):
-        while True:
-            yield news.get(block=False)
 
 
 # ---------------------------------------------------------------- Ray
@@ -235,9 +210,7 @@ def _work_there(function: Function[Result], index: int, part: Part, files: Files
     with tempfile.TemporaryDirectory(prefix="drlctl-") as temporary:
         folder = Path(temporary)
         seen = dict[str, tuple[int, int]]()
-        for name, content in files.items():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).write_bytes(content)
+        _write_files(folder, files)
         _read_changed_files(folder, seen)  # fills `seen`, so that these files are not sent back
 
         def report(step: str, share: float) -> None:

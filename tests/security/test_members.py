@@ -154,7 +154,7 @@ def test_the_controller_checks_the_hash_of_a_released_file(site: VirtualSite, mo
     folder = ReleaseFolder(site.folder)
     (folder.store.directory / folder.read(1).release.models[0].manifest.sha256).write_bytes(b"x")
     with pytest.raises(InvalidRelease, match=r"\(manifest\) is missing or damaged"):
-        site.daemon._source.ordered(1, "direct")
+        site.daemon._source.load_ordered(1)
 
 
 def test_remove_names_an_absent_machine_which_hears_of_it_later(site: VirtualSite, monkeypatch: pytest.MonkeyPatch) -> None:

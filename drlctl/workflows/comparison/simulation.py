@@ -27,7 +27,7 @@ from drlctl.console.output import note
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import Scenario
-from drlctl.experiments.results.columns import Results, join_episodes
+from drlctl.experiments.results.columns import join_episodes
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.running.rollout import EvaluatedPolicy
@@ -136,24 +136,22 @@ def _make_released_policy(bundle: Bundle | None, profile: Profile, scenario: Sce
     return BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, catalogue)))
 
 
-def simulate_parts(
-    parts: Sequence[SimulatedPart], *, done: Sequence[tuple[SimulatedPart, Simulated]] = (), ray: str = "", progress: Progress
-) -> Simulated:
-    """Simulate parts of one comparison, and join them with those that are `done`.
+def simulate_parts(parts: Sequence[SimulatedPart], *, ray: str, progress: Progress) -> Simulated:
+    """Simulate parts of one comparison, and join their results.
 
     If one part needed the event-driven simulator, the others run again in that one.
     """
-    named = [Part(f"episodes from {one.seeds[0]}" if ray else "", one) for one in parts]
-    done = [*done, *((part.argument, found) for part, found in spread(_simulate_spread, named, ray=ray, progress=progress))]
-    again = [msgspec.structs.replace(one, event_driven=True) for one, found in done if found.simulator == "compiled"]
-    if 0 < len(again) < len(done):
-        kept = [(one, found) for one, found in done if found.simulator == "event-driven"]
-        return simulate_parts(again, done=kept, ray=ray, progress=progress)
-    pieces: dict[str, list[Results]] = {}
-    for _, found in sorted(done, key=lambda pair: pair[0].seeds[0]):
-        for name, results in found.results.items():
-            pieces.setdefault(name, []).append(results)
-    return Simulated(done[0][1].simulator, {name: join_episodes(each) for name, each in pieces.items()})
+
+    def simulate_all(chosen: Sequence[SimulatedPart]) -> dict[range, Simulated]:
+        named = [Part(f"episodes from {one.seeds[0]}" if ray else "", one) for one in chosen]
+        return {part.argument.seeds: found for part, found in spread(_simulate_spread, named, ray=ray, progress=progress)}
+
+    by_seeds = simulate_all(parts)
+    again = [msgspec.structs.replace(one, event_driven=True) for one in parts if by_seeds[one.seeds].simulator == "compiled"]
+    if 0 < len(again) < len(parts):
+        by_seeds |= simulate_all(again)
+    simulator, names = by_seeds[parts[0].seeds]
+    return Simulated(simulator, {name: join_episodes([by_seeds[one.seeds].results[name] for one in parts]) for name in names})
 
 
 def simulate_part(part: SimulatedPart, progress: Progress = ignore_progress) -> Simulated:

@@ -55,25 +55,11 @@ def train_part(part: Part, progress: Progress) -> Trained:
     folder = part.folder
     assert isinstance(training, Training)
     assert folder is not None, "a training needs a folder"
-    result = train(
-        training.scenario,
-        training.profile,
-        algo=training.algo,
-        seed=training.seed,
-        timesteps=training.timesteps,
-        config=training.config,
-        decisions=training.decisions,
-        fine_tune=training.fine_tune,
-        out_dir=folder,
-        progress=progress,
-        resume=True,
-        tensorboard=training.tensorboard,
-    )
-    manifest = result.bundle.manifest
+    result = train(**msgspec.structs.asdict(training), out_dir=folder, progress=progress, resume=True)
     return Trained(
         seed=training.seed,
         bundle=str(folder / BUNDLE_NAME),
-        scores=manifest.scores,
+        scores=result.bundle.manifest.scores,
         seconds=result.seconds,
         gain_fraction=result.gain_fraction,
     )
