@@ -17,12 +17,14 @@ import contextlib
 import os
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from drlctl.monitoring.systemd import counts_as_started, is_supervised, notify_systemd
+from drlctl.monitoring.systemd import counts_as_started
+from drlctl.operate.node import serve
 from drlctl.runtime.config import list_named_files
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.extras import require
@@ -31,7 +33,6 @@ from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.process import Frontend, run_node
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
 from drlctl.runtime.topology import TierConfig, Topology
@@ -43,7 +44,7 @@ from drlctl.site.follower import Follower, RunningMember
 from drlctl.site.machine import Machine
 
 if TYPE_CHECKING:
-    from drlctl.monitoring.http_status import Health, PagesConfig
+    from drlctl.monitoring.http_status import PagesConfig
 
 DEVICE_HTTP = "127.0.0.1:8000"
 DEVICE_KEYS = ("hedge", "idle_after_s", "max_in_flight", "decision_budget_s", "compute_power", "radio_power", "radio")
@@ -187,44 +188,31 @@ class SiteConfigurator:
                 self.number = other.release.number
 
     def _serve(self, config: NodeConfig) -> int:
-        """Run the node with its traces, policies and pages.  It imports only those that it has, to start sooner."""
         pages = configure_pages(self._folder, self._machine)
-        on_outcome = policies = health = front = None
-        with contextlib.ExitStack() as stack:
-            if config.traces_url:
-                from drlctl.monitoring.traces import Traces
+        make_front = None
+        if config.tier == "device" and pages is not None:
+            from drlctl.fronts.http.front import HttpFront
 
-                traces = Traces(config.traces_url, config.name, config.max_traces_per_s)
-                stack.callback(traces.close)
-                on_outcome = traces.add
-            if config.tier == "device":
-                from drlctl.policy.device_policy import PolicyLoader
+            make_front = partial(HttpFront, controller=self._machine.options.live_page or "", controls=self._machine.options.controls or "")
+        if not config.traces_url:
+            return serve(config, pages, None, make_front, configurator=self)
+        from drlctl.monitoring.traces import Traces
 
-                policies = PolicyLoader(config)
-            if pages is not None or is_supervised():
-                from drlctl.monitoring.node_metrics import NodeHealth
+        with contextlib.closing(Traces(config.traces_url, config.name, config.max_traces_per_s)) as traces:
+            return serve(config, pages, traces.add, make_front, configurator=self)
 
-                health = NodeHealth()
-                if pages is not None:
-                    front = self._open_pages(pages, health)
-                    stack.callback(front.close)
-                stack.enter_context(notify_systemd(health))
-            return run_node(config, health=health, front=front, on_outcome=on_outcome, policies=policies, configurator=self)
 
-    def _open_pages(self, pages: PagesConfig, health: Health) -> Frontend:
-        if self.config.tier != "device":
-            return pages.serve(health)
-        from drlctl.fronts.http.front import HttpFront
-
-        options = self._machine.options
-        return HttpFront(pages, health, controller=options.live_page or "", controls=options.controls or "")
+def get_http_address(machine: Machine) -> str:
+    """HOST:PORT of the node's pages; empty for none."""
+    default = DEVICE_HTTP if machine.membership.tier == "device" else ""
+    if machine.options.http is None:
+        return default
+    return machine.options.http
 
 
 def configure_pages(folder: Path, machine: Machine) -> PagesConfig | None:
     """The node's pages.  If other hosts can reach them, they have HTTPS and need the token.  Raises InvalidConfig."""
-    http = machine.options.http
-    if http is None and machine.membership.tier == "device":
-        http = DEVICE_HTTP
+    http = get_http_address(machine)
     if not http:
         return None
     from drlctl.monitoring.http_status import PagesConfig  # a server without pages starts sooner

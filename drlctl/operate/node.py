@@ -1,29 +1,69 @@
-"""A node without a site, such as in a live comparison:  python -m drlctl.operate.node --config node.json
+"""One node as a process, with the policies of a device:  python -m drlctl.operate.node --config node.json
 
-It adds the queue price to `drlctl.runtime.node.process`, as the fallback of a device.  It imports neither torch nor gymnasium.
+`drlctl.runtime.node.process` has neither policies nor status pages; this module adds both.  It imports neither torch nor gymnasium.
 """
 
 from __future__ import annotations
 
+import contextlib
 import sys
+from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from drlctl.console.exit_codes import report
+from drlctl.monitoring.systemd import is_supervised, notify_systemd
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
+from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.process import read_config_option, run_node
+from drlctl.runtime.node.process import Frontend, read_config_option, run_node
+from drlctl.runtime.node.workers.release_loader import Configurator
+from drlctl.runtime.protocol.policy import Fallback
+
+if TYPE_CHECKING:
+    from drlctl.monitoring.http_status import Health, PagesConfig
 
 
-def serve(config: NodeConfig) -> int:
-    """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a cost model, otherwise device-only."""
+def serve(
+    config: NodeConfig,
+    pages: PagesConfig | None = None,
+    on_outcome: Callable[[Outcome], None] | None = None,
+    make_front: Callable[[PagesConfig, Health], Frontend] | None = None,
+    configurator: Configurator | None = None,
+) -> int:
+    """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
+
+    `pages`: its status pages; None for none.  `on_outcome` gets each request's outcome.  `make_front`: serves the pages, and requests too.
+    `configurator`: on a site, it makes the node's configuration from the description in each release.
+    """
+    fallback = _make_fallback(config)
+    policies = None
+    if config.tier == "device":
+        from drlctl.policy.device_policy import PolicyLoader  # a server starts sooner without it
+
+        policies = PolicyLoader(config)
+    if pages is None and not is_supervised():  # neither a page nor systemd asks for the node's health
+        return run_node(config, fallback, on_outcome=on_outcome, policies=policies, configurator=configurator)
+    from drlctl.monitoring.node_metrics import NodeHealth  # only nodes with pages or a watchdog need it
+
+    health = NodeHealth()
+    with contextlib.ExitStack() as stack:
+        front: Frontend | None = None
+        if pages is not None:
+            front = pages.serve(health) if make_front is None else make_front(pages, health)
+            stack.callback(front.close)
+        stack.enter_context(notify_systemd(health))
+        return run_node(config, fallback, health, front, on_outcome, policies, configurator)
+
+
+def _make_fallback(config: NodeConfig) -> Fallback | None:
     if config.tier != "device" or not config.cost_model:
-        return run_node(config)
+        return None
     from drlctl.policy.fallback import load_fallback
 
-    model = load_manifest(Path(config.model_dirs[0])).model
-    return run_node(config, load_fallback(Path(config.cost_model), model))
+    return load_fallback(Path(config.cost_model), load_manifest(Path(config.model_dirs[0])).model)
 
 
 def main() -> int:

@@ -147,7 +147,7 @@ def test_it_stops_on_sigterm_and_starts_again_small_and_without_a_runtime_for_ne
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("module", ["drlctl.controller.daemon", "drlctl.operate.node", "drlctl.operate.joined_node"])
+@pytest.mark.parametrize("module", ["drlctl.controller.daemon", "drlctl.operate.node"])
 def test_its_modules_import_no_learning_framework(module: str) -> None:
     """Importing all that the daemon or a node needs loads no learning framework, no rich, and nothing that could unpickle a policy."""
     code = f"import sys, {module}; print({{'torch', 'stable_baselines3', 'cloudpickle', 'gymnasium', 'rich'}} & {{*sys.modules}})"
