@@ -36,7 +36,7 @@ def main() -> None:
     report = replay_report(paper.replay, played)
     write_tables(report, run.tables)
     write_page(report, run.report, run.plots)
-    show(played, report, as_json=False)
+    show(played, report, wide=False, as_json=False)
     note(f"run: {run.path}")
 
 

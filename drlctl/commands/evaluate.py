@@ -140,8 +140,8 @@ def command(
             plan = plan_comparison(found._replace(pair=found.pair._replace(scenario=world)), first_bundle, names, reference)
             run = simulate_site if simulated else partial(evaluate_site, num_requests=requests)
             folder, summary = run(plan, episodes or world.scale_episodes(NUM_SITE_EPISODES), out, name, ray, progress)
-        show_run(folder, as_json=as_json)
-        _show_taus(plan, episodes or NUM_EPISODES, folder, ray, as_json=as_json)
+        show_run(folder, wide=wide, as_json=as_json)
+        _show_taus(plan, episodes or NUM_EPISODES, folder, ray, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
 
     chosen = [load_scenario(each, settings=settings) for each in scenarios]
@@ -151,7 +151,7 @@ def command(
             folder, summary = evaluate_live(
                 *evaluated, bundle=first_bundle, names=names, reference=reference, root=out, name=name, progress=progress
             )
-        show_run(folder, as_json=as_json)
+        show_run(folder, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
 
     shared = out / name if name is not None and len(chosen) > 1 else None
@@ -169,9 +169,9 @@ def command(
                 ray=ray,
                 progress=progress,
             )
-        show_run(folder, as_json=as_json, quiet=as_json)
+        show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
         summaries.append(summary)
-    _show_simulated(summaries, shared, as_json=as_json)
+    _show_simulated(summaries, shared, wide=wide, as_json=as_json)
 
 
 def _check_site_options(profile: Path | None, num_given: int, live_settings: list[str]) -> None:
@@ -181,7 +181,7 @@ def _check_site_options(profile: Path | None, num_given: int, live_settings: lis
         raise typer.BadParameter(f"on a site's machines it changes only {', '.join(LIVE_KEYS)}; add --simulated", param_hint="--set")
 
 
-def _show_simulated(summaries: list[Summary], shared: Path | None, *, as_json: bool) -> None:
+def _show_simulated(summaries: list[Summary], shared: Path | None, *, wide: bool, as_json: bool) -> None:
     """Print the table of several scenarios, and write it into their `shared` folder."""
     from drlctl.experiments.output.report import Report, Section
     from drlctl.experiments.output.tables import write_tables
@@ -190,10 +190,10 @@ def _show_simulated(summaries: list[Summary], shared: Path | None, *, as_json: b
     report = Report("", [Section("", [make_scenarios_grid(summaries)] if len(summaries) > 1 else [])])
     if shared is not None:
         write_tables(report, shared)
-    show(summaries, report, as_json=as_json)
+    show(summaries, report, wide=wide, as_json=as_json)
 
 
-def _show_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, *, as_json: bool) -> None:
+def _show_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str, *, wide: bool, as_json: bool) -> None:
     """If the site's policy decides tau, compare its choices with the rules for tau, and show the result."""
     from drlctl.workflows.site_tau import compare_taus
 
@@ -201,7 +201,7 @@ def _show_taus(plan: SiteComparison, num_episodes: int, run: RunFolder, ray: str
         folder = compare_taus(plan, num_episodes, run, ray, progress)
     if folder is not None:
         note("beside the site's last training job, the policy's taus against the rules for tau:")
-        show_run(folder, as_json=as_json, quiet=as_json)
+        show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
 
 
 def _find_scenario(bundles: list[Path]) -> str:

@@ -22,6 +22,7 @@ from drlctl.commands.fit_options import (
     load_job_scenario,
     load_site_job,
     make_model_defaults,
+    make_model_settings,
     refuse_between,
 )
 from drlctl.commands.options import (
@@ -36,7 +37,7 @@ from drlctl.commands.options import (
 )
 from drlctl.commands.report import show_run
 from drlctl.console.completion import complete_model, complete_scenario
-from drlctl.console.output import ProgressLine, note, show, show_grid
+from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
     from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
@@ -118,6 +119,7 @@ def command(
     held-out data.  Nodes save their state, so --resume continues after a crash, and --resume with --release releases a finished run.
     --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
+    from drlctl.experiments.output.terminal import print_grid
     from drlctl.runtime.factory import identify_code
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import has_members
@@ -133,23 +135,15 @@ def command(
         read_site_key(site)  # fails before the training
     # A scenario or --clients starts nodes on this host.  So does a command without --model, --site or --client, if there is no site.
     is_on_site = not (scenario or clients) and bool(model or ON_MACHINES & given or has_members(site))
-    by_key = {
-        "model": model,
-        "architecture": architecture,
-        "rounds": rounds,
-        "head_only": head,
-        "frozen_layers": freeze,
-        "data.num_clients": clients,
-        "data.source": "" if is_on_site else data,
-        "data.classes": classes and read_classes(classes),
-        "local.epochs": epochs,
-        "local.learning_rate": learning_rate,
-        "tau.rule": "fixed" if epochs else "",
-    }
-    options = [*as_settings(by_key, tau=tau, seed=seed), *(settings or ())]
+    names = read_classes(classes) if classes is not None else ()
+    options = [
+        *as_settings(clients=clients, architecture=architecture, rounds=rounds, tau=tau, data="" if is_on_site else data, seed=seed),
+        *make_model_settings(model=model, head=head, classes=names, epochs=epochs, freeze=freeze, learning_rate=learning_rate),
+        *(settings or ()),
+    ]
     strategies = (strategy,) if strategy else ()
     options += [f"fit.aggregator={identify_code(target)}" for target in strategies]
-    on_clients: OnClients = (lambda _: None) if as_json else show_grid
+    on_clients: OnClients = (lambda _: None) if as_json else partial(print_grid, wide=wide)
     start: Callable[..., FitRun]
     if resume is not None:
         start = partial(fitting.resume, resume, on_clients=on_clients, strategies=strategies)
@@ -166,7 +160,7 @@ def command(
         if release and not chosen.fit.model:
             raise typer.BadParameter("it needs --model", param_hint="--release")
         start = partial(fitting.fit, chosen, (chosen.fit,), strategies=strategies, root=out, run_name=name)
-    trained = run_and_show(start, as_json=as_json, build=build)
+    trained = run_and_show(start, wide=wide, as_json=as_json, build=build)
     if release:
         if trained is None:
             raise typer.BadParameter("this run has trained no model", param_hint="--release")
@@ -190,7 +184,9 @@ def _release(site: Path, version: TrainedVersion, built: NewVersion, mode: Rollo
     note(f"release {release.number} is in use")
 
 
-def run_and_show(start: Callable[..., FitRun], *, as_json: bool, build: bool = False) -> tuple[TrainedVersion, NewVersion] | None:
+def run_and_show(
+    start: Callable[..., FitRun], *, wide: bool, as_json: bool, build: bool = False
+) -> tuple[TrainedVersion, NewVersion] | None:
     """Call `start(progress=, on_unfinished=)` and show its jobs.  If it ends early, show the finished ones and how to continue.
 
     `build`: make and return the new version, if the run has trained a model.
@@ -207,7 +203,7 @@ def run_and_show(start: Callable[..., FitRun], *, as_json: bool, build: bool = F
     except BaseException:
         for ended_early in unfinished:
             if ended_early.jobs:
-                show(ended_early, make_fit_report(ended_early, {}), as_json=as_json)
+                show(ended_early, make_fit_report(ended_early, {}), wide=wide, as_json=as_json)
             note(explain_resuming(ended_early))
         raise
     folder = RunFolder(Path(run.folder))
@@ -215,7 +211,7 @@ def run_and_show(start: Callable[..., FitRun], *, as_json: bool, build: bool = F
         with ProgressLine() as progress:
             trained = make_version(run, progress) if build else None
     finally:  # the job's results are there even if the build fails
-        show_run(folder, as_json=as_json)
+        show_run(folder, wide=wide, as_json=as_json)
         if folder.weights.exists():
             note(f"weights: {folder.weights}")
     if trained is not None:

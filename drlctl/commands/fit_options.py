@@ -7,7 +7,7 @@ to a scenario, for nodes on this host.  `load_site_job` applies them on top of t
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -58,9 +58,11 @@ NOT_TO_COMPARE = ("fit.architecture", "fit.cut", "fit.edge_rounds", "fit.labels_
 """Keys that differ between the jobs of `drlctl study fit`."""
 
 
-def as_settings(options: Mapping[str, object], *, tau: str = "", seed: int | None = None) -> list[str]:
-    """The `--set` settings for a job's options.  `options`: key of [fit] -> the value of its option, which is empty if it is not given."""
-    values = {key: value for key, value in options.items() if value}
+def as_settings(
+    *, clients: int | None = None, architecture: str = "", rounds: int | None = None, tau: str = "", data: str = "", seed: int | None = None
+) -> list[str]:
+    """The options of a job as the `--set` settings that they stand for."""
+    values = {"data.num_clients": clients, "architecture": architecture or None, "rounds": rounds, "data.source": data or None}
     if seed is not None:
         values |= {"seed": seed, "data.seed": seed, "local.seed": MINIBATCH_SEEDS * seed}
     if tau:
@@ -71,7 +73,23 @@ def as_settings(options: Mapping[str, object], *, tau: str = "", seed: int | Non
         values |= {"tau.rule": "adaptive", "tau.tau": 1}
     elif tau:
         raise typer.BadParameter(f"tau is a number of local steps or 'adaptive', got {tau!r}", param_hint="--tau")
-    return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items()]
+    return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value is not None]
+
+
+def make_model_settings(
+    *, model: str, head: bool, classes: Sequence[str], epochs: int | None, freeze: int | None, learning_rate: float | None
+) -> list[str]:
+    """The options about a model and its optimiser as the `--set` settings that they stand for."""
+    values = {
+        "model": model,
+        "head_only": head,
+        "data.classes": list(classes),
+        "local.epochs": epochs,
+        "tau.rule": "fixed" if epochs else None,
+        "frozen_layers": freeze,
+        "local.learning_rate": learning_rate,
+    }
+    return [f"fit.{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value]
 
 
 def _read_values(settings: Sequence[str]) -> dict[str, str]:

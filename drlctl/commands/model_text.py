@@ -23,35 +23,35 @@ if TYPE_CHECKING:
 PLOT_ROWS, PLOT_COLUMNS = 10, 50
 
 
-def print_built(built: Built, *, with_exits: bool) -> None:
+def print_built(built: Built, wide: bool, *, with_exits: bool) -> None:
     """Print a model that was built.  `with_exits`: also how the requests of each variant leave at its exits."""
     _print_heading(built)
-    _print_variants(built)
+    _print_variants(built, wide)
     for variant, figures in built.variants.items() if with_exits else ():
-        _print_exits(variant, figures, built.exit_ends)
-    _print_lossy_choices(built)
+        _print_exits(variant, figures, built.exit_ends, wide)
+    _print_lossy_choices(built, wide)
 
 
-def print_compressed(built: Built) -> None:
+def print_compressed(built: Built, wide: bool) -> None:
     """Print a model's variants, and the time of each stage."""
     _print_heading(built)
-    _print_variants(built)
+    _print_variants(built, wide)
     print_text()
     print_text("ms of each stage")
     stages = tuple(str(stage) for stage in range(built.exit_ends[-1]))
     rows = tuple((name, *(f"{stage_s * 1e3:.3f}" for stage_s in variant.stage_reference_s)) for name, variant in built.variants.items())
-    print_table(("variant", *stages), rows)
-    _print_lossy_choices(built)
+    print_table(("variant", *stages), rows, wide=wide)
+    _print_lossy_choices(built, wide)
 
 
-def print_added(built: Built, *, is_unlabelled: bool) -> None:
+def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
     """Print a network that was added, and the next command."""
     _print_heading(built)
-    _print_description(built)
-    _print_variants(built, has_labels=not is_unlabelled)
+    _print_description(built, wide)
+    _print_variants(built, wide, has_labels=not is_unlabelled)
     print_text()
     print_text("difference: the largest deviation of any output value from the original model, at any partition point")
-    _print_lossy_choices(built, has_labels=not is_unlabelled)
+    _print_lossy_choices(built, wide, has_labels=not is_unlabelled)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
     if is_installed("train"):
@@ -60,7 +60,7 @@ def print_added(built: Built, *, is_unlabelled: bool) -> None:
         print_text(f"next: drlctl up --model {built.name}; training a policy needs the extra train")
 
 
-def _print_description(built: Built) -> None:
+def _print_description(built: Built, wide: bool) -> None:
     """Print the inputs and outputs of a user's network, and its settings."""
     for side, types in (("input ", built.inputs), ("output", built.outputs)):
         for own in types:
@@ -68,7 +68,7 @@ def _print_description(built: Built) -> None:
     if built.settings:
         print_text()
         rows = tuple((setting.option, setting.origin, setting.value) for setting in built.settings)
-        print_table(("setting", "from", "value"), rows, prose="value")
+        print_table(("setting", "from", "value"), rows, wide=wide, prose="value")
         print_text()
 
 
@@ -82,7 +82,7 @@ def _print_remarks(built: Built) -> None:
         print_text(f"warning: {warning}")
 
 
-def _print_lossy_choices(built: Built, *, has_labels: bool = True) -> None:
+def _print_lossy_choices(built: Built, wide: bool, *, has_labels: bool = True) -> None:
     """Print the agreement and the latency of each lossy technique, and the settings that allow it."""
     if not built.lossy_choices:
         return
@@ -98,7 +98,7 @@ def _print_lossy_choices(built: Built, *, has_labels: bool = True) -> None:
         if each.saved_time and not each.flaw:
             points[name] = time_ms, each.agreement
     print_text()
-    print_table(("technique", "agreement", "examples", "accuracy", "ms", "bytes saved"), rows)
+    print_table(("technique", "agreement", "examples", "accuracy", "ms", "bytes saved"), rows, wide=wide)
     print_text()
     if len(points) > 1:
         _plot_agreement(points)
@@ -139,12 +139,12 @@ def _print_heading(built: Built) -> None:
     print_text()
 
 
-def _print_variants(built: Built, *, has_labels: bool = True) -> None:
+def _print_variants(built: Built, wide: bool, *, has_labels: bool = True) -> None:
     """Print a table of the variants."""
     rows = tuple(_format_variant_row(variant, report, has_labels=has_labels) for variant, report in built.variants.items())
     loaded = all(report.loaded_bytes is not None for report in built.variants.values())
     header = ("variant", "test accuracy", "difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else []))
-    print_table(header, rows)
+    print_table(header, rows, wide=wide)
 
 
 def _format_variant_row(variant: str, report: VariantReport, *, has_labels: bool) -> tuple[str, ...]:
@@ -161,7 +161,7 @@ def _format_variant_row(variant: str, report: VariantReport, *, has_labels: bool
     )
 
 
-def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...]) -> None:
+def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...], wide: bool) -> None:
     print_text()
     print_text(f"variant {variant}")
     sure = report.confidence
@@ -170,12 +170,12 @@ def _print_exits(variant: str, report: VariantReport, exit_ends: tuple[int, ...]
     cells = zip(exit_ends, report.accuracy, [*thresholds, "-"], shares, strict=True)
     rows = tuple((str(exit), str(end), f"{right:.1%}", below, share) for exit, (end, right, below, share) in enumerate(cells))
     header = ("exit", "after stage", "test accuracy", "entropy threshold", "share of requests")
-    print_table(header, rows)
+    print_table(header, rows, wide=wide)
     if sure:
         print_text(f"with the first confident exit: accuracy {sure.accuracy:.1%}, {describe_saving(sure.saved_fraction, 'the time')}")
 
 
-def print_entry(entry: Entry) -> None:
+def print_entry(entry: Entry, wide: bool) -> None:
     """Print a model with its stages, exits and variants."""
     spec = entry.spec
     print_text(f"model     {entry.name}  ({spec.factory or spec.graph if spec is not None else 'added as a folder'})")
@@ -189,11 +189,11 @@ def print_entry(entry: Entry) -> None:
     print_text(f"built     {entry.directory}")
     print_text(f"stages    {entry.manifest.num_stages}, exits after {', '.join(str(end) for end in entry.manifest.exit_ends)}")
     built = report(Path(entry.directory or ""))
-    _print_description(built)
+    _print_description(built, wide)
     _print_remarks(built)
     for name, variant in entry.manifest.variants.items():
-        _show_variant(name, variant, entry.manifest, has_labels=spec is None or spec.has_labels)
-    _print_lossy_choices(built, has_labels=spec is None or spec.has_labels)
+        _show_variant(name, variant, entry.manifest, wide, has_labels=spec is None or spec.has_labels)
+    _print_lossy_choices(built, wide, has_labels=spec is None or spec.has_labels)
 
 
 def _describe_training(spec: ModelSpec) -> str:
@@ -205,7 +205,7 @@ def _describe_training(spec: ModelSpec) -> str:
     return f"none; {measured} measured on {spec.dataset}"
 
 
-def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, *, has_labels: bool) -> None:
+def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool, *, has_labels: bool) -> None:
     print_text()
     print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")
     accuracy = variant.accuracy.get("test", ()) if has_labels else ()
@@ -218,7 +218,7 @@ def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, *, has_la
         leaving = [exit for exit, end in enumerate(manifest.exit_ends) if end == number]
         exits = " ".join(f"{exit}: {accuracy[exit]:.1%}" if accuracy else str(exit) for exit in leaving)
         rows.append((str(number), f"{variant.count_cut_bytes(number):,}", seconds, exits, " ".join(_describe(spec) for spec in specs)))
-    print_table(("cut", "bytes", "next stage ms", "exit", "tensors"), rows, prose="tensors")
+    print_table(("cut", "bytes", "next stage ms", "exit", "tensors"), rows, wide=wide, prose="tensors")
 
 
 def _format_model_row(entry: Entry) -> tuple[str, ...]:
@@ -253,13 +253,13 @@ def _format_cut_row(cut: Cut) -> tuple[str, ...]:
     return number, f"{cut.num_bytes:,}", str(cut.position), f"{cut.flops_fraction:.1%}", exits, tensors
 
 
-def print_list(entries: list[Entry]) -> None:
+def print_list(entries: list[Entry], wide: bool) -> None:
     """Print a table of models."""
     header = ("model", "version", "input", "trained on", "variants", "factory")
-    print_table(header, map(_format_model_row, entries), prose="variants")
+    print_table(header, map(_format_model_row, entries), wide=wide, prose="variants")
 
 
-def print_split(split: Split, *, every: bool) -> None:
+def print_split(split: Split, wide: bool, *, every: bool) -> None:
     """Print the chosen cuts of a network, or all possible ones."""
     chosen = [cut for cut in split.cuts if cut.stages is not None]
     shown = split.cuts if every else chosen
@@ -267,6 +267,6 @@ def print_split(split: Split, *, every: bool) -> None:
     print_text(f"{split.target}: input {_describe(split.input)}, {split.num_parameters:,} parameters, {len(chosen) - 1} stages ({exits})")
     print_text()
     header = ("cut", "bytes", "operations before", "FLOPs before", "exit", "tensors")
-    print_table(header, (_format_cut_row(cut) for cut in shown), prose="tensors")
+    print_table(header, (_format_cut_row(cut) for cut in shown), wide=wide, prose="tensors")
     print_text()
     print_text(f"{len(split.cuts)} possible partition points, {len(chosen)} chosen; 0 is the input, and the final head follows the last")

@@ -168,7 +168,7 @@ def add_command(
     if as_json:
         print_json(built)
     else:
-        model_text.print_added(built, is_unlabelled=bool(unlabelled))
+        model_text.print_added(built, wide, is_unlabelled=bool(unlabelled))
 
 
 def build_command(
@@ -234,7 +234,7 @@ def build_command(
     if as_json:
         print_json(built)
     else:
-        model_text.print_built(built, with_exits=exits > 0)
+        model_text.print_built(built, wide, with_exits=exits > 0)
 
 
 def compress_command(
@@ -259,7 +259,7 @@ def compress_command(
     if as_json:
         print_json({"before": before, "after": after})
     else:
-        model_text.print_compressed(after)
+        model_text.print_compressed(after, wide)
 
 
 def _parse_numbers(option: str, text: str) -> tuple[float, ...] | None:

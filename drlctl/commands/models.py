@@ -28,7 +28,7 @@ def list_command(wide: WideOption = False, as_json: JsonOption = False) -> None:
     if as_json:
         print_json(entries)
     else:
-        model_text.print_list(entries)
+        model_text.print_list(entries, wide)
 
 
 @app.command("remove")
@@ -60,7 +60,7 @@ def show_command(
     if as_json:
         print_json(entry)
     else:
-        model_text.print_entry(entry)
+        model_text.print_entry(entry, wide)
 
 
 @app.command("split")
@@ -95,4 +95,4 @@ def split_command(
     if as_json:
         print_json(split)
     else:
-        model_text.print_split(split, every=every)
+        model_text.print_split(split, wide, every=every)

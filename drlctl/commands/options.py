@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Sequence
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from drlctl.console.completion import complete_bundle, complete_model, complete_scenario
-from drlctl.console.output import IS_WIDE
 from drlctl.runtime.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -27,11 +25,6 @@ def _resolve_model(context: typer.Context, target: str) -> str:
     return resolve_model(target)
 
 
-def _set_wide(context: typer.Context, wide: bool) -> None:
-    """Apply --wide to all tables of the command, which therefore only declares the option."""
-    context.call_on_close(partial(IS_WIDE.reset, IS_WIDE.set(wide)))
-
-
 ScenarioArgument = Annotated[
     str, typer.Argument(help="A built-in scenario, or the path of a .toml file.", show_default=True, autocompletion=complete_scenario)
 ]
@@ -45,9 +38,7 @@ ScenarioOrSiteArgument = Annotated[
     ),
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON value on stdout and nothing else there.")]
-WideOption = Annotated[
-    bool, typer.Option("--wide", callback=_set_wide, help="Print all columns of tables, even if they do not fit the terminal.")
-]
+WideOption = Annotated[bool, typer.Option("--wide", help="Print all columns of tables, even if they do not fit the terminal.")]
 SiteOption = Annotated[
     Path | None, typer.Option("--site", help="Folder of the site [default: $DRLCTL_SITE or ~/.local/share/drlctl/site].")
 ]

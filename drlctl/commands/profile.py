@@ -56,12 +56,12 @@ def command(
     if site:
         if table is not None or privacy:
             raise typer.BadParameter("--from and --privacy measure nothing on a site; run them on their own", param_hint="--site")
-        _profile_site(scenario, model, settings, out, as_json=as_json)
+        _profile_site(scenario, model, settings, out, wide=wide, as_json=as_json)
         return
     if table is not None:
         if scenario or settings or privacy:
             raise typer.BadParameter("a table needs no scenario, --set or --privacy; leave them out", param_hint="--from")
-        _profile_from_table(table, model, out, as_json=as_json)
+        _profile_from_table(table, model, out, wide=wide, as_json=as_json)
         return
     from drlctl.envs.scenario import load_scenario
 
@@ -71,10 +71,10 @@ def command(
             f"{scenario} names the profile of its machines; measure them again with --site, or give a file for a profile of this host",
             param_hint="--out",
         )
-    _profile_this_host(chosen, model, out, privacy=privacy, as_json=as_json)
+    _profile_this_host(chosen, model, out, privacy=privacy, wide=wide, as_json=as_json)
 
 
-def _profile_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, as_json: bool) -> None:
+def _profile_this_host(chosen: Scenario, model: str, out: Path | None, *, privacy: bool, wide: bool, as_json: bool) -> None:
     """Start the scenario's nodes, and write and print their profile."""
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.workflows.profiles.files import get_profile_path
@@ -107,16 +107,16 @@ def _profile_this_host(chosen: Scenario, model: str, out: Path | None, *, privac
         f"device energy of these requests (modelled): {residuals.modelled_joules:.2f} J live,"
         f" {residuals.simulated_joules:.2f} J in the simulator"
     )
-    _print_variants(profile)
+    _print_variants(profile, wide)
     if attacked is not None:
-        print_table(("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.format_rows())
+        print_table(("cut", "correlation", "NMSE", "SSIM", "attack", "s"), attacked.format_rows(), wide=wide)
     print_text(
         f"median error of the calibrated simulator: {residuals.median_abs_s * 1e3:.1f} ms ({residuals.median_abs_fraction:.1%})"
         f" over {residuals.num_requests} requests"
     )
 
 
-def _profile_site(site: str, model: str, settings: list[str] | None, out: Path | None, *, as_json: bool) -> None:
+def _profile_site(site: str, model: str, settings: list[str] | None, out: Path | None, *, wide: bool, as_json: bool) -> None:
     """Write and print the profile of a site, and write its scenario."""
     from drlctl.workflows.profiles.recorded_world import keep_world
 
@@ -128,11 +128,11 @@ def _profile_site(site: str, model: str, settings: list[str] | None, out: Path |
     if as_json:
         print_json({"profile": profile, "folder": str(folder)})
         return
-    _print_variants(profile)
+    _print_variants(profile, wide)
     print_text("`drlctl evaluate --site` tells how far the simulator is off")
 
 
-def _print_variants(profile: Profile) -> None:
+def _print_variants(profile: Profile, wide: bool) -> None:
     """Print each variant's time on each tier that can run all of it."""
     end = profile.num_stages
     places = {"device": (end, end), "edge": (0, end)}
@@ -145,12 +145,12 @@ def _print_variants(profile: Profile) -> None:
             for tier, cuts in places.items()
         ]
         rows.append((name, *times, f"{info.accuracy['test'][-1]:.1%}", f"{info.size_bytes / 1e6:.2f}" if info.size_bytes else "-"))
-    print_table(("variant", *(f"{tier} ms" for tier in places), "accuracy", "MB on disk"), rows)
+    print_table(("variant", *(f"{tier} ms" for tier in places), "accuracy", "MB on disk"), rows, wide=wide)
     if all(accuracy == 1 for info in profile.variants.values() for accuracy in info.accuracy["test"]):
         print_text("without labels, every prediction counts as correct")
 
 
-def _profile_from_table(table: Path, model: str, out: Path | None, *, as_json: bool) -> None:
+def _profile_from_table(table: Path, model: str, out: Path | None, *, wide: bool, as_json: bool) -> None:
     """Write and print the profile of a table."""
     from drlctl.runtime.profiling.profile import save_profile
     from drlctl.runtime.profiling.tables.assemble import build_table_profile
@@ -164,7 +164,7 @@ def _profile_from_table(table: Path, model: str, out: Path | None, *, as_json: b
     if as_json:
         print_json(profile)
         return
-    _print_variants(profile)
+    _print_variants(profile, wide)
     print_text(f"next: drlctl train SCENARIO --profile {path} --out runs/{profile.model}")
 
 

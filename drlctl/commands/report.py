@@ -27,10 +27,10 @@ def command(
     """
     from drlctl.experiments.results.runs import open_run
 
-    show_run(open_run(run), as_json=as_json, html=html)
+    show_run(open_run(run), wide=wide, as_json=as_json, html=html)
 
 
-def show_run(folder: RunFolder, *, as_json: bool, html: bool | None = None, quiet: bool = False) -> None:
+def show_run(folder: RunFolder, *, wide: bool, as_json: bool, html: bool | None = None, quiet: bool = False) -> None:
     """Write a run's tables and page, and print its results unless `quiet`.  By default the page is written if its extra is installed."""
     from drlctl.experiments.studies.reports import write_report
     from drlctl.runtime.extras import is_installed, make_extra_error
@@ -38,7 +38,7 @@ def show_run(folder: RunFolder, *, as_json: bool, html: bool | None = None, quie
     has_page = is_installed("report") if html is None else html
     value, report = write_report(folder, html=has_page)
     if not quiet:
-        show(value, report, as_json=as_json)
+        show(value, report, wide=wide, as_json=as_json)
     if has_page:
         note(f"report: {folder.report}")
     elif html is None:

@@ -70,7 +70,7 @@ def techniques(
             run_name=name,
             progress=progress,
         )
-    show_run(folder, as_json=as_json)
+    show_run(folder, wide=wide, as_json=as_json)
     raise typer.Exit(1 if any(effect.lost for effect in effects) else 0)
 
 
@@ -99,7 +99,7 @@ def levels(
 
     with ProgressLine() as progress:
         folder = run_levels(chosen, root=out, run_name=name, progress=progress)
-    show_run(folder, as_json=as_json)
+    show_run(folder, wide=wide, as_json=as_json)
 
 
 @app.command()
@@ -122,7 +122,9 @@ def fit(
 
     refuse_beside("--set", "each architecture and technique has its own settings", find_keys_below(settings or (), NOT_TO_COMPARE))
     chosen = load_job_scenario(scenario, settings or ())
-    run_and_show(partial(fitting.fit, chosen, choose_variants(chosen.fit, technique or ()), root=out, run_name=name), as_json=as_json)
+    run_and_show(
+        partial(fitting.fit, chosen, choose_variants(chosen.fit, technique or ()), root=out, run_name=name), wide=wide, as_json=as_json
+    )
 
 
 @app.command()
@@ -166,4 +168,4 @@ def video(
         model_dirs = ensure_models(model, progress)
         chosen = adapt_to_model(chosen, model[0], progress)
         answers = analyse_frames(encode_frames(source, count), model_dirs, chosen, tier, progress)
-    show_run(compare_settings(answers, chosen, target, cost, root=out, run_name=name), as_json=as_json)
+    show_run(compare_settings(answers, chosen, target, cost, root=out, run_name=name), wide=wide, as_json=as_json)

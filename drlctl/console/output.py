@@ -9,7 +9,6 @@ import contextlib
 import sys
 import time
 from collections.abc import Iterable
-from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -26,8 +25,6 @@ PLAIN_PARTS = 4
 PLAIN_PERIOD_S = 30.0
 """Without a terminal a line is printed for each of PLAIN_PARTS parts of the work, and otherwise after this time."""
 REFRESH_PERIOD_S = 0.2
-IS_WIDE = ContextVar("is_wide", default=False)
-"""Whether tables also have the columns that do not fit the terminal.  The option --wide sets it during its command."""
 
 
 def print_json(value: object) -> None:
@@ -37,12 +34,12 @@ def print_json(value: object) -> None:
     sys.stdout.flush()
 
 
-def show(value: object, report: Report, *, as_json: bool) -> None:
+def show(value: object, report: Report, *, wide: bool, as_json: bool) -> None:
     """Print the results of a command: `value` if `as_json`, else their report."""
     if as_json:
         print_json(value)
     else:
-        print_report(report, wide=IS_WIDE.get())
+        print_report(report, wide=wide)
 
 
 def print_line(value: object) -> None:
@@ -56,14 +53,9 @@ def print_text(text: str = "") -> None:
     print_lines([text])
 
 
-def print_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]], *, prose: str = "") -> None:
-    """Print a table on stdout.  `prose`: the title of a column that may be wrapped."""
-    show_grid(Grid(header=header, rows=tuple(rows), prose=prose))
-
-
-def show_grid(grid: Grid) -> None:
-    """Print a table on stdout, with all columns under --wide."""
-    print_grid(grid, wide=IS_WIDE.get())
+def print_table(header: tuple[str, ...], rows: Iterable[tuple[str, ...]], *, wide: bool = False, prose: str = "") -> None:
+    """Print a table on stdout.  `wide`: also the columns that do not fit.  `prose`: the title of a column that may be wrapped."""
+    print_grid(Grid(header=header, rows=tuple(rows), prose=prose), wide=wide)
 
 
 def note(*lines: str) -> None:

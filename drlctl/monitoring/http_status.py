@@ -91,7 +91,7 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
         return HttpStatus(self.address, health, read_token(self.keys), certificate, more, api)
 
 
-class HttpStatus(HttpServer):
+class HttpStatus:
     """Serves the pages until closed."""
 
     def __init__(
@@ -118,7 +118,8 @@ class HttpStatus(HttpServer):
             "/status": lambda _: self._render(lambda: msgspec.json.encode(health.status()), "application/json"),
             **(more or {}),
         }
-        super().__init__(address, _build_app(pages, token, host, api), certificate)
+        self._server = HttpServer(address, _build_app(pages, token, host, api), certificate)
+        self.address = self._server.address
 
     async def _render(self, make_body: Callable[[], bytes], media_type: str) -> HttpResponse:
         """Render a page in a thread, so that no decision waits for it."""
@@ -129,12 +130,16 @@ class HttpStatus(HttpServer):
     @contextmanager
     def attach(self, node: NodeLoop) -> Iterator[asyncio.AbstractEventLoop]:
         """Lend the server's event loop to the node whose status it serves. If the node then hangs, probes get no response."""
-        with self.lend_loop() as loop:
+        with self._server.lend_loop() as loop:
             self._node = node
             try:
                 yield loop
             finally:
                 self._node = None
+
+    def close(self) -> None:
+        """Stop serving; safe to call twice."""
+        self._server.close()
 
 
 def make_file_route(package: str, name: str, head: str = "") -> Handler:

@@ -54,7 +54,7 @@ def test_options_are_checked_against_the_whole_job(run_here: RunHere, tmp_path: 
 
 def test_split_jobs_have_defaults() -> None:
     """They hold only if nothing else is given."""
-    split = as_settings({"architecture": "split"})
+    split = as_settings(architecture="split")
     assert load_job_scenario("calm", split).fit.cut == 1
     assert load_job_scenario("calm", ["fit.architecture=split"]).fit.cut == 1
     assert load_job_scenario("calm", [*split, "fit.cut=2"]).fit.cut == 2

@@ -112,7 +112,7 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     assert "release 3 is in use" in run("fit --release --no-canary --name second")
     assert read_rounds("second")[0].tau == learned.tau
     assert load_site_job(site, [], "").fit.tau.rule == "decided"
-    assert load_site_job(site, as_settings({}, tau="3"), "").fit.tau.rule == "fixed"
+    assert load_site_job(site, as_settings(tau="3"), "").fit.tau.rule == "fixed"
 
     is_over = threading.Event()
 
@@ -148,5 +148,5 @@ def test_the_description_comes_between_the_defaults_and_the_options(digits_model
     publish(tmp_path, [digits_model], settings=["fit.local.optimiser=sgd", "fit.local.epochs=3", "fit.data.source=stock"])
     job = load_site_job(tmp_path, [], "").fit
     assert (job.model, job.data.source, job.local.optimiser, job.local.epochs) == ("digits-cnn", "stock", "sgd", 3)
-    job = load_site_job(tmp_path, as_settings({}, tau="5"), "other").fit
+    job = load_site_job(tmp_path, as_settings(tau="5"), "other").fit
     assert (job.data.source, job.local.epochs, job.tau.tau) == ("other", 0, 5)

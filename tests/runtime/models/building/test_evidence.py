@@ -111,7 +111,7 @@ def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Pat
     evidence = engine.manifest.evidence["int8"]
     assert (evidence.num_changed, evidence.num_examples) == (0, 25), "the calibration has seen a sixth"
     assert evidence.saved_traffic == 0, "only a codec saves traffic"
-    print_added(report(find_model(tmp_path)), is_unlabelled=True)
+    print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
     assert "--degrade" in capsys.readouterr().out
     assert list_choices(tmp_path, DEGRADE)
     assert not list_choices(tmp_path)
@@ -159,7 +159,7 @@ def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.C
     assert engine.manifest.evidence["int8"].num_examples == 0
     assert not list_choices(tmp_path)
     assert not list_choices(tmp_path, DEGRADE)
-    print_added(report(find_model(tmp_path)), is_unlabelled=True)
+    print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
     printed = capsys.readouterr().out
     assert "does not use int8" in printed
     assert "100.0%" not in printed
