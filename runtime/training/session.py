@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 
 import msgspec
@@ -134,7 +134,10 @@ class FitSession:
         Raises InvalidInput if a node refuses its role; PeerLost if one has ended or is not ready in time, or if `given_up` returns true.
         """
         if self.job.data.is_own:
-            requests = {self._server: self._send_start(self._server), **self._start_present(self._between)}
+            requests = {self._server: self._send_start(self._server)}
+            for name in self._between:
+                with suppress(PeerLost):
+                    requests[name] = self._send_start(name)
         else:
             requests = {name: self._send_start(name) for name in self._sort_nodes()}
 
@@ -239,13 +242,16 @@ class FitSession:
 
         Requests go to all nodes before the first answer is awaited.
         """
-        requests = {name: request_id for name in self._list_present() if (request_id := self._send_stop(name, erase)) is not None}
+        stop = FitStop(request_id=next(_ids), job=self.job.name, erase=erase)
+        asked = []
+        for name in self._list_present():
+            with suppress(PeerLost):
+                self._sessions[name].send(stop, timeout_s=ANSWER_S)
+                asked.append(name)
         until_s = time.perf_counter() + ANSWER_S
-        for name, request_id in requests.items():
-            try:
-                self._sessions[name].answer(request_id, max(POLL_S, until_s - time.perf_counter()))
-            except PeerLost:
-                continue
+        for name in asked:
+            with suppress(PeerLost):
+                self._sessions[name].answer(stop.request_id, max(POLL_S, until_s - time.perf_counter()))
 
     # ------------------------------------------------------------ details
 
@@ -286,14 +292,6 @@ class FitSession:
             self._signed_at_s = now_s
         return msgspec.structs.replace(self._invitation, request_id=next(_ids))
 
-    def _start_present(self, names: Iterable[str]) -> dict[str, int]:
-        """Send FitStart to the named nodes that are connected. Returns node name -> request id."""
-        requests = {}
-        for name in names:
-            with suppress(PeerLost):
-                requests[name] = self._send_start(name)
-        return requests
-
     def _list_present(self) -> list[str]:
         """List the nodes that have not ended. Contacting any other node would cost a timeout."""
         return [name for name in self._sort_nodes() if not self._is_gone(name)]
@@ -320,15 +318,6 @@ class FitSession:
         request_id = next(_ids)
         start = FitStart(request_id=request_id, job=self.job, role=place.role, clients=place.clients, client=place.client)
         self._sessions[name].send(start)
-        return request_id
-
-    def _send_stop(self, name: str, erase: bool) -> int | None:
-        """The request's id; None if the message cannot be sent."""
-        request_id = next(_ids)
-        try:
-            self._sessions[name].send(FitStop(request_id=request_id, job=self.job.name, erase=erase), timeout_s=ANSWER_S)
-        except PeerLost:
-            return None
         return request_id
 
     def _await_ready(self, name: str, request_id: int, until_s: float, check: Callable[[], None]) -> FitReady:

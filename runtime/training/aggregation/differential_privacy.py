@@ -59,11 +59,6 @@ def compute_private_mean(
     return np.asarray((total + noise) / num_expected).astype(np.float32)
 
 
-def _log_sum_exp(terms: Sequence[float]) -> float:
-    largest = max(terms)
-    return largest + math.log(math.fsum(math.exp(term - largest) for term in terms))
-
-
 def renyi_epsilon(noise_multiplier: float, sampling_fraction: float, order: int) -> float:
     """Renyi DP of one round of the sampled Gaussian at an integer order >= 2; inf without noise.
 
@@ -86,7 +81,7 @@ def renyi_epsilon(noise_multiplier: float, sampling_fraction: float, order: int)
         + (k * k - k) / (2.0 * noise_multiplier**2)
         for k in range(order + 1)
     ]
-    return max(0.0, _log_sum_exp(terms) / (order - 1))
+    return max(0.0, float(np.logaddexp.reduce(terms)) / (order - 1))
 
 
 def account(config: PrivacyConfig, releases: Mapping[float, int]) -> float:

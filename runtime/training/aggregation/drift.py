@@ -13,15 +13,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from drlctl.runtime.training.aggregation.update import Update
+from drlctl.runtime.training.aggregation.update import Update, compute_shares
 
 
 def measure_drift(updates: Sequence[Update]) -> float | None:
     """Client drift in 0..1. None for fewer than two updates, if all are zero, or if a value is not finite."""
     if len(updates) < 2:
         return None
-    shares = np.array([update.header.num_examples for update in updates], np.float64)
-    shares /= shares.sum()
+    shares = compute_shares(updates)
     mean = np.zeros(updates[0].delta.size)
     for share, update in zip(shares.tolist(), updates, strict=True):
         mean += share * update.delta

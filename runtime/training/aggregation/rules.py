@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
+from drlctl.runtime.training.aggregation.update import Update, Vector, compute_shares, find_defect
 
 AggregationRule = Callable[[Sequence[Update]], Vector]
 """One float32 vector [P] for the K >= 1 updates of a round, in any order. Raises InvalidTensor for arrays that `stack` refuses."""
@@ -47,14 +47,14 @@ def slice_updates(updates: Sequence[Update], part: slice) -> list[Update]:
 
 def coordinate_median(updates: Sequence[Update]) -> Vector:
     """The median of each coordinate. With fewer than K/2 attackers it lies between honest values."""
-    return np.asarray(np.median(stack(updates), axis=0)).astype(np.float32)
+    return np.median(stack(updates), axis=0).astype(np.float32)
 
 
 def trimmed_mean(updates: Sequence[Update]) -> Vector:
     """The mean of each coordinate without the lowest and the highest fifth. With up to K/5 attackers it lies between honest values."""
     vectors = np.sort(stack(updates), axis=0)
     num_trimmed = len(vectors) // 5
-    return np.asarray(vectors[num_trimmed : len(vectors) - num_trimmed].mean(axis=0)).astype(np.float32)
+    return vectors[num_trimmed : len(vectors) - num_trimmed].mean(axis=0).astype(np.float32)
 
 
 # ----------------------------------------------------------------
@@ -68,7 +68,7 @@ def compute_krum_scores(vectors: np.ndarray, num_attackers: int) -> np.ndarray:
     num_neighbours = min(max(len(vectors) - num_attackers - 2, 1), len(vectors) - 1)
     squared = np.stack([np.square(vectors - vector).sum(axis=1) for vector in vectors])
     np.fill_diagonal(squared, np.inf)
-    return np.asarray(np.sort(squared, axis=1)[:, :num_neighbours].sum(axis=1))
+    return np.sort(squared, axis=1)[:, :num_neighbours].sum(axis=1)
 
 
 def krum(updates: Sequence[Update], *, several: bool = False) -> Vector:
@@ -80,7 +80,7 @@ def krum(updates: Sequence[Update], *, several: bool = False) -> Vector:
     num_attackers = max(0, (len(vectors) - 3) // 2)
     num_selected = max(len(vectors) - num_attackers - 2, 1) if several else 1
     best = np.argsort(compute_krum_scores(vectors, num_attackers), kind="stable")[:num_selected]
-    return np.asarray(vectors[best].mean(axis=0)).astype(np.float32)
+    return vectors[best].mean(axis=0).astype(np.float32)
 
 
 # ----------------------------------------------------------------
@@ -94,15 +94,14 @@ def weighted_mean(updates: Sequence[Update]) -> Vector:
     Source: McMahan et al., AISTATS 2017, Algorithm 1 (server update).
     """
     in_order = sort_updates(updates)
-    weights = np.array([update.header.num_examples for update in in_order], np.float64)
-    return np.asarray(weights / weights.sum() @ stack(in_order)).astype(np.float32)
+    return (compute_shares(in_order) @ stack(in_order)).astype(np.float32)
 
 
 def clip_norms(vectors: np.ndarray, max_norm: float) -> np.ndarray:
     """Scale each row of [K, P] down to an L2 norm of at most `max_norm`. Shorter rows are unchanged."""
     norms = np.linalg.norm(vectors, axis=1)
     factors = np.divide(max_norm, norms, out=np.ones_like(norms), where=norms > max_norm)
-    return np.asarray(vectors * factors[:, None])
+    return vectors * factors[:, None]
 
 
 def norm_clipped(updates: Sequence[Update]) -> Vector:
@@ -113,4 +112,4 @@ def norm_clipped(updates: Sequence[Update]) -> Vector:
     """
     vectors = stack(sort_updates(updates))
     median_norm = float(np.median(np.linalg.norm(vectors, axis=1)))
-    return np.asarray(clip_norms(vectors, median_norm).mean(axis=0)).astype(np.float32)
+    return clip_norms(vectors, median_norm).mean(axis=0).astype(np.float32)

@@ -9,9 +9,8 @@ from typing import Any, Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import UpdateHeader
-from drlctl.runtime.transport.codecs.payload import Payload, unpack
+from drlctl.runtime.transport.codecs.payload import Payload, try_unpack
 
 Vector = np.ndarray
 """Float32 [P]: the state of a network (layout: runtime/training/common/flat.py)."""
@@ -37,6 +36,12 @@ class Update(msgspec.Struct, frozen=True, kw_only=True):
     """Float32 [P]. With secure aggregation, masked uint32 [P]."""
     estimate: tuple[float, float, Vector] | None = None
     """For adaptive tau: the client's rho and beta, and a sketch of its gradient at the global weights."""
+
+
+def compute_shares(updates: Sequence[Update]) -> np.ndarray:
+    """Each update's share of the examples, float64 [K]."""
+    counts = np.array([update.header.num_examples for update in updates], np.float64)
+    return counts / counts.sum()
 
 
 def cap_claimed_examples(claims: Mapping[str, int], max_claim: int) -> dict[str, int]:
@@ -81,10 +86,7 @@ def has_sound_metrics(metrics: Mapping[str, float]) -> bool:
 
 def read_vectors(payload: Payload) -> list[Vector]:
     """The tensors of a message if all are finite float32 vectors, otherwise an empty list."""
-    try:
-        tensors = unpack(payload).tensors
-    except MalformedMessage:
-        return []
+    tensors = try_unpack(payload)
     if all(find_defect(tensor, tensor.size) is None for tensor in tensors):
         return tensors
     return []

@@ -21,7 +21,7 @@ from drlctl.runtime.training.common.calls import MAX_REASON_CHARS, JobNode
 from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.tasks import Evaluate, Save
 from drlctl.runtime.training.tau.adaptive import LossSurface
-from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, TauController, make_round_report
+from drlctl.runtime.training.tau.control import AdaptiveTau, TauState, make_round_report
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 
 UNSAVED_ROUNDS = 2
@@ -64,8 +64,8 @@ class JobLoop(ABC):
         """The last error."""
         self.decided_tau = self.records[-1].tau if self.records and self.records[-1].tau_by == "policy" else 0
         """The tau that a policy has asked for last; 0 if none has."""
-        self._rule: TauController = FixedTau(tau=job.tau.tau)
-        self._tau = self._rule.start()
+        self._rule: AdaptiveTau | None = None
+        self._tau = TauState(tau=job.tau.tau)
         if job.tau.rule == "adaptive":
             self._rule = AdaptiveTau(
                 learning_rate=job.local.learning_rate, budget=job.tau.budget_s, phi=job.tau.phi, max_tau=job.tau.max_tau
@@ -91,9 +91,10 @@ class JobLoop(ABC):
         while not self._is_over:
             weights, record = await self._retry_round()
             self.num_rounds = record.round
-            surface = LossSurface(*record.surface) if record.surface else None
-            costs = make_round_report(record.tau, record.compute_s, record.transfer_s + record.waiting_s, surface)
-            self._tau = self._rule.next(self._tau, costs)
+            if self._rule is not None:
+                surface = LossSurface(*record.surface) if record.surface else None
+                costs = make_round_report(record.tau, record.compute_s, record.transfer_s + record.waiting_s, surface)
+                self._tau = self._rule.next(self._tau, costs)
             if self._tau.discard:
                 record.left_out["its result"] = "adaptive tau discards weights that have diverged"
                 record = replace(record, surface=None)

@@ -28,7 +28,7 @@ from drlctl.runtime.training.common.checkpoint import RECORDS_NAME, find_weights
 from drlctl.runtime.training.common.tasks import Save
 from drlctl.runtime.training.federated.sampling import count_drawn
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
-from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface, combine_estimates
+from drlctl.runtime.training.tau.adaptive import combine_estimates
 
 RELEASES_NAME = "releases.json"
 
@@ -67,7 +67,7 @@ class Aggregation:
         Under differential privacy, the release is counted in `folder` before the weights are returned, because a round repeated after a
         crash spends privacy twice. Raises OSError if the count cannot be written; nothing is released then.
         """
-        surface = _estimate_surface(task.updates)
+        surface = combine_estimates(task.updates)
         privacy = self._job.privacy
         if privacy is None:
             updates, air = self._receive_updates(task)
@@ -115,10 +115,3 @@ class Aggregation:
                 self._state = decode_state(read_array(find_weights_file(folder), "server").tobytes(), self._state)
         except (OSError, ValueError, msgspec.MsgspecError, MalformedMessage) as exc:
             raise make_resume_error(folder, exc) from exc
-
-
-def _estimate_surface(updates: Sequence[Update]) -> LossSurface | None:
-    """The shape of the loss, for adaptive tau; None if no client has estimated it."""
-    known = [(update.header.num_examples, *update.estimate) for update in updates if update.estimate]
-    estimates = [ClientEstimate(num_examples=count, lipschitz=rho, smoothness=beta) for count, rho, beta, _ in known]
-    return combine_estimates(estimates, [gradient for *_, gradient in known]) if known else None

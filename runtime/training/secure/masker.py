@@ -22,14 +22,14 @@ from collections.abc import Mapping
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage
+from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.messages import FitJob, KeyBook, KeyPair, KeyShares, Masking, MaskKeys, Revealed, Survivors
 from drlctl.runtime.training.aggregation.update import Update, Vector, find_defect
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.federated.tasks import Decode, Decoded
-from drlctl.runtime.training.secure.masking.client import SecureClient, SecureConfig, Unmasking
+from drlctl.runtime.training.secure.masking.client import SecureClient, SecureConfig
 from drlctl.runtime.training.secure.masking.server import remove_masks
-from drlctl.runtime.training.secure.masking.shamir import Entropy, Share
+from drlctl.runtime.training.secure.masking.shamir import Entropy
 from drlctl.runtime.training.secure.tasks import Unmask
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
@@ -77,11 +77,7 @@ class Masker:
             case KeyBook():
                 return KeyShares(sealed=self._get_client(round_number).share_keys(message.keys))
             case Survivors():
-                answer = self._get_client(round_number).unmask(message.numbers)
-                return Revealed(
-                    mask_keys={owner: share.y for owner, share in answer.mask_keys.items()},
-                    own_seeds={owner: share.y for owner, share in answer.own_seeds.items()},
-                )
+                return self._get_client(round_number).unmask(message.numbers)
 
     def mask(self, update: Vector, round_number: int, sealed: Mapping[int, bytes], num_statistics: int = 0) -> Payload:
         """The update of a round, weighted and masked, with its last `num_statistics` values as digits.
@@ -129,20 +125,9 @@ def unmask_mean(task: Unmask, num_parameters: int) -> Update:
     updates = task.masked.updates
     config = make_secure_config(len(task.numbers), task.threshold, num_parameters)
     masked = {task.numbers[update.header.client]: update.delta for update in updates}
-    revealed = {number: _read_unmasking(number, answer) for number, answer in task.revealed.items()}
-    total = remove_masks(config, task.keys, task.sharers, masked, revealed)
+    total = remove_masks(config, task.keys, task.sharers, masked, task.revealed)
     weight = math.fsum(task.weights[update.header.client] for update in updates)
     mean = (total / weight).astype(np.float32)
     if (defect := find_defect(mean, num_parameters)) is not None:
         raise InvalidTensor(f"the unmasked mean is {defect}")
     return Update(header=msgspec.structs.replace(updates[0].header, client="sum", num_examples=1), delta=mean)
-
-
-def _read_unmasking(number: int, answer: Revealed) -> Unmasking:
-    try:
-        return Unmasking(
-            mask_keys={owner: Share(x=number, y=y) for owner, y in answer.mask_keys.items()},
-            own_seeds={owner: Share(x=number, y=y) for owner, y in answer.own_seeds.items()},
-        )
-    except InvalidInput as exc:
-        raise MalformedMessage(f"client {number} revealed an invalid share: {exc}") from exc

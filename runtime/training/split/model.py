@@ -10,9 +10,6 @@ exits and returns the gradients of both.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import islice
-
 import torch
 from torch import nn
 
@@ -24,46 +21,25 @@ from drlctl.runtime.training.common import flat
 Tensors = tuple[torch.Tensor, ...]
 
 
-class ClientModel(nn.Module):
-    """The stages of a multi-exit network before the cut, with the heads of their exits."""
+class StagedPart(nn.Module):
+    """The stages [start, stop) of a multi-exit network, with the heads of some of its exits."""
 
-    def __init__(self, network: StagedCnn, cut: int) -> None:
+    def __init__(self, network: StagedCnn, start: int, stop: int, exits: slice) -> None:
         super().__init__()
-        self._ends = _find_early_ends(network, cut)
-        self.stages = nn.ModuleList(islice(network.stages, cut))
-        self.heads = nn.ModuleList(islice(network.heads, len(self._ends)))
-
-    def forward(self, x: torch.Tensor) -> Tensors:
-        """float32 [N, 1, H, W] -> (activations at the cut, logits [N, num_classes] of each exit before it)"""
-        logits = []
-        for number, stage in enumerate(self.stages, start=1):
-            x = stage(x)
-            if number in self._ends:
-                logits.append(self.heads[self._ends.index(number)](x))
-        return x, *logits
-
-
-class ServerModel(nn.Module):
-    """The stages and heads after the cut."""
-
-    def __init__(self, network: StagedCnn, cut: int) -> None:
-        super().__init__()
-        early = len(_find_early_ends(network, cut))
-        self._cut = cut
-        self._ends = network.exit_ends[early:]
-        self.stages = nn.ModuleList(islice(network.stages, cut, None))
-        self.heads = nn.ModuleList(islice(network.heads, early, None))
+        self._ends = [end - start for end in network.exit_ends[exits]]
+        self._is_client = start == 0
+        self.stages = network.stages[start:stop]
+        self.heads = network.heads[exits]
 
     def forward(self, x: torch.Tensor, *early: torch.Tensor) -> Tensors:
-        """Output of `ClientModel` -> logits [N, num_classes] of all exits"""
-        logits = [*early]
-        # `number` counts the stages that are done. The first pass runs none: after a cut behind the last stage, only a head is left.
-        for number in range(self._cut, self._cut + len(self.stages) + 1):
-            if number > self._cut:
-                x = self.stages[number - self._cut - 1](x)
-            if number in self._ends:
-                logits.append(self.heads[self._ends.index(number)](x))
-        return tuple(logits)
+        """The logits [N, num_classes] of all exits so far, beginning with `early`. On the client, the activations at the cut come first."""
+        activations = [x]
+        for stage in self.stages:
+            activations.append(stage(activations[-1]))
+        logits = [head(activations[end]) for head, end in zip(self.heads, self._ends, strict=True)]
+        if self._is_client:
+            return activations[-1], *logits
+        return *early, *logits
 
 
 def split_model(network: nn.Module, cut: int) -> tuple[nn.Module, nn.Module]:
@@ -88,7 +64,8 @@ def _cut(network: nn.Module, cut: int) -> tuple[nn.Module, nn.Module]:
     if isinstance(network, StagedCnn):
         if not 1 <= cut <= len(network.stages):
             raise InvalidDecision(f"cut must be in 1..{len(network.stages)} for this network, got {cut}")
-        return ClientModel(network, cut), ServerModel(network, cut)
+        num_early = sum(end <= cut for end in network.exit_ends[:-1])  # the last exit is always on the server
+        return StagedPart(network, 0, cut, slice(num_early)), StagedPart(network, cut, len(network.stages), slice(num_early, None))
     if not isinstance(network, nn.Sequential) or type(network).forward is not nn.Sequential.forward:
         raise InvalidModel(
             f"split learning cuts between the modules of a torch.nn.Sequential, and {type(network).__name__} has a `forward` of its own;"
@@ -100,17 +77,8 @@ def _cut(network: nn.Module, cut: int) -> tuple[nn.Module, nn.Module]:
     return nn.Sequential(*stages[:cut]), nn.Sequential(*stages[cut:])
 
 
-def _find_early_ends(network: StagedCnn, cut: int) -> tuple[int, ...]:
-    """Ends of the exits before the cut. The last exit is always after it."""
-    return tuple(end for end in network.exit_ends[:-1] if end <= cut)
-
-
 def _check(front: nn.Module, back: nn.Module) -> None:
     if not flat.list_trainable(front) or not flat.list_trainable(back):
         raise InvalidDecision("nothing is left to train on one side of the cut; cut elsewhere, or freeze fewer layers")
-    if _collect_ids(front.parameters()) & _collect_ids(back.parameters()):
+    if set(front.parameters()) & set(back.parameters()):
         raise InvalidModel("stages on both sides of the cut share weights; cut where they do not")
-
-
-def _collect_ids(parameters: Iterable[nn.Parameter]) -> set[int]:
-    return {id(parameter) for parameter in parameters}

@@ -24,21 +24,10 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.training.aggregation.update import Vector
+from drlctl.runtime.training.aggregation.update import Update, compute_shares
 
 MIN_SMOOTHNESS = 1e-5
 """Lower bound of beta, because h divides by it."""
-
-
-class ClientEstimate(msgspec.Struct, frozen=True, kw_only=True):
-    """One client's estimate of its loss surface."""
-
-    num_examples: int
-    lipschitz: float
-    """rho_i, the Lipschitz constant of the client's loss."""
-    smoothness: float
-    """beta_i, the Lipschitz constant of the client's gradient."""
 
 
 class LossSurface(msgspec.Struct, frozen=True):
@@ -56,20 +45,17 @@ class LossSurface(msgspec.Struct, frozen=True):
         return all(map(math.isfinite, (self.lipschitz, self.smoothness, self.divergence)))
 
 
-def combine_estimates(estimates: Sequence[ClientEstimate], global_gradients: Sequence[Vector]) -> LossSurface:
-    """rho, beta and delta from the estimates of K clients and their gradients at the global weights, in the same order."""
-    if not estimates or len(estimates) != len(global_gradients):
-        raise InvalidInput(
-            f"expected one gradient per estimate and at least one, got {len(global_gradients)} gradients and {len(estimates)} estimates"
-        )
-    shares = np.array([estimate.num_examples for estimate in estimates], np.float64)
-    shares /= shares.sum()
-    gradients = np.stack(global_gradients).astype(np.float64)
+def combine_estimates(updates: Sequence[Update]) -> LossSurface | None:
+    """rho, beta and delta from the estimates in a round's updates; None if no update has one."""
+    known = [update for update in updates if update.estimate]
+    if not known:
+        return None
+    rhos, betas, sketches = zip(*(update.estimate for update in known), strict=True)
+    shares = compute_shares(known)
+    gradients = np.stack(sketches).astype(np.float64)
     distances = np.linalg.norm(gradients - shares @ gradients, axis=1)
     return LossSurface(
-        lipschitz=float(shares @ np.array([estimate.lipschitz for estimate in estimates])),
-        smoothness=float(max(shares @ np.array([estimate.smoothness for estimate in estimates]), MIN_SMOOTHNESS)),
-        divergence=float(shares @ distances),
+        lipschitz=float(shares @ rhos), smoothness=float(max(shares @ betas, MIN_SMOOTHNESS)), divergence=float(shares @ distances)
     )
 
 

@@ -1,4 +1,4 @@
-"""Controllers of the local steps per round (tau), as pure functions of state and round report.
+"""Adaptive control of the local steps per round (tau), as a pure function of state and round report.
 
 The loss surface is three estimates from the clients: how steep the loss is, how curved, and how much the clients' gradients differ.
 From them, `compute_objective` gives G(t), a bound on the final loss if each round has t local steps.
@@ -87,21 +87,6 @@ def _spend(state: TauState, report: RoundReport, budget: float, reserve: float, 
     return msgspec.structs.replace(state, tau=next_tau, spent=spent, finished=finished)
 
 
-class FixedTau(msgspec.Struct, frozen=True, kw_only=True):
-    """The baseline controller, which keeps tau fixed. A decision may replace the tau in the state."""
-
-    tau: int
-
-    def start(self) -> TauState:
-        """The configured tau."""
-        return TauState(tau=self.tau)
-
-    def next(self, state: TauState, report: RoundReport) -> TauState:
-        """The same tau. Discards a diverged round."""
-        discard = report.surface is not None and not report.surface.is_finite()
-        return msgspec.structs.replace(state, discard=discard, spent=state.spent + report.spent)
-
-
 class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
     """Chooses the tau that minimises the loss bound G(t) after each round. Source: Wang et al., JSAC 2019, Algorithm 2."""
 
@@ -143,7 +128,3 @@ class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
             return compute_objective(surface, learning_rate=self.learning_rate, phi=self.phi, total_steps=total, num_steps=num_steps)
 
         return min(range(1, min(SEARCH_FACTOR * previous, self.max_tau) + 1), key=compute_bound)
-
-
-TauController = FixedTau | AdaptiveTau
-"""Chooses tau after each aggregation: `start` gives the state before the first round, and `next` the state after a round."""

@@ -13,7 +13,7 @@ from operator import attrgetter
 import msgspec
 import numpy as np
 
-from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import Frame, TensorHeader, format_specs, make_tensor_spec, read_raw, write_raw
@@ -89,3 +89,11 @@ def unpack(payload: Payload) -> Unpacked:
         decode = find_codec(payload.codec).decode
         tensors = [decode(header, frame, spec) for header, frame, spec in zip(payload.headers, payload.frames, payload.specs, strict=True)]
     return Unpacked(tensors=tensors, decode_s=time.perf_counter() - started_s)
+
+
+def try_unpack(payload: Payload) -> list[np.ndarray]:
+    """The tensors of a payload. A malformed one counts as one without tensors."""
+    try:
+        return unpack(payload).tensors
+    except MalformedMessage:
+        return []

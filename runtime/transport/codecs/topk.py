@@ -6,10 +6,9 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
+from drlctl.runtime.transport.codecs.interface import Codec, EncodedTensor, get_parameters
 from drlctl.runtime.transport.codecs.raw import (
     LOSSY_DTYPES,
-    AsIs,
     Frame,
     Sparse,
     TensorHeader,
@@ -21,7 +20,7 @@ from drlctl.runtime.transport.codecs.raw import (
 from drlctl.runtime.transport.codecs.rice import bound_bytes, read_mask, write_mask
 
 
-class TopKCodec:
+class TopKCodec(Codec):
     """Keeps k = ceil(density * n) elements of float32 and float16 exactly, and sets the others to 0. Other dtypes are unchanged.
 
     Zeros are not sent. If a tensor has fewer than k other elements, for example after a ReLU, its frame is smaller and exact.
@@ -35,7 +34,7 @@ class TopKCodec:
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """Values and indices. Raises InvalidTensor for infinities and NaN."""
         if tensor.dtype not in LOSSY_DTYPES:
-            return encode_as_is(tensor)
+            return super().encode(tensor)
         flat = tensor.reshape(-1)
         mask = select_largest(flat, self._count_kept(flat.size))
         values = flat[mask]
@@ -46,8 +45,7 @@ class TopKCodec:
         """Put the values at their indices, and zeros elsewhere."""
         dtype = get_dtype(spec)
         if dtype not in LOSSY_DTYPES:
-            get_parameters(header, AsIs)
-            return read_raw(frame, spec)
+            return super().decode(header, frame, spec)
         size = count_elements(spec)
         num_kept = get_parameters(header, Sparse).num_kept
         if num_kept > self._count_kept(size):

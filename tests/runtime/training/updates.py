@@ -9,7 +9,6 @@ import numpy as np
 
 from drlctl.runtime.messages import RoundRecord, UpdateHeader
 from drlctl.runtime.training.aggregation.update import Update
-from drlctl.runtime.training.tau.adaptive import ClientEstimate
 
 
 def update_of(delta: Sequence[float] | np.ndarray, client: str = "a", num_examples: int = 1, round_: int = 0) -> Update:
@@ -26,16 +25,9 @@ def updates_of(deltas: np.ndarray, num_examples: Sequence[int] | None = None) ->
     return [update_of(row, f"client-{index:03d}", count) for index, (row, count) in enumerate(zip(deltas, counts, strict=True))]
 
 
-def estimate_of(
-    num_examples: int, weights: tuple[np.ndarray, np.ndarray], losses: tuple[float, float], gradients: tuple[np.ndarray, np.ndarray]
-) -> ClientEstimate:
-    """rho_i and beta_i from a client's losses and gradients at its own and at the global weights (Wang et al., JSAC 2019, algorithm 3)."""
-    distance = float(np.linalg.norm(np.subtract(*weights)))
-    return ClientEstimate(
-        num_examples=num_examples,
-        lipschitz=abs(losses[0] - losses[1]) / distance,
-        smoothness=float(np.linalg.norm(np.subtract(*gradients))) / distance,
-    )
+def estimate_of(num_examples: int, rho: float, beta: float, gradient: Sequence[float] | np.ndarray) -> Update:
+    """An update with a client's estimates for adaptive tau."""
+    return msgspec.structs.replace(update_of([0.0], num_examples=num_examples), estimate=(rho, beta, np.asarray(gradient)))
 
 
 def record_of(number: int, tau: int, test_loss: float, **changes: object) -> RoundRecord:

@@ -4,7 +4,7 @@
     SecureClient(...)        ── KeyPair ─────►  relays all                      U1: clients that sent keys
     share_keys(all keys)     ── sealed ──────►  relays each to its recipient    U2: clients that sent shares
     mask(vector, sealed)     ── y_u ─────────►  sums                            U3: clients that sent a masked vector
-    unmask(U3)               ── Unmasking ───►  remove_masks(...)  = sum of x_u over U3
+    unmask(U3)               ── Revealed ────►  remove_masks(...)  = sum of x_u over U3
 
     y_u = x_u + PRG(b_u) + sum over v > u in U2 of PRG(s_uv) - sum over v < u in U2 of PRG(s_uv)      mod 2^32
 

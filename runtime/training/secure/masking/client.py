@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, MalformedMessage, RoundFailed
-from drlctl.runtime.messages import KeyPair
+from drlctl.runtime.messages import KeyPair, Revealed
 from drlctl.runtime.training.secure.masking.fixed_point import FixedPoint, Masked
 from drlctl.runtime.training.secure.masking.key_agreement import KEY_BYTES, agree, derive_public_key, seal, unseal
 from drlctl.runtime.training.secure.masking.shamir import Entropy, Share, split_secret
@@ -52,15 +52,6 @@ class SharePair(msgspec.Struct, frozen=True, kw_only=True):
 
     mask_key: Share
     own_seed: Share
-
-
-class Unmasking(msgspec.Struct, frozen=True, kw_only=True):
-    """The shares that a survivor reveals: one for each client that shared its keys, itself included, and never both kinds."""
-
-    mask_keys: dict[int, Share]
-    """Shares of the mask keys of clients that dropped out after sharing."""
-    own_seeds: dict[int, Share]
-    """Shares of the own seeds of clients whose masked vector was received."""
 
 
 def expand(seed: bytes, num_parameters: int) -> Masked:
@@ -126,7 +117,7 @@ class SecureClient:
             total = total + mask if peer > self._number else total - mask
         return total
 
-    def unmask(self, survivors: Collection[int]) -> Unmasking:
+    def unmask(self, survivors: Collection[int]) -> Revealed:
         """Reveal shares of the survivors' own seeds and of the other clients' mask keys. Raises RoundFailed for too few survivors."""
         self._advance("unmask", next_step="no further step")
         if not set(survivors) <= set(self._held_shares):
@@ -134,9 +125,9 @@ class SecureClient:
                 f"survivors must be among the clients that shared keys, {sorted(self._held_shares)}; got {sorted(survivors)}"
             )
         self._require(survivors, "sent a masked vector")
-        return Unmasking(
-            mask_keys={peer: pair.mask_key for peer, pair in self._held_shares.items() if peer not in survivors},
-            own_seeds={peer: pair.own_seed for peer, pair in self._held_shares.items() if peer in survivors},
+        return Revealed(
+            mask_keys={peer: pair.mask_key.y for peer, pair in self._held_shares.items() if peer not in survivors},
+            own_seeds={peer: pair.own_seed.y for peer, pair in self._held_shares.items() if peer in survivors},
         )
 
     def _derive_seal_key(self, peer: int) -> bytes:

@@ -7,13 +7,13 @@ From the shares that they reveal, the server rebuilds each survivor's seed, and 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, MalformedMessage, RoundFailed
-from drlctl.runtime.messages import KeyPair
-from drlctl.runtime.training.secure.masking.client import SecureConfig, Unmasking, expand
+from drlctl.runtime.messages import KeyPair, Revealed
+from drlctl.runtime.training.secure.masking.client import SecureConfig, expand
 from drlctl.runtime.training.secure.masking.fixed_point import Masked
 from drlctl.runtime.training.secure.masking.key_agreement import agree, derive_public_key
 from drlctl.runtime.training.secure.masking.shamir import Share, join_shares
@@ -24,7 +24,7 @@ def remove_masks(
     keys: Mapping[int, KeyPair],
     sharers: Collection[int],
     masked: Mapping[int, Masked],
-    revealed: Mapping[int, Unmasking],
+    revealed: Mapping[int, Revealed],
 ) -> np.ndarray:
     """The sum of the survivors' vectors, float64 [P], exact for their quantised values.
 
@@ -40,10 +40,10 @@ def remove_masks(
         raise InvalidInput("expected revealed to be a subset of masked, masked of sharers, and sharers of keys")
     total = _sum_masked(config, masked)
     for survivor in masked:
-        seed = _join(config, survivor, (answer.own_seeds.get(survivor) for answer in revealed.values()))
+        seed = _join(config, survivor, {holder: answer.own_seeds for holder, answer in revealed.items()})
         total = total - expand(seed, config.num_parameters)
     for dropped in set(sharers) - set(masked):
-        key = _join(config, dropped, (answer.mask_keys.get(dropped) for answer in revealed.values()))
+        key = _join(config, dropped, {holder: answer.mask_keys for holder, answer in revealed.items()})
         if derive_public_key(key) != keys[dropped].mask:
             raise MalformedMessage(f"the shares of client {dropped}'s mask key do not match its public key")
         for survivor in masked:
@@ -62,8 +62,15 @@ def _sum_masked(config: SecureConfig, masked: Mapping[int, Masked]) -> Masked:
     return total
 
 
-def _join(config: SecureConfig, owner: int, shares: Iterable[Share | None]) -> bytes:
-    given = [share for share in shares if share is not None]
+def _join(config: SecureConfig, owner: int, revealed: Mapping[int, Mapping[int, bytes]]) -> bytes:
+    """The owner's secret. `revealed`: the shares by their holder, and then by their owner."""
+    given = []
+    for holder, shares in revealed.items():
+        try:
+            if owner in shares:
+                given.append(Share(x=holder, y=shares[owner]))
+        except InvalidInput as exc:
+            raise MalformedMessage(f"client {holder} revealed an invalid share: {exc}") from exc
     if len(given) < config.threshold:
         raise RoundFailed(
             f"secure round: {len(given)} shares of client {owner}'s secret were revealed; expected at least {config.threshold}"

@@ -80,14 +80,16 @@ def test_the_proximal_term_holds_clients_back_and_keeps_the_optimum() -> None:
 def surface_at(start: Vector, updates: list[Update]) -> LossSurface:
     """Estimates for this problem: gradients are w - c_i, losses half their squared norm."""
 
-    estimates, gradients = [], []
+    estimates = []
     for update in updates:
         weights = start + update.delta, start
         slopes = weights[0] - CENTRES[update.header.client], start - CENTRES[update.header.client]
         losses = float(slopes[0] @ slopes[0]) / 2, float(slopes[1] @ slopes[1]) / 2
-        estimates.append(estimate_of(update.header.num_examples, weights, losses, slopes))
-        gradients.append(slopes[1])
-    return combine_estimates(estimates, gradients)
+        distance = float(np.linalg.norm(np.subtract(*weights)))
+        rho = abs(losses[0] - losses[1]) / distance
+        beta = float(np.linalg.norm(np.subtract(*slopes))) / distance
+        estimates.append(estimate_of(update.header.num_examples, rho, beta, slopes[1]))
+    return combine_estimates(estimates)
 
 
 def test_adaptive_tau_trains_within_its_budget() -> None:

@@ -263,7 +263,7 @@ def test_a_round_that_failed_is_tried_with_others() -> None:
 
 def test_of_a_diverged_round_only_what_is_kept_is_told(tmp_path: Path) -> None:
     """The record has no loss surface and the test loss of the previous weights, and the server can restart from its folder."""
-    world = flat_world(job(rounds=3, folder=str(tmp_path)))
+    world = flat_world(job(rounds=3, tau=TauSpec(rule="adaptive", tau=1, max_tau=1), folder=str(tmp_path)))
     root, aggregated = world.nodes["cloud"], []
     compute = root.compute
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 
-import numpy as np
 import pytest
 
-from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.training.tau.adaptive import ClientEstimate, LossSurface, combine_estimates, compute_gap, compute_objective
-from drlctl.runtime.training.tau.control import AdaptiveTau, FixedTau, RoundReport, TauState, count_affordable_steps, make_round_report
+from drlctl.runtime.training.tau.adaptive import LossSurface, combine_estimates, compute_gap, compute_objective
+from drlctl.runtime.training.tau.control import AdaptiveTau, RoundReport, TauState, count_affordable_steps, make_round_report
+from tests.runtime.training.updates import estimate_of, update_of
 
 SURFACE = LossSurface(lipschitz=2.0, smoothness=4.0, divergence=1.0)
 
@@ -21,17 +20,14 @@ def report_of(surface: LossSurface | None = SURFACE, spent: float = 0.0, step: f
 
 def test_estimates_combine_by_examples() -> None:
     """With shares 1/4 and 3/4, rho = 2.5 and beta = 6.5. The mean gradient is 3, so delta = 3/4 + 3/4."""
-    clients = [ClientEstimate(num_examples=1, lipschitz=1.0, smoothness=2.0), ClientEstimate(num_examples=3, lipschitz=3.0, smoothness=8.0)]
-    surface = combine_estimates(clients, [np.float32([0.0]), np.float32([4.0])])
+    assert combine_estimates([update_of([0.0])]) is None
+    surface = combine_estimates([estimate_of(1, 1.0, 2.0, [0.0]), update_of([0.0]), estimate_of(3, 3.0, 8.0, [4.0])])
     assert (surface.lipschitz, surface.smoothness, surface.divergence) == pytest.approx((2.5, 6.5, 1.5))
 
 
 def test_smoothness_has_a_floor() -> None:
     """Because h divides by it."""
-    flat = [ClientEstimate(num_examples=1, lipschitz=0.0, smoothness=0.0)]
-    assert combine_estimates(flat, [np.float32([1.0])]).smoothness == 1e-5
-    with pytest.raises(InvalidInput, match="one gradient per estimate"):
-        combine_estimates(flat, [])
+    assert combine_estimates([estimate_of(1, 0.0, 0.0, [1.0])]).smoothness == 1e-5
 
 
 def test_gap_by_hand() -> None:
@@ -113,10 +109,6 @@ def test_what_a_surface_takes_is_no_step_s() -> None:
     surface = LossSurface(lipschitz=1.0, smoothness=1.0, divergence=1.0)
     assert make_round_report(5, 10.0, 3.0, None) == RoundReport(step_cost=2.0, aggregation_cost=3.0, spent=13.0)
     assert make_round_report(4, 10.0, 3.0, surface) == RoundReport(step_cost=2.0, aggregation_cost=5.0, spent=13.0, surface=surface)
-
-
-def test_fixed_tau_has_no_budget() -> None:
-    assert not FixedTau(tau=5).next(FixedTau(tau=5).start(), report_of(spent=1e9)).finished
 
 
 def test_affordable_steps_at_the_edges() -> None:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
 import pytest
 
-from drlctl.runtime.training.tau.adaptive import ClientEstimate, combine_estimates
+from drlctl.runtime.training.tau.adaptive import combine_estimates
 from drlctl.runtime.training.tau.sketch import SKETCH_SIZE, Sketch
+from tests.runtime.training.updates import estimate_of
 
 NUM_ELEMENTS = 34_000
 
@@ -43,11 +46,11 @@ def test_it_is_linear() -> None:
 def test_the_divergence_of_clients_survives(spread: float) -> None:
     """delta of eight clients from sketches and from gradients, over ten jobs: unbiased, and within 5 %."""
     vectors = gradients(8, spread)
-    estimates = [ClientEstimate(num_examples=10 + client, lipschitz=1.0, smoothness=1.0) for client in range(8)]
-    exact = combine_estimates(estimates, list(vectors)).divergence
-    sketched = []
-    for seed in range(10):
-        sketch = Sketch(NUM_ELEMENTS, seed)
-        sketched.append(combine_estimates(estimates, [sketch(vector) for vector in vectors]).divergence)
+
+    def measure_divergence(sent: Iterable[np.ndarray]) -> float:
+        return combine_estimates([estimate_of(10 + client, 1.0, 1.0, vector) for client, vector in enumerate(sent)]).divergence
+
+    exact = measure_divergence(vectors)
+    sketched = [measure_divergence(map(Sketch(NUM_ELEMENTS, seed), vectors)) for seed in range(10)]
     np.testing.assert_allclose(sketched, exact, rtol=0.05)
     assert np.mean(sketched) == pytest.approx(exact, rel=0.02)
