@@ -72,10 +72,6 @@ class UnknownModel(InvalidInput):
 class MissingFile(UnknownModel):
     """A model's file is missing, or its bytes do not match its hash."""
 
-    def __init__(self, message: str, sha256: str) -> None:
-        super().__init__(message)
-        self.sha256 = sha256
-
 
 class InvalidModel(InvalidInput):
     """A network that cannot be imported, built, exported or cut into stages."""

@@ -14,6 +14,7 @@ from functools import cached_property
 from typing import Annotated, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.config import Config
 from drlctl.runtime.energy.model import ComputePower, RadioPower
@@ -324,7 +325,7 @@ class Topology(Config, kw_only=True, dict=True):
         cores = self.get_group(tier, name).cores
         if cores is None:
             return self.tier(tier)
-        return msgspec.structs.replace(self.tier(tier), cores=cores)
+        return replace(self.tier(tier), cores=cores)
 
     def list_servers(self, device: str, index: int) -> tuple[str, ...]:
         """The servers to which a device sends requests, its home edge first. `index`: its place among all devices."""
@@ -360,7 +361,6 @@ class Topology(Config, kw_only=True, dict=True):
 
     def map_links(self, change: Callable[[str, LinkConfig], LinkConfig]) -> Topology:
         """A copy with `change(kind, link)` in place of each link. The kinds are `uplink` and `wan`."""
-        replace = msgspec.structs.replace
 
         def change_links(holder: object, *kinds: str) -> dict[str, LinkConfig]:
             return {kind: change(kind, link) for kind in kinds if (link := getattr(holder, kind)) is not None}
@@ -375,7 +375,7 @@ class Topology(Config, kw_only=True, dict=True):
 
     def keep_usual_nodes(self) -> Topology:
         """A copy with only one usual device and one usual edge."""
-        return msgspec.structs.replace(self, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing="price")
+        return replace(self, num_devices=1, num_edges=1, devices={}, edges={}, cloud_uplink=None, routing="price")
 
     # ------------------------------------------------------------ all nodes
 
@@ -388,13 +388,15 @@ class Topology(Config, kw_only=True, dict=True):
 
     def strip_reuse(self) -> Topology:
         """The topology for profiles: one device and one edge, and no cache or filter."""
-        device, edge, cloud = (msgspec.structs.replace(self.tier(name), cache=None, filter=None) for name in TIERS)
-        return msgspec.structs.replace(self.keep_usual_nodes(), device=device, edge=edge, cloud=cloud)
+        return self.keep_usual_nodes().change_tiers(cache=None, filter=None)
 
     def strip_sharing(self) -> Topology:
         """A copy with one tenant and no batches on every tier."""
-        device, edge, cloud = (msgspec.structs.replace(self.tier(name), tenancy=ONE_TENANT, batching=NO_BATCHING) for name in TIERS)
-        return msgspec.structs.replace(self, device=device, edge=edge, cloud=cloud)
+        return self.change_tiers(tenancy=ONE_TENANT, batching=NO_BATCHING)
+
+    def change_tiers(self, **changes: object) -> Topology:
+        """A copy with these fields of `TierConfig` changed on every tier."""
+        return replace(self, **{name: replace(self.tier(name), **changes) for name in TIERS})
 
     def tier(self, tier: Tier) -> TierConfig:
         """The configuration of one tier."""
@@ -443,7 +445,7 @@ def _describe_batch_model(batching: BatchingConfig) -> str:
 
 def strip_emulation(topology: Topology) -> Topology:
     """The same tiers and links, none of them slowed down or delayed."""
-    real: dict[str, object] = {tier: msgspec.structs.replace(topology.tier(tier), slowdown=1.0, full_model_s=None) for tier in TIERS}
-    for key in ("devices", "edges"):
-        real[key] = {name: msgspec.structs.replace(group, time_factor=1.0) for name, group in getattr(topology, key).items()}
-    return msgspec.structs.replace(topology, **real).map_links(lambda _, link: msgspec.structs.replace(link, emulated=False))
+    devices = {name: replace(group, time_factor=1.0) for name, group in topology.devices.items()}
+    edges = {name: replace(group, time_factor=1.0) for name, group in topology.edges.items()}
+    real = replace(topology, devices=devices, edges=edges).change_tiers(slowdown=1.0, full_model_s=None)
+    return real.map_links(lambda _, link: replace(link, emulated=False))

@@ -203,7 +203,7 @@ class Daemon:
     def _check(self, router: Router) -> None:
         self._checked_at_s = self._ticked_at_s
         self._supervisor.tick(self._ticked_at_s, self._ticked_at_s - self._caught_up_at_s)
-        self._supervisor.limited_at_s["files"] = router.displaced_at_s  # when it last closed a connection for lack of descriptors
+        self._supervisor.limited_at_s["files"] = router.guard.displaced_at_s  # when it last closed a connection for lack of descriptors
         self._follow_members(router)
         if self._ticked_at_s - self._started_at_s > SILENT_S:  # the nodes have had time to connect
             self._supervisor.tell_problems(self._ticked_at_s)

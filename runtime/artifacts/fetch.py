@@ -103,7 +103,7 @@ def fetch_small(session: Session | None, file: StoredFile, store: ArtifactStore)
 def _download(session: Session | None, file: StoredFile, parts: ArtifactStore | None) -> bytes:
     """Download and verify a file, with a second try if its bytes are wrong. `parts` keeps the chunks; None: they stay in memory."""
     if session is None:
-        raise MissingFile(f"file {file.path} (sha256 {file.sha256[:12]}) is missing or corrupt", file.sha256)
+        raise MissingFile(f"file {file.path} (sha256 {file.sha256[:12]}) is missing or corrupt")
     try:
         return _receive(session, file, parts)
     except WrongContent:

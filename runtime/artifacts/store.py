@@ -197,7 +197,7 @@ class StoredModel:
         data = self.store.read(file.sha256)
         if data is None:
             what = f"file {file.path} of {self.manifest.model} (sha256 {file.sha256[:12]})"
-            raise MissingFile(f"{what} is missing or corrupt", file.sha256)
+            raise MissingFile(f"{what} is missing or corrupt")
         return data
 
 

@@ -23,22 +23,12 @@ class ShortestDurations:
     def add(self, key: Hashable, took_s: float, again: Callable[[], float] | None = None) -> float:
         """Add a duration, and return the shortest so far. `again` repeats the job and returns its duration. It is used for new jobs."""
         if again is not None and key not in self._seconds:
-            took_s = min(took_s, measure_least_s(again))
+            runs_s: list[float] = []
+            while len(runs_s) < WARM_TIMES and sum(runs_s) < WARM_S:
+                runs_s.append(again())
+            took_s = min(took_s, *runs_s)
         self._seconds[key] = least = min(took_s, self._seconds.get(key, took_s))
         return least
-
-
-def measure_least_s(again: Callable[[], float]) -> float:
-    """The shortest duration of up to WARM_TIMES runs. Stops after WARM_S in total, but not before the first run."""
-    least = math.inf
-    spent_s = 0.0
-    for _ in range(WARM_TIMES):
-        took_s = again()
-        least = min(least, took_s)
-        spent_s += took_s
-        if spent_s >= WARM_S:
-            break
-    return least
 
 
 class BusyTime:

@@ -20,7 +20,6 @@ from pathlib import Path
 from drlctl.runtime.host.limits import SYSTEM, read_processor_limit
 
 NOTICE = "idle-priority processes keep the CPUs busy, so that the hypervisor does not take them away"
-STOP_S = 5.0
 SPINNER = Path(__file__).with_name("spin.py")
 
 
@@ -35,7 +34,10 @@ def keep_host_awake(wanted: bool | None = None) -> Iterator[bool]:
         return
     with contextlib.ExitStack() as stack:
         for processor in sorted(os.sched_getaffinity(0)):
-            stack.enter_context(_run_spinner(processor))
+            command = [sys.executable, "-I", "-S", str(SPINNER), str(processor)]
+            # its own process group, so that Ctrl-C does not stop it; the same session, because some schedulers divide time by session
+            spinner = stack.enter_context(subprocess.Popen(command, stdin=subprocess.DEVNULL, process_group=0))
+            stack.callback(spinner.kill)
         yield True
 
 
@@ -46,17 +48,3 @@ def should_keep_awake(system: Path = SYSTEM) -> bool:
     except OSError:
         return False
     return " hypervisor" in flags and math.isinf(read_processor_limit(system))
-
-
-@contextlib.contextmanager
-def _run_spinner(processor: int) -> Iterator[None]:
-    # its own process group, so that Ctrl-C does not stop it; the same session, because some schedulers divide time by session
-    with subprocess.Popen([sys.executable, "-I", "-S", str(SPINNER), str(processor)], stdin=subprocess.DEVNULL, process_group=0) as spinner:
-        try:
-            yield
-        finally:
-            spinner.terminate()
-            try:
-                spinner.wait(STOP_S)
-            except subprocess.TimeoutExpired:
-                spinner.kill()

@@ -79,20 +79,19 @@ class StreamFilter(Generic[A]):
         if self._reference is not None and at_s < self._reference.at_s:  # the stream has begun again
             self._reference = None
         reference = self._reference
+        reason: Reason
         if reference is None or reference.thumbnail.shape != small.shape:
-            return FilterResult(reason="first", thumbnail=small, at_s=at_s)
-        differs = compute_difference(small, reference.thumbnail, self._config.measure)
-        return FilterResult(reason=self._choose_reason(differs, at_s - reference.at_s), thumbnail=small, at_s=at_s)
+            reason = "first"
+        elif at_s - reference.at_s >= self._config.max_age_s:
+            reason = "stale"
+        elif compute_difference(small, reference.thumbnail, self._config.measure) < self._config.threshold:
+            reason = "unchanged"
+        else:
+            reason = "changed"
+        return FilterResult(reason=reason, thumbnail=small, at_s=at_s)
 
     def record_answer(self, result: FilterResult, answer: A) -> None:
         """Record the model's answer to a frame. Ignored if a later frame has an answer already."""
         if self._reference is None or result.at_s >= self._reference.at_s:
             self._reference = result
             self.answer = answer
-
-    def _choose_reason(self, differs: float, age_s: float) -> Reason:
-        if age_s >= self._config.max_age_s:
-            return "stale"
-        if differs < self._config.threshold:
-            return "unchanged"
-        return "changed"

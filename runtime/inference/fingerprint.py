@@ -42,7 +42,6 @@ class Sketcher(msgspec.Struct, frozen=True):
     """Computes sketches for the tensors of one cut. All nodes compute the same ones."""
 
     specs: Sequence[TensorSpec]
-    num_bytes = SKETCH_BITS // 8
 
     def sketch(self, tensors: Sequence[np.ndarray]) -> bytes | None:
         """Packed sign bits; None for an input that is constant, empty or not finite.

@@ -84,11 +84,6 @@ class TenancyConfig(Config, kw_only=True):
         if not names or len(set(names)) != len(names):
             raise InvalidConfig(f"a node needs at least one tenant, and different names for all, got {names}")
 
-    @property
-    def names(self) -> tuple[str, ...]:
-        """Names of the tenants, in order."""
-        return tuple(tenant.name for tenant in self.tenants)
-
     def choose_lane(self, tenant: str) -> str:
         """Name of the lane for this tenant's jobs. It may not exist; then the job is refused."""
         if len(self.tenants) > 1 and tenant:

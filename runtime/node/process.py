@@ -409,7 +409,7 @@ class NodeLoop:
             self._stop_at_s = at_s + GRACE_S
             self._handle(events.Stop(at_s=at_s))
             self.publish_status()
-        is_idle = self.machine.node.may_stop(at_s) or not (self._sockets.router.num_connections or self._replies)
+        is_idle = self.machine.node.may_stop(at_s) or not (self._sockets.router.guard.num_connections or self._replies)
         return self._num_stops > 1 or at_s >= self._stop_at_s or (is_idle and self._delays.is_done)
 
     # ------------------------------------------------------------ events
@@ -525,7 +525,7 @@ class NodeLoop:
             case events.Connect():
                 self._sockets.connect(instruction)
             case events.CutOff(peer=peer):
-                self._sockets.router.cut_off(peer)
+                self._sockets.router.guard.cut_off(peer)
             case events.Note(text=text, details=details, level=level):
                 log_state(text, details, level)
             case _:  # a TrainingTask

@@ -110,7 +110,7 @@ class ConnectionGuard:
         self._checked_at_s = 0.0
         self._checked_memory_bytes = 0
         self.displaced_at_s = -math.inf
-        """The last time at which a connection was closed because there were too many."""
+        """The last time (`time.monotonic`) at which a connection was closed because there were too many."""
 
     @property
     def num_connections(self) -> int:

@@ -274,8 +274,8 @@ class Router:
             _attach(self._socket, "bind", address)
             undo.pop_all()
         bound = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rstrip("\0")
-        self._guard = ConnectionGuard(parse_port(bound), keyring, stranger_bytes)
-        self._watcher = threading.Thread(target=_watch, args=(monitor, self._guard), name="connections", daemon=True)
+        self.guard = ConnectionGuard(parse_port(bound), keyring, stranger_bytes)
+        self._watcher = threading.Thread(target=_watch, args=(monitor, self.guard), name="connections", daemon=True)
         self._watcher.start()
         self.address = insert_key(bound, keyring.own.public) if keyring is not None else bound
         """The address to which clients connect, including the router's key if it has one."""
@@ -290,15 +290,15 @@ class Router:
             peer = sender.bytes
             frames = _recv(self._socket) or []
             key = read_key(sender) if self._keyring else b""
-            if peer not in self._guard.accounts:
+            if peer not in self.guard.accounts:
                 with contextlib.suppress(zmq.ZMQError):  # inproc:// has no descriptors
-                    self._guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
-            if account := self._guard.accounts.get(peer):
+                    self.guard.accounts[peer] = PeerAccount(int(sender.get(zmq.SRCFD)), key)
+            if account := self.guard.accounts.get(peer):
                 size = sum(map(len, frames))
                 account.read_bytes += size + OVERHEAD_BYTES * (len(frames) + size // PART_BYTES)
             if not frames:
                 log.warning("closed a connection that sent a message of more than %d parts", MAX_PARTS)
-                self._guard.cut_off(peer)
+                self.guard.cut_off(peer)
                 continue
             if self._keyring is None:
                 return peer, frames
@@ -310,7 +310,7 @@ class Router:
     def send(self, peer: bytes, frames: Sequence[Frame]) -> bool:
         """Queue a message for a peer; False if it is disconnected or its queue is full."""
         is_sent = _send(self._socket, [peer, *frames])
-        if is_sent and (account := self._guard.accounts.get(peer)):
+        if is_sent and (account := self.guard.accounts.get(peer)):
             account.sent_bytes += sum(map(len, frames))
         return is_sent
 
@@ -325,20 +325,6 @@ class Router:
         if address.is_loopback or address.is_link_local:
             return ""
         return str(address)
-
-    def cut_off(self, peer: bytes) -> None:
-        """Close the connection of a peer, which may connect again."""
-        self._guard.cut_off(peer)
-
-    @property
-    def num_connections(self) -> int:
-        """Number of connected peers."""
-        return self._guard.num_connections
-
-    @property
-    def displaced_at_s(self) -> float:
-        """The last time (`time.monotonic`) at which the router closed a connection for lack of file descriptors."""
-        return self._guard.displaced_at_s
 
     def close(self) -> None:
         """Close the socket. Safe to call twice."""

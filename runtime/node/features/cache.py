@@ -16,7 +16,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, make_question
@@ -26,7 +25,7 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Notice, RequestHook
 from drlctl.runtime.protocol.events import Inspect, Instruction
 from drlctl.runtime.protocol.request import Attempt, Request, Response
-from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
+from drlctl.runtime.transport.codecs.payload import pack, try_unpack
 
 
 class RequestCache(Extension, RequestHook[Request]):
@@ -69,8 +68,8 @@ class RequestCache(Extension, RequestHook[Request]):
         if fingerprint is None or computed is None or not isinstance(response := computed.end, Response) or response.reused != "no":
             return
         question = _make_question(request, computed.plan.decision)
-        answer = _unpack_answer(request.hosted.manifest, question, response.outputs)
-        if answer and _may_answer(question, response.exit):
+        answer = try_unpack(response.outputs)
+        if answer and _fits(request.hosted.manifest, question, answer) and _may_answer(question, response.exit):
             self._cache.store(question, fingerprint, [*answer, np.array(response.exit)], at_s, owner=extract_client(request.request_id))
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
@@ -86,17 +85,6 @@ class RequestCache(Extension, RequestHook[Request]):
 
 def _make_question(request: Request, decision: Decision) -> Question:
     return make_question(request.hosted.manifest, decision, tenant=request.tenant, stage=request.stage, wants_objects=request.wants_objects)
-
-
-def _unpack_answer(manifest: Manifest, question: Question, logits: Payload) -> list[np.ndarray]:
-    """The tensors of an answer; none if they are not finite, or are no logits of the model's classes."""
-    try:
-        tensors = unpack(logits).tensors
-    except MalformedMessage:
-        return []
-    if _fits(manifest, question, tensors):
-        return tensors
-    return []
 
 
 def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> bool:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from functools import partial
+from timeit import timeit
 from typing import NamedTuple
 
 import numpy as np
@@ -51,7 +53,7 @@ class Inspector:
         """Wait until the emulated tier would be done, based on the shortest such inspection, so that host noise is not multiplied."""
         what = (job.digest, job.sketcher is not None, job.thumbnail_side)
         key = (job.payload.specs, job.payload.codec, *what)
-        least_s = self._durations.add(key, time.perf_counter() - started_at_s, lambda: _time_inspection_s(job))
+        least_s = self._durations.add(key, time.perf_counter() - started_at_s, lambda: timeit(partial(inspect_input, job), number=1))
         time.sleep(max(0.0, started_at_s + job.slowdown * least_s - time.perf_counter()))
 
 
@@ -80,9 +82,3 @@ def inspect_input(job: Inspect) -> Inspection:
     if others:
         raise InvalidTensor(f"the frame filter needs inputs of one image, got {1 + len(others)} tensors")
     return Inspection(fingerprint, make_thumbnail(picture, job.thumbnail_side))
-
-
-def _time_inspection_s(job: Inspect) -> float:
-    started_at_s = time.perf_counter()
-    inspect_input(job)
-    return time.perf_counter() - started_at_s

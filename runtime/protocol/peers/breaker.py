@@ -32,22 +32,6 @@ class Breaker:
     """0 while it is closed."""
     retry_at_s: float = 0.0
 
-    def note_failure(self, at_s: float, *, is_lost: bool) -> None:
-        """A request failed on the tier. `is_lost`: because the tier is gone."""
-        self.num_failed += 1
-        if is_lost or self.num_failed >= MAX_FAILURES:
-            self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
-            self.is_lost = is_lost
-            self.opened_at_s = at_s
-            self.retry_at_s = at_s + self.pause_s
-
-    def allows(self, at_s: float) -> bool:
-        """Whether a request may use the tier. While the breaker is open, this is true once after each pause."""
-        if self.pause_s and at_s < self.retry_at_s:
-            return False
-        self.retry_at_s = at_s + self.pause_s
-        return True
-
 
 class Breakers:
     """The breakers of a peer and of the tiers above it."""
@@ -58,7 +42,13 @@ class Breakers:
 
     def note_failure(self, tier: Tier, at_s: float, *, is_lost: bool = False) -> None:
         """A request failed on the tier. `is_lost`: because the tier is gone."""
-        self._breakers.setdefault(tier, Breaker()).note_failure(at_s, is_lost=is_lost)
+        breaker = self._breakers.setdefault(tier, Breaker())
+        breaker.num_failed += 1
+        if is_lost or breaker.num_failed >= MAX_FAILURES:
+            breaker.pause_s = min(2 * breaker.pause_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
+            breaker.is_lost = is_lost
+            breaker.opened_at_s = at_s
+            breaker.retry_at_s = at_s + breaker.pause_s
 
     def note_answer(self, tiers: Iterable[Tier]) -> None:
         """A request was answered with the help of these tiers."""
@@ -74,7 +64,11 @@ class Breakers:
                     del self._breakers[node.tier]
 
     def list_avoided(self, at_s: float) -> list[Tier]:
-        """Tiers that the next request should not use."""
-        if not self._breakers:
-            return []
-        return [tier for tier, breaker in self._breakers.items() if not breaker.allows(at_s)]
+        """Tiers that the next request should not use. An open breaker lets one request pass after each pause."""
+        avoided = []
+        for tier, breaker in self._breakers.items():
+            if breaker.pause_s and at_s < breaker.retry_at_s:
+                avoided.append(tier)
+            else:
+                breaker.retry_at_s = at_s + breaker.pause_s
+        return avoided

@@ -14,14 +14,12 @@ moderate load). Shen et al., Nexus, SOSP 2019 (deadlines of the jobs in a batch:
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterator
 
 import msgspec
 
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import BatchingConfig, BatchSeconds
-from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Waiting
+from drlctl.runtime.protocol.queue.fair_queue import FairQueue
 
 
 class Batch(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,26 +66,20 @@ def compute_hold_until_s(fair: FairQueue, batch: Batch, config: BatchingConfig, 
     full = len(batch.tenants) >= config.max_batch
     if batch.key is None or batch_s is None or full or not config.max_hold_s or fair.num_waiting > len(batch.tenants):
         return -math.inf
-    items = list(_iterate_items(fair, batch))
+    items = [item for lane in fair.lanes.values() for item in lane.jobs]  # all are in the batch
     late_at_s = min(item.due_at_s for item in items) - batch_s(batch.key, len(items) + 1)
     return min(min(item.offered_at_s for item in items) + config.max_hold_s, late_at_s)
 
 
-def _iterate_items(fair: FairQueue, batch: Batch) -> Iterator[Waiting]:
-    for tenant, number in Counter(batch.tenants).items():
-        yield from (fair.lanes[tenant].jobs[index] for index in range(number))
-
-
 def _choose_next(fair: FairQueue, key: Segment, joined: tuple[str, ...]) -> str | None:
     """The tenant whose next job has that key, with the lowest tag after its jobs in `joined` are counted; None if there is none."""
-    best: tuple[float, int, str] | None = None
+    ranks: dict[str, tuple[float, int]] = {}
     for name, lane in fair.lanes.items():
         taken = joined.count(name)
         if taken < len(lane.jobs) and lane.jobs[taken].key == key:
             tag_s = lane.tag_s + taken * lane.jobs[taken].expected_s / lane.weight
-            rank = (tag_s, lane.jobs[taken].order, name)
-            best = rank if best is None else min(best, rank)
-    return best[2] if best is not None else None
+            ranks[name] = tag_s, lane.jobs[taken].order
+    return min(ranks, key=ranks.__getitem__, default=None)
 
 
 def _leaves_others(fair: FairQueue, lead: str, tenants: tuple[str, ...]) -> bool:

@@ -108,7 +108,7 @@ class FairQueue:
         self._credit_s = credit_s
         self.num_waiting = 0
         self.virtual_s = 0.0
-        """Virtual time, in seconds of service per unit of weight. Only `clear` decreases it."""
+        """Virtual time, in seconds of service per unit of weight. It never decreases."""
 
     def push(self, tenant: str, item: Waiting, overtaken: Container[int] = ()) -> None:
         """Insert a job into the tenant's lane, by its deadline."""
@@ -151,14 +151,6 @@ class FairQueue:
     def rest(self) -> None:
         """The worker is idle and no job waits: virtual time moves up to the largest tag."""
         self.virtual_s = max(self.virtual_s, *(lane.tag_s for lane in self.lanes.values()))
-
-    def clear(self) -> None:
-        """Remove all waiting jobs, and reset tags and virtual time."""
-        for lane in self.lanes.values():
-            lane.jobs.clear()
-            lane.waiting_s = lane.tag_s = 0.0
-        self.num_waiting = 0
-        self.virtual_s = 0.0
 
     @property
     def waiting_s(self) -> float:

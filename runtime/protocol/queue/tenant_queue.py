@@ -64,19 +64,16 @@ class TenantQueue:
         self._batching = batching
         self._batch_s = batch_s
         self._pace = pace or Pace()
-        bounds = tenancy.compute_bounds(max_waiting)
+        self._tenancy = tenancy
         self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
         self._first = tenancy.tenants[0].name
-        self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
-        lanes = {name: Lane(tenant.weight, bounds[name]) for name, tenant in self._tenants.items()}
-        self._fair = FairQueue(lanes, tenancy.credit_s)
         self._order = count()
         self.num_workers = num_workers
         self.running: dict[int, tuple[float, float]] = {}
         """Worker -> start and expected duration of its batch."""
         self.late: deque[LateJob] = deque()
         """The waiting jobs of late requests. No load figure includes them."""
-        self._hold_until_s = math.inf
+        self.clear_waiting()
 
     def offer(
         self,
@@ -142,7 +139,7 @@ class TenantQueue:
 
         If no job starts although some wait, a batch waits for more: call again at `next_start_at_s`, or after the next `offer`.
         """
-        self._hold_until_s = math.inf
+        self.next_start_at_s = math.inf
         if len(self.running) >= self.num_workers:
             return [], []
         late = self._drop_late(at_s)
@@ -159,15 +156,10 @@ class TenantQueue:
         batch = gather(self._fair, lead, self._batching, self._batch_s, at_s)
         until_s = compute_hold_until_s(self._fair, batch, self._batching, self._batch_s)
         if at_s < until_s:
-            self._hold_until_s = until_s
+            self.next_start_at_s = until_s
             return [], late
         self.running[self.idle_worker] = (at_s, batch.expected_s)
         return self._take(lead, batch), late
-
-    @property
-    def next_start_at_s(self) -> float:
-        """When a batch that waits for more jobs starts at the latest; infinite if none waits."""
-        return self._hold_until_s
 
     @property
     def idle_worker(self) -> int:
@@ -188,9 +180,12 @@ class TenantQueue:
 
     def clear_waiting(self) -> None:
         """Remove all waiting jobs, and reset rate limits and shares. Running jobs continue."""
-        self._fair.clear()
+        bounds = self._tenancy.compute_bounds(self._max_waiting)
+        lanes = {name: Lane(tenant.weight, bounds[name]) for name, tenant in self._tenants.items()}
+        self._fair = FairQueue(lanes, self._tenancy.credit_s)
         self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
-        self._hold_until_s = math.inf
+        self.next_start_at_s = math.inf
+        """When a batch that waits for more jobs starts at the latest; infinite if none waits."""
 
     # ------------------------------------------------------------ load
 

@@ -32,7 +32,7 @@ def check_invariants(machine: Machine, event: Event, out: Sequence[Instruction])
     assert len(scheduler.queued) == scheduler.queue.num_waiting + len(scheduler.queue.late)
     assert scheduler.running.keys() == scheduler.queue.running.keys()
 
-    usages = list(map(pipeline.usage.get_usage, node.identity.tenancy.names))
+    usages = [pipeline.usage.get_usage(tenant.name) for tenant in node.identity.tenancy.tenants]
     assert sum(each.num_requests for each in usages) == len(requests)
     assert sum(each.num_bytes for each in usages) == sum(each.input_bytes for each in requests)
     if isinstance(machine, DeviceMachine):

@@ -110,7 +110,7 @@ def test_a_tenant_has_only_its_share_of_that_memory() -> None:
     assert [is_refused(number, "large", 1.0) for number in range(4)] == [False, False, False, True]
     assert [is_refused(4, "small", 1.0), is_refused(5, "", 1.0)] == [False, True]
     edge.handle(tick(3.0))
-    assert [edge.node.pipeline.usage.get_usage(name).num_bytes for name in tenancy.names] == [0, 0], "their deadlines have passed"
+    assert [edge.node.pipeline.usage.get_usage(each.name).num_bytes for each in tenancy.tenants] == [0, 0], "their deadlines have passed"
 
 
 @pytest.mark.long

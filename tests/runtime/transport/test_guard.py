@@ -86,7 +86,7 @@ def test_a_message_of_many_frames_closes_its_connection(context: Context) -> Non
         with stranger(router.address) as talkative:
             talkative.sendall(b"\x01\x00" * 1000 + b"\x00\x00")
             assert Poller([router]).wait(20.0)
-            wait_until(lambda: router.num_connections == 2, "the guard to know the connections")
+            wait_until(lambda: router.guard.num_connections == 2, "the guard to know the connections")
             assert router.recv() is None
             assert is_closed(talkative)
         asks(honest, router)
@@ -114,22 +114,22 @@ def test_the_most_silent_connection_is_closed_when_there_are_too_many(context: C
     with contextlib.closing(context.open_router()) as router, contextlib.closing(context.open_dealer(router.address)) as honest:
         first = asks(honest, router)
         wait_until(
-            lambda: asks(honest, router) == first and router._guard._connections[router._guard.accounts[first].fd].is_trusted, "a check"
+            lambda: asks(honest, router) == first and router.guard._connections[router.guard.accounts[first].fd].is_trusted, "a check"
         )
         with contextlib.ExitStack() as stack:
             for _ in range(20):
                 stack.enter_context(stranger(router.address))
                 assert asks(honest, router) == first
-            wait_until(lambda: router.num_connections == 5, "the others to be closed")
-            assert router.displaced_at_s > 0
+            wait_until(lambda: router.guard.num_connections == 5, "the others to be closed")
+            assert router.guard.displaced_at_s > 0
 
 
 def test_a_peer_can_be_cut_off(context: Context) -> None:
     """It connects again under another id."""
     with contextlib.closing(context.open_router()) as router, contextlib.closing(context.open_dealer(router.address)) as dealer:
         first = asks(dealer, router)
-        wait_until(lambda: router.num_connections == 1, "the guard to know the connection")
-        router.cut_off(first)
+        wait_until(lambda: router.guard.num_connections == 1, "the guard to know the connection")
+        router.guard.cut_off(first)
 
         def has_another_id() -> bool:
             dealer.send([b"question"])  # the first ones may be lost with the old connection
@@ -154,11 +154,11 @@ def test_strangers_share_one_budget_which_trusted_peers_do_not_need(context: Con
         known, *others = (stack.enter_context(stranger(router.address)) for _ in range(6))
         known.sendall(WHOLE)
         wait_until(lambda: router.recv() is not None, "the first message")
-        wait_until(lambda: router.num_connections == 6, "all connections")
+        wait_until(lambda: router.guard.num_connections == 6, "all connections")
         known.sendall(5 * UNFINISHED)
         for other in others:
             other.sendall(UNFINISHED)
-        wait_until(lambda: router.num_connections == 3, "three strangers to be closed")
+        wait_until(lambda: router.guard.num_connections == 3, "three strangers to be closed")
         known.sendall(WHOLE)
         wait_until(lambda: router.recv() is not None, "the large message")
 
@@ -186,13 +186,13 @@ def test_trusted_peers_share_one_budget(context: Context, monkeypatch: pytest.Mo
             received = router.recv()
             assert received is not None
             peers[received[0]] = connection
-        wait_until(lambda: router.num_connections == 3, "all connections")
+        wait_until(lambda: router.guard.num_connections == 3, "all connections")
         for peer, connection in peers.items():
             if kind == "unsent":
                 router.send(peer, [bytes(30_000_000)])
             else:
                 connection.sendall(UNFINISHED + WHOLE if kind == "unread" else UNFINISHED)
-        wait_until(lambda: router.num_connections == 1, "two to be closed")
+        wait_until(lambda: router.guard.num_connections == 1, "two to be closed")
 
 
 def test_a_key_that_may_only_ask_to_join_is_a_stranger(tmp_path: Path, context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
