@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from drlctl.runtime.errors import InvalidDecision, describe_unknown_name
 from drlctl.runtime.transport.codecs.fp16 import Half
+from drlctl.runtime.transport.codecs.identity import IdentityCodec
 from drlctl.runtime.transport.codecs.int8 import AffineInt8
 from drlctl.runtime.transport.codecs.interface import Codec
 from drlctl.runtime.transport.codecs.lossless import CompressedCodec, Lz4, Zstd
@@ -19,8 +20,8 @@ CODECS: dict[str, Codec] = {
     "fp16": Half(),
     "fp16+lz4": CompressedCodec(Half(), Lz4()),
     "fp16+zstd": CompressedCodec(Half(), Zstd()),
-    "identity": Codec(),
-    "identity+lz4": CompressedCodec(Codec(), Lz4()),
+    "identity": IdentityCodec(),
+    "identity+lz4": CompressedCodec(IdentityCodec(), Lz4()),
     "identity+zstd": CompressedCodec(Palette(), Zstd()),
     "int8": AffineInt8(),
     "int8+lz4": CompressedCodec(AffineInt8(), Lz4()),

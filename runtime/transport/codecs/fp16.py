@@ -5,14 +5,14 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import Codec, EncodedTensor, get_parameters
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
 from drlctl.runtime.transport.codecs.raw import AsIs, Frame, TensorHeader, count_elements, count_raw_bytes, read_raw
 
 HALF_MAX = 65504.0
 """Largest finite half-precision number. Source: IEEE 754-2008, binary16."""
 
 
-class Half(Codec):
+class Half:
     """Rounds float32 to the nearest half-precision number. Other dtypes are unchanged.
 
     The relative error is at most 2^-11 from 2^-14 up to 65504, the absolute error at most 2^-25 below. Larger finite values saturate at
@@ -22,7 +22,7 @@ class Half(Codec):
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """Two bytes per float32 element."""
-        return super().encode(to_half(tensor) if tensor.dtype == np.float32 else tensor)
+        return encode_as_is(to_half(tensor) if tensor.dtype == np.float32 else tensor)
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Widen to float32."""

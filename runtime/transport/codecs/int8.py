@@ -8,11 +8,12 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import Codec, EncodedTensor, get_parameters
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
 from drlctl.runtime.transport.codecs.raw import (
     LEVELS,
     LOSSY_DTYPES,
     Affine,
+    AsIs,
     Frame,
     TensorHeader,
     count_elements,
@@ -25,7 +26,7 @@ SMALLEST_SCALE = float(np.finfo(np.float32).tiny)
 """Smallest normal float32. A smaller scale would lose precision."""
 
 
-class AffineInt8(Codec):
+class AffineInt8:
     """Quantises float32 and float16 to 256 levels between the tensor's extremes. Other dtypes are unchanged.
 
     The quantisation is affine because activations after a ReLU have one sign, and a symmetric scale would not use half of the levels.
@@ -37,7 +38,7 @@ class AffineInt8(Codec):
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """One byte per element. Raises InvalidTensor for infinities and NaN."""
         if tensor.dtype not in LOSSY_DTYPES:
-            return super().encode(tensor)
+            return encode_as_is(tensor)
         flat = tensor.reshape(-1)
         parameters = fit(flat)
         return EncodedTensor(header=TensorHeader(parameters=parameters), frame=to_levels(flat, parameters).data)
@@ -46,7 +47,8 @@ class AffineInt8(Codec):
         """The value in the middle of each level, in the spec's dtype."""
         dtype = get_dtype(spec)
         if dtype not in LOSSY_DTYPES:
-            return super().decode(header, frame, spec)
+            get_parameters(header, AsIs)
+            return read_raw(frame, spec)
         parameters = get_parameters(header, Affine)
         levels = read_raw(frame, TensorSpec(shape=(count_elements(spec),), dtype="uint8"))
         return from_levels(levels, parameters, dtype).reshape(spec.shape)

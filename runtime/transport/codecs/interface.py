@@ -1,15 +1,15 @@
-"""The base class of codecs, which encode a tensor as a header and one frame."""
+"""The interface of codecs, which encode a tensor as a header and one frame."""
 
 from __future__ import annotations
 
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.raw import AsIs, Frame, Parameters, TensorHeader, count_raw_bytes, read_raw, write_raw
+from drlctl.runtime.transport.codecs.raw import AsIs, Frame, Parameters, TensorHeader, write_raw
 
 AS_IS = TensorHeader(parameters=AsIs())
 
@@ -23,28 +23,31 @@ class EncodedTensor(msgspec.Struct, frozen=True, kw_only=True):
     frame: Frame
 
 
-class Codec:
+class Codec(Protocol):
     """Encodes and decodes tensors. Stateless, so that threads can share an instance.
 
-    This class is the codec `identity`, which is exact and makes no copies.
     A lossy codec leaves tensors of some dtypes unchanged; its description lists them.
     """
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """Encode an array with a dtype in `DType`. Raises InvalidTensor for values that the codec cannot encode."""
-        return EncodedTensor(header=AS_IS, frame=write_raw(np.asarray(tensor, order="C")))
+        ...
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Decode an array with exactly this specification. Raises MalformedMessage for an invalid header or frame.
 
         Allocates at most a small multiple of the specified size. The caller checks the specification itself.
         """
-        get_parameters(header, AsIs)
-        return read_raw(frame, spec)
+        ...
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
         """Upper bound of the frame's size, without encoding. A picture codec gives only a typical size."""
-        return count_raw_bytes(spec)
+        ...
+
+
+def encode_as_is(tensor: np.ndarray) -> EncodedTensor:
+    """The raw bytes of the tensor, without a copy if they are in C order."""
+    return EncodedTensor(header=AS_IS, frame=write_raw(np.asarray(tensor, order="C")))
 
 
 def get_parameters(header: TensorHeader, kind: type[_P]) -> _P:

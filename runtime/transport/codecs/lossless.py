@@ -79,7 +79,7 @@ class Lz4:
         return decoded
 
 
-class CompressedCodec(Codec):
+class CompressedCodec:
     """Compresses the frames of another codec, unless compression makes them larger."""
 
     def __init__(self, inner: Codec, compressor: ByteCompressor) -> None:

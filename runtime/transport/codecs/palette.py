@@ -10,7 +10,8 @@ import numpy as np
 
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import Codec, EncodedTensor
+from drlctl.runtime.transport.codecs.identity import IdentityCodec
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is
 from drlctl.runtime.transport.codecs.raw import LEVELS, Encoded, Frame, TensorHeader
 
 NUM_COLOURS = 256
@@ -22,7 +23,7 @@ UNIT_PALETTE = np.arange(NUM_COLOURS, dtype=np.float32) / LEVELS
 INDEXED = TensorHeader(parameters=Encoded())
 
 
-class Palette(Codec):
+class Palette(IdentityCodec):
     """Indexed colour for tensors [N, C, H, W] and [N, H, W, C]."""
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
@@ -41,9 +42,9 @@ class Palette(Codec):
             table[palette >> (32 - KEY_BITS)] = range(NUM_COLOURS)
             indices = table.astype(np.uint8).take(keys)
             if (palette.take(indices) != channel).any():  # it has too many values, or two with the same key
-                return super().encode(tensor)
+                return encode_as_is(tensor)
             parts += [palette.data, indices.data]
-        return EncodedTensor(header=INDEXED, frame=b"".join(parts)) if parts else super().encode(tensor)
+        return EncodedTensor(header=INDEXED, frame=b"".join(parts)) if parts else encode_as_is(tensor)
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Look the indices up."""

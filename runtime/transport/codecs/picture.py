@@ -14,8 +14,8 @@ from PIL import Image
 from drlctl.runtime.errors import InvalidPicture, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture, is_picture
-from drlctl.runtime.transport.codecs.interface import Codec, EncodedTensor, get_parameters
-from drlctl.runtime.transport.codecs.raw import AsIs, Encoded, TensorHeader, count_raw_bytes
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
+from drlctl.runtime.transport.codecs.raw import AsIs, Encoded, TensorHeader, count_raw_bytes, read_raw
 from drlctl.runtime.transport.codecs.raw import Frame as Content
 
 FORMATS: dict[str, dict[str, Any]] = {"avif": {"max_threads": 1, "speed": 9}, "jpeg": {}, "webp": {"method": 2}}
@@ -27,7 +27,7 @@ PIXELS_PER_BYTE = 8
 _STRETCHED = PictureSpec(fit="stretch")
 
 
-class PictureCodec(Codec):
+class PictureCodec:
     """Encodes pictures uint8 [1, C, H, W] with 1 or 3 channels.  Other tensors are unchanged."""
 
     def __init__(self, kind: str, quality: int, shrink: int = 1) -> None:
@@ -39,7 +39,7 @@ class PictureCodec(Codec):
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """The content of a picture file."""
         if not is_picture(tensor.shape, tensor.dtype.name):
-            return super().encode(tensor)
+            return encode_as_is(tensor)
         pixels = tensor[0].transpose(1, 2, 0) if tensor.shape[1] == 3 else tensor[0, 0]
         image = Image.fromarray(np.ascontiguousarray(pixels))
         if self._shrink > 1:
@@ -51,7 +51,8 @@ class PictureCodec(Codec):
     def decode(self, header: TensorHeader, frame: Content, spec: TensorSpec) -> np.ndarray:
         """The picture, enlarged to the size in `spec` if it was sent smaller."""
         if isinstance(header.parameters, AsIs):
-            return super().decode(header, frame, spec)
+            get_parameters(header, AsIs)  # refuses a compressed frame
+            return read_raw(frame, spec)
         get_parameters(header, Encoded)
         if not is_picture(spec.shape, spec.dtype):
             raise MalformedMessage(f"expected the specification of an image, got {spec.dtype}{list(spec.shape)}")

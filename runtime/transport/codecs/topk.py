@@ -6,9 +6,10 @@ import numpy as np
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.transport.codecs.interface import Codec, EncodedTensor, get_parameters
+from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
 from drlctl.runtime.transport.codecs.raw import (
     LOSSY_DTYPES,
+    AsIs,
     Frame,
     Sparse,
     TensorHeader,
@@ -20,7 +21,7 @@ from drlctl.runtime.transport.codecs.raw import (
 from drlctl.runtime.transport.codecs.rice import bound_bytes, read_mask, write_mask
 
 
-class TopKCodec(Codec):
+class TopKCodec:
     """Keeps k = ceil(density * n) elements of float32 and float16 exactly, and sets the others to 0. Other dtypes are unchanged.
 
     Zeros are not sent. If a tensor has fewer than k other elements, for example after a ReLU, its frame is smaller and exact.
@@ -34,7 +35,7 @@ class TopKCodec(Codec):
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
         """Values and indices. Raises InvalidTensor for infinities and NaN."""
         if tensor.dtype not in LOSSY_DTYPES:
-            return super().encode(tensor)
+            return encode_as_is(tensor)
         flat = tensor.reshape(-1)
         mask = select_largest(flat, self._count_kept(flat.size))
         values = flat[mask]
@@ -45,7 +46,8 @@ class TopKCodec(Codec):
         """Put the values at their indices, and zeros elsewhere."""
         dtype = get_dtype(spec)
         if dtype not in LOSSY_DTYPES:
-            return super().decode(header, frame, spec)
+            get_parameters(header, AsIs)
+            return read_raw(frame, spec)
         size = count_elements(spec)
         num_kept = get_parameters(header, Sparse).num_kept
         if num_kept > self._count_kept(size):
