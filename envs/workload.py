@@ -110,6 +110,7 @@ class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
 _REQUEST_SALT = 11
 _BACKGROUND_SALT = 12
 _DEVICE_SALT = 14
+_LEAST_RATE_PER_S = 1e-9
 
 
 def derive_device_seed(seed: int, device: int) -> int:
@@ -127,9 +128,7 @@ def draw_requests(config: WorkloadConfig, seed: int, num_examples: int, device: 
         start_seed = None if config.arrivals_from_start else seed
         arrival_s = replay_arrival_times(config.arrivals, start_seed, compute_mean_rate_per_s(config), config.num_requests, device)
     else:
-        arrival_s = draw_modulated_arrivals(
-            rng, config.rate_per_s, config.burst_rate_per_s, config.calm_s, config.burst_s, count=config.num_requests
-        )
+        arrival_s = _draw_modulated_arrivals(config, rng, count=config.num_requests)
     return DrawnRequests(
         arrival_s=arrival_s,
         example=draw_examples(config.inputs, rng, config.num_requests, num_examples),
@@ -153,21 +152,11 @@ def draw_background(config: BackgroundConfig, seed: int, until_s: float) -> np.n
     if config.rate_per_s <= 0 and config.burst_rate_per_s <= 0:
         return np.empty(0)
     rng = np.random.default_rng([seed & 0xFFFFFFFF, _BACKGROUND_SALT])
-    tiny = 1e-9
-    return draw_modulated_arrivals(
-        rng, max(config.rate_per_s, tiny), max(config.burst_rate_per_s, tiny), config.calm_s, config.burst_s, until_s=until_s
-    )
+    return _draw_modulated_arrivals(config, rng, until_s=until_s)
 
 
-def draw_modulated_arrivals(
-    rng: np.random.Generator,
-    calm_rate_per_s: float,
-    burst_rate_per_s: float,
-    calm_s: float,
-    burst_s: float,
-    *,
-    count: int | None = None,
-    until_s: float = np.inf,
+def _draw_modulated_arrivals(
+    load: WorkloadConfig | BackgroundConfig, rng: np.random.Generator, *, count: int | None = None, until_s: float = np.inf
 ) -> np.ndarray:
     """Draw a Markov-modulated Poisson process that starts in the calm state: `count` arrivals, or those before `until_s`.
 
@@ -179,8 +168,9 @@ def draw_modulated_arrivals(
     now_s = 0.0
     bursting = False
     while now_s < until_s and (count is None or total < count):
-        length_s = rng.exponential(burst_s if bursting else calm_s)
-        number = rng.poisson((burst_rate_per_s if bursting else calm_rate_per_s) * length_s)
+        length_s = rng.exponential(load.burst_s if bursting else load.calm_s)
+        rate_per_s = load.burst_rate_per_s if bursting else load.rate_per_s
+        number = rng.poisson(max(rate_per_s, _LEAST_RATE_PER_S) * length_s)
         periods.append(now_s + np.sort(rng.random(number)) * length_s)
         total += number
         now_s += length_s

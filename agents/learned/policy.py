@@ -53,7 +53,7 @@ class BundlePolicy:
         decision = self.decisions[best]
         if self._tau_network is None or observation.job is None or not observation.job.tau_due:
             return decision
-        return msgspec.structs.replace(decision, tau=self._choose_tau(features, observation))
+        return msgspec.structs.replace(decision, tau=int(self._find_best_taus(features)[0]))
 
     def compute_scores(self, observation: Observation) -> NDArray[np.float32]:
         """The network's scores of all candidates, [K]; MASKED_LOGIT for those that are not allowed."""
@@ -70,19 +70,12 @@ class BundlePolicy:
 
     def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
         """The taus with the highest scores, [N].  Raises NoDecision without a tau network, or if a score is not finite."""
-        features = self._encoder.encode(raw)
+        return self._find_best_taus(self._encoder.encode(raw))
+
+    def _find_best_taus(self, features: Features) -> NDArray[np.int64]:
         if self._tau_network is None or features.taus is None or features.tau_mask is None:
             raise NoDecision("the bundle was trained without a training job, so it decides no tau")
         logits = self._tau_network.compute_logits(features.state, features.taus, features.tau_mask)
         if not np.isfinite(logits).all():
             raise NoDecision("a score of the tau network is not finite")
         return np.array(self._taus)[logits.argmax(axis=1)]
-
-    def _choose_tau(self, features: Features, observation: Observation) -> int:
-        assert self._tau_network is not None
-        assert features.taus is not None
-        assert features.tau_mask is not None
-        logits = self._tau_network.compute_logits(features.state[0], features.taus[0], features.tau_mask[0])
-        if not np.isfinite(logits.sum()):
-            raise NoDecision(f"the tau network's scores for request {observation.request_id} are not finite")
-        return self._taus[int(np.argmax(logits))]

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from stable_baselines3.common.callbacks import BaseCallback
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.learned.bundle import VARIED, Bundle, BundleManifest
+from drlctl.agents.learned.bundle import VARIED, Bundle, BundleManifest, load_bundle, save_bundle
 from drlctl.agents.learned.network import Float32, ScoringNetwork
 from drlctl.agents.training.algorithms import get_scorer
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
@@ -98,7 +98,7 @@ class EvalCallback(BaseCallback):
 
     def load(self) -> Bundle:
         """Load the run folder's bundle as `best`.  Raises InvalidBundle if it is corrupt, or for another catalogue, version or taus."""
-        self.best = self._folder.load_bundle()
+        self.best = load_bundle(self._folder.bundle_path)
         self.best.check_version(self._manifest.cost_model.model_version)
         self.best.check_catalogue(self._manifest.catalogue_digest)
         self.best.check_taus(self._manifest.cost_model.job)
@@ -170,7 +170,7 @@ class EvalCallback(BaseCallback):
         for each, learned, rule in zip(self._episodes, costs, self._rule_costs, strict=True):
             scores |= {f"queue-price{each.suffix}": float(rule.mean()), f"learned{each.suffix}": float(learned.mean())}
         manifest = msgspec.structs.replace(self._manifest, scores=scores)
-        return self._folder.save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays))
+        return save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays), self._folder.bundle_path)
 
 
 def make_network_chooser(network: ScoringNetwork, tau_network: ScoringNetwork | None = None) -> Chooser:

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
-from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.envs.scenario import Scenario, decode_scenario
 from drlctl.runtime.errors import InvalidInput
@@ -77,12 +76,8 @@ class TrainingFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.bundle_path = path / BUNDLE_NAME
         path.mkdir(parents=True, exist_ok=True)
-
-    @property
-    def bundle_path(self) -> Path:
-        """Path of the deployable bundle."""
-        return self.path / BUNDLE_NAME
 
     def can_resume(self, name: str) -> bool:
         """Whether there is a checkpoint of this name, and a bundle."""
@@ -105,14 +100,6 @@ class TrainingFolder:
         for name in (CURVE_NAME, CHECKPOINT_NAME, TAUS_NAME):
             (self.path / name).unlink(missing_ok=True)
         write_json(self.path / RUN_NAME, request)
-
-    def save_bundle(self, bundle: Bundle) -> Bundle:
-        """Save the best bundle, and return it with its digests filled in."""
-        return save_bundle(bundle, self.bundle_path)
-
-    def load_bundle(self) -> Bundle:
-        """Load the best bundle so far.  Raises InvalidBundle."""
-        return load_bundle(self.bundle_path)
 
     def load_checkpoint(self, agent: Agent, name: str) -> Agent:
         """A saved agent, with the environment and the code of `agent`.  Raises InvalidInput if the file is damaged."""

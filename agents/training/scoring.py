@@ -15,9 +15,8 @@ import msgspec
 import numpy as np
 import torch
 from gymnasium import spaces
-from stable_baselines3.common.distributions import CategoricalDistribution, Distribution
 from stable_baselines3.common.policies import ActorCriticPolicy
-from stable_baselines3.common.torch_layers import BaseFeaturesExtractor
+from stable_baselines3.common.torch_layers import BaseFeaturesExtractor, MlpExtractor
 from stable_baselines3.common.type_aliases import PyTorchObs, Schedule
 from stable_baselines3.dqn.policies import DQNPolicy, QNetwork
 from torch import Tensor, nn
@@ -208,39 +207,23 @@ class CandidateScoringPolicy(ActorCriticPolicy):
         super().__init__(*args, **kwargs)
 
     def _build(self, lr_schedule: Schedule) -> None:
-        """Make the scorer and the value network in place of the base class's layers.  So the methods that use those are replaced too."""
+        """Make the scorer and the value network in place of the base class's layers."""
+        self.mlp_extractor = MlpExtractor(1, net_arch=[], activation_fn=nn.Identity)  # without layers, it passes the features on
         space = cast(spaces.Dict, self.observation_space)
         shape = self.scoring.shape(space)
         self.scorer = CandidateScorer(shape)
         self.value = StateValue(shape, self.scoring.network.value_size)
         self.optimizer = self.optimizer_class(self.parameters(), lr=lr_schedule(1), **self.optimizer_kwargs)  # type: ignore[call-arg]  # torch types `lr` on the subclasses only
 
-    def forward(self, obs: PyTorchObs, deterministic: bool = False) -> tuple[Tensor, Tensor, Tensor]:
-        """Actions [N], values [N, 1] and log-probabilities [N]."""
-        features = self._get_features(obs)
-        distribution = self._make_distribution(features)
-        actions = distribution.get_actions(deterministic=deterministic)
-        return actions, self.value(features), distribution.log_prob(actions)
+    @property
+    def action_net(self) -> CandidateScorer:  # type: ignore[override]  # only `_build` of the base class assigns it
+        """The base class's name for the scorer."""
+        return self.scorer
 
-    def evaluate_actions(self, obs: PyTorchObs, actions: Tensor) -> tuple[Tensor, Tensor, Tensor | None]:
-        """Values [N, 1], log-probabilities [N] and entropies [N] of given actions."""
-        features = self._get_features(obs)
-        distribution = self._make_distribution(features)
-        return self.value(features), distribution.log_prob(actions), distribution.entropy()
-
-    def get_distribution(self, obs: PyTorchObs) -> Distribution:
-        """The distribution over candidates."""
-        return self._make_distribution(self._get_features(obs))
-
-    def predict_values(self, obs: PyTorchObs) -> Tensor:
-        """Values [N, 1]."""
-        return self.value(self._get_features(obs))
-
-    def _get_features(self, obs: PyTorchObs) -> ObsTensors:
-        return cast(ObsTensors, self.extract_features(obs))
-
-    def _make_distribution(self, features: ObsTensors) -> Distribution:
-        return cast(CategoricalDistribution, self.action_dist).proba_distribution(action_logits=self.scorer(features))
+    @property
+    def value_net(self) -> StateValue:  # type: ignore[override]
+        """The base class's name for the value network."""
+        return self.value
 
 
 class ScoringQNetwork(QNetwork):

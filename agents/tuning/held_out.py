@@ -91,7 +91,8 @@ class HeldOut:
         raw = self._sim.reset(self._seeds, tau)
         total: NDArray[np.float64] = np.zeros(len(self._seeds))
         for _ in range(self._sim.num_requests):
-            step = self._sim.step(*split_actions(act(raw)))
+            actions = act(raw)
+            step = self._sim.step(actions) if actions.ndim == 1 else self._sim.step(*actions.T)
             total -= (step.reward if with_job else step.reward - step.job_reward) / self._sim.num_requests
             raw = step.raw
         return total
@@ -115,13 +116,6 @@ def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> 
     """Whether `costs` are less than `others` of the same episodes, by more than two standard errors of the mean difference."""
     savings = others - costs
     return len(savings) > 1 and bool(savings.mean() > 2 * savings.std(ddof=1) / np.sqrt(len(savings)))
-
-
-def split_actions(actions: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:
-    """Split actions [N] or [N, 2] into decisions [N] and indices of tau [N] or None."""
-    if actions.ndim == 1:
-        return (actions, None)
-    return (actions[:, 0], actions[:, 1])
 
 
 def apply_best_fixed_tau(held_out: HeldOut) -> HeldOut:

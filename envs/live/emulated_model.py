@@ -32,7 +32,7 @@ def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple
         return source, *others
     manifest = load_manifest(source)
     full = profile.variants[profile.full_variant]
-    scale = manifest.full_reference_s / (sum(full.stage_s[tier]) + full.head_s[tier][-1])
+    scale = manifest.full_reference_s / full.sum_whole_s(tier)
     changed = {}
     for name, info in profile.variants.items():
         stages_s, heads_s = (tuple(round(scale * time_s, 9) for time_s in part[tier]) for part in (info.stage_s, info.head_s))

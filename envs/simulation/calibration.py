@@ -85,7 +85,7 @@ def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None
     if profile is not None:
         decisions = list_calibration_decisions(profile)
         info = profile.variants[decisions[0].variant]
-        pace = max(1.0, (info.compute_s("device", 0, profile.end(decisions[0])) + info.head_s["device"][decisions[0].exit]) / USUAL_S)
+        pace = max(1.0, info.sum_whole_s("device") / USUAL_S)
         fewest = (FEWEST_SAMPLES + 2) * len(decisions)
     workload = replace(
         scenario.workload,

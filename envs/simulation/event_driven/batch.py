@@ -96,7 +96,7 @@ class EventSim:
         over = self._index == self.num_requests
         requests = [episode.take_next_request() for episode in self._episodes]
         ended = self._take_ended()
-        loss_drop = self._take_loss_drop()
+        loss_drop = np.array([episode.take_loss_drop() for episode in self._episodes])
         job_reward = np.zeros(self.num_envs) - price_job(self.cost_model.objective, JobProgress(loss_drop))
         if over:
             raw = self._start(self._rng.integers(2**32, size=self.num_envs)[self._rows].tolist())
@@ -120,9 +120,6 @@ class EventSim:
             raise InvalidDecision("the scenario has no training job, so there is no tau to set; call step without tau_rows")
         jobs = [request.observation.job for request in self._requests]
         return [traits.taus[row] if job is not None and job.tau_due else None for job, row in zip(jobs, rows.tolist(), strict=True)]
-
-    def _take_loss_drop(self) -> np.ndarray:
-        return np.array([episode.job.rounds.take_loss_drop()[0] if episode.job is not None else 0.0 for episode in self._episodes])
 
     def list_accounts(self) -> list[Accounts]:
         """The accounts of all devices in all environments."""

@@ -1,4 +1,4 @@
-"""Constants of the event-driven simulator: manifests, workers, inspectors and links of all nodes."""
+"""Constants of the event-driven simulator: manifests, workers and links of all nodes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import msgspec
 
 from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayloads
 from drlctl.envs.simulation.event_driven.worker import KnownAnswers, Worker
 from drlctl.envs.simulation.manifests import build_tier_manifests
@@ -45,7 +44,6 @@ class SimulationConstants:
         self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
         self.cores = {tier: profile.find_cores(scenario.topology, tier) for tier in TIERS}
         self._workers: dict[tuple[Tier, float], Worker] = {}
-        self.inspectors = {tier: SimulatedInspector(profile, tier) for tier in TIERS}
         self._set_nodes(draw_episode_scenario(scenario, profile, 0))
         self.job = build_training_job(scenario, profile)
         self.background = make_background_decision(scenario.background, profile.model, profile.exit_ends)

@@ -17,7 +17,6 @@ from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.event_driven.client import DeviceClient
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
-from drlctl.envs.simulation.event_driven.inspector import Pictures
 from drlctl.envs.simulation.event_driven.job import SimulatedJob
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.simulation.event_driven.topology import build_simulated_nodes
@@ -49,7 +48,7 @@ class EventEpisode:
         """`tau`: the rule that sets the training job's tau; None: decisions set it."""
         self._constants = constants
         self._clock = Clock()
-        self.nodes = build_simulated_nodes(constants, self._clock, Pictures(constants.scenario.workload.inputs, constants.examples, seed))
+        self.nodes = build_simulated_nodes(constants, self._clock, seed)
         first_steps = draw_first_steps(constants.topology, seed)
         for name, node in self.nodes.items():
             node.first_step = first_steps[name]
@@ -83,6 +82,10 @@ class EventEpisode:
             return self._arrived.popleft()
         return None
 
+    def take_next_observation(self) -> Observation | None:
+        """Like `take_next_request`, but skips the requests that need no decision."""
+        return next((request.observation for request in iter(self.take_next_request, None) if request.needs_decision), None)
+
     def decide(self, request_id: int, decision: Decision) -> None:
         """Send a decision to the device, which receives it `overheads.base_s` later."""
         client = self._find_client(request_id)
@@ -111,6 +114,10 @@ class EventEpisode:
         ended = tuple(self._ended)
         self._ended = []
         return ended
+
+    def take_loss_drop(self) -> float:
+        """Decrease of the training job's loss since the last call; 0 without a job."""
+        return float(self.job.rounds.take_loss_drop()[0]) if self.job is not None else 0.0
 
     def _find_client(self, request_id: int) -> DeviceClient:
         return self.clients[request_id // self._constants.scenario.workload.num_requests]

@@ -11,50 +11,31 @@ import hashlib
 
 import numpy as np
 
-from drlctl.envs.inputs import InputsConfig, perturb_picture
+from drlctl.envs.inputs import perturb_picture
+from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput, SimulatedPayload
-from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.inference.fingerprint import DIGEST_BYTES, Fingerprint
 from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import Tier
-from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.protocol.events import Inspect, Inspected
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
 
-class Pictures:
-    """The input pictures of one episode."""
+class SimulatedInspector:
+    """The input inspector of one tier in one episode.  Inspections do not wait for each other."""
 
-    def __init__(self, inputs: InputsConfig, examples: Examples | None, seed: int) -> None:
-        """`examples`: the pictures of the split; None if `picture` is never called."""
-        self._inputs = inputs
-        self._examples = examples
+    def __init__(self, constants: SimulationConstants, tier: Tier, seed: int) -> None:
+        self._constants = constants
+        self._tier = tier
         self._seed = seed
 
-    def picture(self, simulated_input: SimulatedInput) -> np.ndarray:
-        """The picture of a request, with its perturbation if it has one."""
-        assert self._examples is not None, "SimulationConstants loads the examples if inspectors need images"
-        image: np.ndarray = self._examples.images[simulated_input.example]
-        # `picture` is the example's index, or for a perturbed picture -1 minus the request's index.
-        if simulated_input.picture >= 0:
-            return image
-        return perturb_picture(self._inputs, self._seed, -1 - simulated_input.picture, image)
-
-
-class SimulatedInspector:
-    """The input inspector of one tier.  Inspections do not wait for each other."""
-
-    def __init__(self, profile: Profile, tier: Tier) -> None:
-        self._profile = profile
-        self._tier = tier
-
-    def inspect(self, job: Inspect, pictures: Pictures, started_at_s: float) -> Inspected:
+    def inspect(self, job: Inspect, started_at_s: float) -> Inspected:
         """The result of an inspection that starts at `started_at_s`."""
         payload = job.payload
         assert isinstance(payload, SimulatedPayload), "the inspector got a payload that is not simulated"
         end_s = started_at_s + job.slowdown * self._estimate_s(job, payload)
         needs_picture = job.sketcher is not None or job.thumbnail_side
-        picture = pictures.picture(payload.simulated_input) if needs_picture else None
+        picture = self._make_picture(payload.simulated_input) if needs_picture else None
         fingerprint = None
         if job.digest:
             if job.sketcher is not None and picture is not None:
@@ -72,12 +53,21 @@ class SimulatedInspector:
             thumbnail=make_thumbnail(picture, job.thumbnail_side) if job.thumbnail_side and picture is not None else None,
         )
 
+    def _make_picture(self, simulated_input: SimulatedInput) -> np.ndarray:
+        """The picture of a request, with its perturbation if it has one."""
+        assert self._constants.examples is not None, "SimulationConstants loads the examples if inspectors need images"
+        image: np.ndarray = self._constants.examples.images[simulated_input.example]
+        # `picture` is the example's index, or for a perturbed picture -1 minus the request's index.
+        if simulated_input.picture >= 0:
+            return image
+        return perturb_picture(self._constants.scenario.workload.inputs, self._seed, -1 - simulated_input.picture, image)
+
     def _estimate_s(self, job: Inspect, payload: SimulatedPayload) -> float:
         """The profiled duration: on the device by type of inspection, on edge and cloud by payload size.
 
         Profiles have no durations for the cloud, so those of the edge are used.
         """
-        profile = self._profile
+        profile = self._constants.profile
         if self._tier != "device":
             return profile.edge_lookup_s + profile.edge_lookup_s_per_byte * (sum(len(frame) for frame in payload.frames) + HEADER_BYTES)
         return profile.lookup_s * job.digest + profile.thumbnail_s * (job.thumbnail_side > 0)

@@ -13,7 +13,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.envs.simulation.event_driven.clock import Clock
-from drlctl.envs.simulation.event_driven.inspector import Pictures, SimulatedInspector
+from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload
 from drlctl.envs.simulation.event_driven.worker import Worker
 from drlctl.runtime.errors import SystemFailure
@@ -65,9 +65,7 @@ class VirtualNode(ABC):
 class SimulatedNode(VirtualNode):
     """Executes a state machine's instructions in virtual time, as runtime/node/process.py does in real time."""
 
-    def __init__(
-        self, clock: Clock, machine: Machine, links: EmulatedLinks, worker: Worker, inspector: SimulatedInspector, pictures: Pictures
-    ) -> None:
+    def __init__(self, clock: Clock, machine: Machine, links: EmulatedLinks, worker: Worker, inspector: SimulatedInspector) -> None:
         super().__init__(clock, machine)
         self.links = links
         self.receivers: dict[tuple[Source, bytes], tuple[SimulatedNode, Source, bytes]] = {}
@@ -80,7 +78,6 @@ class SimulatedNode(VirtualNode):
         """Where it starts in the profile's speed trace."""
         self._worker = worker
         self._inspector = inspector
-        self._pictures = pictures
         self._running: dict[int, Computed | ComputedBatch] = {}
         """Worker -> the event with which its job will end."""
         self._tick_s = -np.inf  # so that no Tick is scheduled before `begin`
@@ -113,7 +110,8 @@ class SimulatedNode(VirtualNode):
             case events.CancelRun(worker=worker):
                 self._cancel(worker)
             case events.Inspect():
-                self._schedule_event(self._inspector.inspect(instruction, self._pictures, now_s))
+                inspected = self._inspector.inspect(instruction, now_s)
+                self._clock.at(inspected.at_s, self.handle, inspected)
             case events.RestartLinks():
                 self.links.restart(instruction)
             case events.Connect():
@@ -143,9 +141,6 @@ class SimulatedNode(VirtualNode):
         self._compute(
             ComputedBatch(rows=tuple(replace(row, error="cancelled", finished_at_s=now_s, at_s=now_s) for row in rows), at_s=now_s)
         )
-
-    def _schedule_event(self, event: Event) -> None:
-        self._clock.at(event.at_s, self.handle, event)
 
     def _deliver(self, send: Send) -> None:
         receiver = self.receivers.get((send.target, send.peer))

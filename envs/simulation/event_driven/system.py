@@ -63,10 +63,8 @@ class EventSystem:
         """
         valid = {request_id: self._validate(decision) for request_id, decision in decisions.items()}
         episode = EventEpisode(self._constants, seed, tau)
-        while (request := episode.take_next_request()) is not None:
-            request_id = request.observation.request_id
-            if not request.needs_decision:
-                continue
+        for observation in iter(episode.take_next_observation, None):
+            request_id = observation.request_id
             if request_id in valid:
                 episode.decide(request_id, valid[request_id])
             else:
@@ -80,14 +78,6 @@ class EventSystem:
         return decision
 
     def _advance(self, episode: EventEpisode) -> SystemStep:
-        request = episode.take_next_request()
-        while request is not None and not request.needs_decision:
-            request = episode.take_next_request()
-        self._request_id = request.observation.request_id if request is not None else -1
-        if episode.job is None:
-            loss_drop = 0.0
-        else:
-            loss_drop = float(episode.job.rounds.take_loss_drop()[0])
-        return SystemStep(
-            observation=request.observation if request is not None else None, outcomes=episode.take_ended(), loss_drop=loss_drop
-        )
+        observation = episode.take_next_observation()
+        self._request_id = observation.request_id if observation is not None else -1
+        return SystemStep(observation=observation, outcomes=episode.take_ended(), loss_drop=episode.take_loss_drop())

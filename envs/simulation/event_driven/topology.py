@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
-from drlctl.envs.simulation.event_driven.inspector import Pictures
+from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.build import Equipment, build_machine
@@ -13,7 +13,7 @@ from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 
-def build_simulated_nodes(constants: SimulationConstants, clock: Clock, pictures: Pictures) -> dict[str, SimulatedNode]:
+def build_simulated_nodes(constants: SimulationConstants, clock: Clock, seed: int) -> dict[str, SimulatedNode]:
     """All nodes by name, from the cloud down, before their start."""
     nodes: dict[str, SimulatedNode] = {}
     overheads = constants.profile.overheads
@@ -24,7 +24,7 @@ def build_simulated_nodes(constants: SimulationConstants, clock: Clock, pictures
         tier = config.tier
         machine = build_machine(config, _build_equipment(constants, tier))
         links = EmulatedLinks(config, overheads_s, shared_links)
-        nodes[config.name] = SimulatedNode(clock, machine, links, constants.get_worker(config), constants.inspectors[tier], pictures)
+        nodes[config.name] = SimulatedNode(clock, machine, links, constants.get_worker(config), SimulatedInspector(constants, tier, seed))
     for name, node in nodes.items():
         for peer in node.machine.node.peers.by_name.values():
             other = nodes[peer.name.decode()]
