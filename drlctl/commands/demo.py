@@ -11,6 +11,7 @@ import typer
 from drlctl.commands.options import JsonOption, ModelOption, NameOption, OutOption, SeedOption, SetOption
 from drlctl.console.completion import complete_scenario
 from drlctl.console.output import note, print_json
+from drlctl.experiments.studies.policies.conclusions import write_headline
 
 NO_PRIVACY_LIMIT = "workload.max_similarity=1"
 """The limit of the scenario `demo` relies on the shipped profile.  For another model, or a site, measuring it would take minutes."""
@@ -37,7 +38,6 @@ def command(
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
     from drlctl.experiments.output.terminal import print_report
-    from drlctl.experiments.studies.policies.conclusions import conclude
     from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
     from drlctl.runtime.extras import require
     from drlctl.runtime.host.platforms import require_posix
@@ -55,7 +55,7 @@ def command(
     result = run_demo(chosen, out, quick=quick, seed=seed, name=name, model=model)
     options = [f"--set={setting}" for setting in settings or ()]
     up = shlex.join(["drlctl", "up", scenario, *options, "--bundle", result.bundle])
-    lines = [chosen.description, f"In the simulator, {conclude(result.summary).headline}", f"report: {result.report}", f"next:   {up}"]
+    lines = [chosen.description, f"In the simulator, {write_headline(result.summary)}", f"report: {result.report}", f"next:   {up}"]
     if as_json:
         print_json(result)
     else:

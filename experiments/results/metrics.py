@@ -174,7 +174,7 @@ METRICS: tuple[Metric, ...] = (
     ),
     Metric(
         key="failed", column="failed", name="failed requests", compute=_make_count("failed"),
-        meaning="requests that never got a response", shown_in=("policies", "techniques"),
+        meaning="requests that never got a response",
     ),
     Metric(
         key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=compute_accuracy, better="more",
@@ -200,7 +200,6 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         key="leakage_mean", column="leakage", name="leakage", unit=LEAKAGE, compute=_make_mean("leakage"),
         meaning="distance correlation of what left the device with the input: 0 nothing left, 1 the input itself",
-        shown_in=("policies", "techniques"),
     ),
     Metric(
         key="reused_fraction", column="reused", name="reused answers", unit=PERCENT, compute=_make_mean("reused"),

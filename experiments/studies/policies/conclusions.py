@@ -6,8 +6,6 @@ against the best heuristic, which is its own `reference`; it is None if either i
 
 from __future__ import annotations
 
-import msgspec
-
 from drlctl.envs.simulation.supported import describe_unmodelled
 from drlctl.experiments.results.difference import TOO_FEW
 from drlctl.experiments.results.metrics import COST
@@ -20,19 +18,6 @@ ENOUGH_SEEDS = 5
 """With fewer seeds, intervals are several times longer."""
 OWN_SHARE = 0.99
 """If a policy decides less than this share of its requests, its figures are partly those of the device's fallback."""
-
-
-class Conclusions(msgspec.Struct, frozen=True, kw_only=True):
-    """The conclusions as sentences in plain text."""
-
-    headline: str
-    caveats: tuple[str, ...]
-    """Conditions and limits of the figures."""
-
-
-def conclude(summary: Summary) -> Conclusions:
-    """The conclusions of a run.  A difference is clear if its 95 % interval does not contain 0."""
-    return Conclusions(headline=_write_headline(summary), caveats=tuple(_list_caveats(summary)))
 
 
 def list_disturbances(summary: Summary) -> list[str]:
@@ -97,7 +82,8 @@ def describe_lost_episodes(summary: Summary) -> list[str]:
     return [f"{policy}, seed{'s' if len(lost) > 1 else ''} {', '.join(lost)}: {error}" for (policy, error), lost in seeds.items()]
 
 
-def _write_headline(summary: Summary) -> str:
+def write_headline(summary: Summary) -> str:
+    """The verdict of a run.  A difference is clear if its 95 % interval does not contain 0."""
     comparison = summary.comparison
     if comparison is None:
         best, policy = next(iter(summary.policies.items()))  # they are sorted by cost
@@ -113,7 +99,8 @@ def _write_headline(summary: Summary) -> str:
     return headline
 
 
-def _list_caveats(summary: Summary) -> list[str]:
+def list_caveats(summary: Summary) -> list[str]:
+    """The conditions and limits of the figures."""
     caveats = [
         *describe_few_seeds(summary),
         *describe_fallbacks(summary),

@@ -17,11 +17,12 @@ from drlctl.experiments.results.records import Record, read_records
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.conclusions import (
-    conclude,
     describe_fallbacks,
     describe_few_seeds,
     describe_lost_episodes,
     describe_steal_time,
+    list_caveats,
+    write_headline,
 )
 from drlctl.experiments.studies.policies.cost_terms import format_cost_definition
 from drlctl.experiments.studies.policies.gains import describe_gains
@@ -57,7 +58,7 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
         blocks = [
             Text(["", _describe_episodes(world)]),
             make_policies_grid(world, name="world"),
-            Text([conclude(world).headline]),
+            Text([write_headline(world)]),
             *report_goals(world.goals),
         ]
     *results, files = report.sections
@@ -74,7 +75,7 @@ def make_policies_report(
     jobs = make_job_grid(live or summary)
     gap = (live or summary).sim_to_live
     sections = [
-        Section("", [Text([conclude(summary).headline], "headline"), Text(setting, "soft"), *plots], only="page"),
+        Section("", [Text([write_headline(summary)], "headline"), Text(setting, "soft"), *plots], only="page"),
         Section("", _make_overview(summary, scenario, live), only="page"),
         Section("", [Text(_list_conditions(summary))], only="terminal"),
         Section("Goals", report_goals(summary.goals)),
@@ -115,7 +116,7 @@ def _list_conditions(summary: Summary) -> list[str]:
 def _list_findings(summary: Summary) -> list[str]:
     """The lines below the table in the terminal."""
     return [
-        conclude(summary).headline,
+        write_headline(summary),
         *describe_few_seeds(summary),
         *describe_fallbacks(summary),
         *(f"  lost: {line}" for line in describe_lost_episodes(summary)),
@@ -123,7 +124,7 @@ def _list_findings(summary: Summary) -> list[str]:
 
 
 def _make_overview(summary: Summary, scenario: Scenario, live: Summary | None) -> list[Block]:
-    caveats = list(conclude(summary).caveats)
+    caveats = list_caveats(summary)
     blocks: list[Block] = [Text([f"Cost of a request = {format_cost_definition(scenario.objective)}. Lower is better."])]
     if live is not None:
         blocks += make_verdict_blocks(summary, live)

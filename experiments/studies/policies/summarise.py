@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean
 
 import msgspec
-import numpy as np
 
 from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.envs.scenario import Scenario
@@ -34,7 +33,7 @@ from drlctl.experiments.studies.policies.summary import (
     select_heuristics,
 )
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import TIERS, Breakdown, Decision
+from drlctl.runtime.messages import TIERS, Breakdown
 from drlctl.runtime.placement import describe_choice
 
 MODELLED = (
@@ -193,14 +192,8 @@ def _compare_with_best(
 
 def _measure_agreement(left: Sequence[Record], right: Sequence[Record]) -> float:
     """Share of the common requests with the same decision.  The taus of the training job are ignored."""
-    theirs = {record.key: _get_candidate(record.decision) for record in right}
-    return float(np.mean([_get_candidate(record.decision) == theirs[record.key] for record in left if record.key in theirs]))
-
-
-def _get_candidate(decision: Decision | None) -> Decision | None:
-    if decision is None:
-        return None
-    return decision.to_candidate()
+    ours, theirs = ({record.key: record.decision and record.decision.to_candidate() for record in side} for side in (left, right))
+    return fmean(ours[key] == theirs[key] for key in ours if key in theirs)
 
 
 def _compute_decision_shares(records: Sequence[Record]) -> tuple[DecisionShare, ...]:

@@ -18,7 +18,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import Results, join_trainings
-from drlctl.experiments.studies.policies.conclusions import conclude
+from drlctl.experiments.studies.policies.conclusions import list_caveats
 from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, simulate
 from drlctl.experiments.studies.policies.summarise import summarise
@@ -136,7 +136,7 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
     assert (steady.relative.low, steady.relative.high) == pytest.approx((-0.2, -0.2))
     assert (steady.verdict, lucky.verdict) == ("cheaper", "unclear")
     assert summary.policies["lucky"].trainings == 3
-    assert conclude(summary).caveats[0].startswith("SIMULATED")
+    assert list_caveats(summary)[0].startswith("SIMULATED")
     stream = io.StringIO()
     print_report(make_policies_report(summary, short.scenario), stream, wide=True)
     assert "100 episodes of 60 requests, SIMULATED, all policies in the compiled simulator" in stream.getvalue()

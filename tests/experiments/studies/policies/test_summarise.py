@@ -13,7 +13,7 @@ from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.results.runs import RunInfo
 from drlctl.experiments.running.evaluate import EpisodeFailure
-from drlctl.experiments.studies.policies.conclusions import conclude
+from drlctl.experiments.studies.policies.conclusions import list_caveats, write_headline
 from drlctl.experiments.studies.policies.summarise import split_latency, summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.runtime.errors import InvalidInput
@@ -116,14 +116,14 @@ def test_a_win_is_paired_and_signed() -> None:
     assert (absolute.low, absolute.high) == pytest.approx((-0.2, -0.2))
     assert (relative.low, relative.high) == pytest.approx((-0.2 / np.mean(DEARER),) * 2)
     assert list(summary.policies) == ["learned", "greedy", "random"]
-    assert conclude(summary).headline.startswith("learned beats the best baseline, greedy: cost -16.0% (95 % interval -16.0% to -16.0%).")
+    assert write_headline(summary).startswith("learned beats the best baseline, greedy: cost -16.0% (95 % interval -16.0% to -16.0%).")
 
 
 def test_a_loss_is_called_one() -> None:
     """If the learned policy costs more, the headline says so."""
-    conclusions = conclude(summary_of(three_seeds("learned", DEARER), three_seeds("greedy", NOISE)))
-    assert "loses to the best baseline, greedy" in conclusions.headline
-    assert "cost +19.0%" in conclusions.headline
+    headline = write_headline(summary_of(three_seeds("learned", DEARER), three_seeds("greedy", NOISE)))
+    assert "loses to the best baseline, greedy" in headline
+    assert "cost +19.0%" in headline
 
 
 def test_noise_is_not_called_a_win() -> None:
@@ -134,7 +134,7 @@ def test_noise_is_not_called_a_win() -> None:
     summary = summary_of(lucky, three_seeds("greedy", NOISE))
     assert summary.comparison is not None
     assert summary.comparison.difference.absolute.mean < 0
-    assert "ties with the best baseline, greedy: cost -" in conclude(summary).headline
+    assert "ties with the best baseline, greedy: cost -" in write_headline(summary)
 
 
 def test_one_episode_of_a_job_decides_nothing() -> None:
@@ -146,7 +146,7 @@ def test_one_episode_of_a_job_decides_nothing() -> None:
     summary = summary_of(first)
     assert summary.comparison is None
     assert summary.policies["greedy"].difference is None
-    assert "too few common episodes to compare learned" in conclude(summary).headline
+    assert "too few common episodes to compare learned" in write_headline(summary)
     three = summary_of(learned_records, other_records)
     assert three.comparison is not None
 
@@ -161,7 +161,7 @@ def test_the_headline_has_the_share_of_equal_decisions() -> None:
     summary = summary_of(learned_records, other_records)
     assert summary.comparison is not None
     assert summary.comparison.alike_fraction == 0.5
-    assert conclude(summary).headline.endswith("They take the same decision for 50% of the requests.")
+    assert write_headline(summary).endswith("They take the same decision for 50% of the requests.")
 
 
 def test_a_tau_makes_no_other_decision() -> None:
@@ -179,14 +179,14 @@ def test_an_incomplete_policy_is_neither_best_nor_hidden() -> None:
     summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER), easy, failures=(failure,))
     assert summary.comparison is not None
     assert summary.comparison.reference == "greedy"
-    caveats = " / ".join(conclude(summary).caveats)
+    caveats = " / ".join(list_caveats(summary))
     assert "edgent, seed 2: SystemFailure: died" in caveats
     assert "episodes are missing" in caveats
 
 
 def test_emulation_is_said_aloud() -> None:
     """Caveats name the emulated and modelled parts."""
-    caveats = conclude(summary_of(three_seeds("learned", NOISE))).caveats
+    caveats = list_caveats(summary_of(three_seeds("learned", NOISE)))
     assert any("device: EMULATED" in line for line in caveats)
     assert any("energy: MODELLED" in line for line in caveats)
 
@@ -196,14 +196,14 @@ def test_steal_time_is_a_caveat(steal: float | None, is_named: bool) -> None:
     """A caveat names policies with much steal time."""
     summary = summary_of(three_seeds("learned", NOISE, host_steal=0.0), three_seeds("greedy", DEARER, host_steal=steal))
     assert summary.policies["greedy"].host_steal_max == steal
-    assert any("25%" in line and "greedy" in line and "learned" not in line for line in conclude(summary).caveats) is is_named
+    assert any("25%" in line and "greedy" in line and "learned" not in line for line in list_caveats(summary)) is is_named
 
 
 def test_repeated_episodes_are_counted_and_said() -> None:
     """A caveat has the number of repeated episodes."""
     summary = summary_of(three_seeds("learned", NOISE), three_seeds("greedy", DEARER, attempts=2))
     assert [summary.policies[name].episodes_repeated for name in ("learned", "greedy")] == [0, 3]
-    assert sum("3 episodes were repeated" in line for line in conclude(summary).caveats) == 1
+    assert sum("3 episodes were repeated" in line for line in list_caveats(summary)) == 1
 
 
 def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
@@ -213,7 +213,7 @@ def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
     for used, left_out in ((scenario, 0), (lossy, 1)):
         summary = summarise(INFO, used, tabulate_arms(records))
         assert len(summary.not_modelled) == left_out
-        assert sum("not modelled by the simulator: techniques.codecs" in line for line in conclude(summary).caveats) == left_out
+        assert sum("not modelled by the simulator: techniques.codecs" in line for line in list_caveats(summary)) == left_out
 
 
 @pytest.mark.parametrize("learned", [None, "learned"])
@@ -222,7 +222,7 @@ def test_heuristics_alone_are_compared_too(learned: str | None) -> None:
     summary = summary_of(three_seeds("greedy", NOISE), three_seeds("edge-only", DEARER), learned=learned)
     assert summary.comparison is None
     assert summary.learned is None
-    assert conclude(summary).headline.startswith("greedy is cheapest")
+    assert write_headline(summary).startswith("greedy is cheapest")
 
 
 def test_without_common_requests_nothing_is_paired() -> None:
@@ -265,7 +265,7 @@ def test_a_policy_that_the_fallback_replaced_is_reported(num_fallbacks: int, is_
         make_record(policy="edgent", request_id=index, decided_by="fallback" if index < num_fallbacks else "controller")
         for index in range(120)
     ]
-    caveats = [line for line in conclude(summary_of(records)).caveats if "the fallback decided" in line]
+    caveats = [line for line in list_caveats(summary_of(records)) if "the fallback decided" in line]
     assert bool(caveats) == is_reported
     if is_reported:
         assert f"{num_fallbacks / 120:.0%} of edgent's requests" in caveats[0]
