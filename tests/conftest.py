@@ -12,6 +12,7 @@ import sys
 import tempfile
 from collections.abc import Generator, Sequence
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import settings
@@ -144,7 +145,8 @@ def _operators_are_parsed_once() -> None:
 @functools.cache
 def built_model() -> Path:
     """Directory of `digits-cnn` in the user's cache.  Building it takes about a minute."""
-    return ensure_model("digits-cnn", CACHE)
+    with mock.patch.dict(os.environ, DRLCTL_CACHE=str(CACHE), DRLCTL_MODELS=str(CACHE / "models")):
+        return ensure_model("digits-cnn")
 
 
 @pytest.fixture(scope="session")

@@ -22,29 +22,28 @@ import msgspec
 
 from drlctl.runtime.errors import InvalidInput, UnknownModel
 from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.files import get_models_dir
+from drlctl.runtime.files import get_cache_dir, get_models_dir
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.added.imported_files import import_file
-from drlctl.runtime.models.folders import TRAINED_NAME, ensure_folder, get_cached_models_dir, is_whole, name_folder, write_new_folder
+from drlctl.runtime.models.folders import TRAINED_NAME, ensure_folder, is_whole, name_folder, write_new_folder
 from drlctl.runtime.models.registry import ModelSource, check_name, find_folder, find_spec, register
 from drlctl.runtime.models.spec.zoo import ZOO, ZOO_VERSION, ModelSpec
 from drlctl.runtime.progress import Progress, ignore_progress
 
 
-def ensure_model(name: str, cache: Path | None = None, progress: Progress = ignore_progress) -> Path:
+def ensure_model(name: str, progress: Progress = ignore_progress) -> Path:
     """The directory of a model.  One of the zoo is built first if there is none.
 
-    `cache`: a folder for all models; default: `get_cache_dir()` for the zoo's, and `get_models_dir()` for the user's own.
     `progress` is called with the name of a phase and the completed share, 0..1.  If several processes need the same model, one builds it
     and the others wait.  Raises UnknownModel, and MissingExtra if a PyTorch network must be built without the `train` extra.
     """
-    directory = find_model(name, cache)
+    directory = find_model(name)
     if directory is not None:
         return directory
     if name not in ZOO:
         raise UnknownModel(f"the folder of {name!r} is gone; `drlctl models build {name}` builds it again")
-    directory = _locate_in_zoo(name, cache)
+    directory = _locate_in_zoo(name)
     ensure_folder(directory, partial(_write, ZOO[name], None, progress))
     return directory
 
@@ -73,14 +72,14 @@ def build_spec(spec: ModelSpec, cache: Path | None = None, progress: Progress = 
     return write_new_folder(get_models_dir(cache), spec.name, partial(_write, spec, earlier, progress))
 
 
-def build_own(spec: ModelSpec, cache: Path | None = None, progress: Progress = ignore_progress, source: ModelSource | None = None) -> Path:
+def build_own(spec: ModelSpec, progress: Progress = ignore_progress, source: ModelSource | None = None) -> Path:
     """Build one of the user's own models, and let its name point to the new directory.  Earlier ones stay, because nodes may use them.
 
     Raises InvalidConfig for a name of the zoo.  A specification that cannot be built is not registered.
     """
     check_name(spec.name)
-    directory = build_spec(spec, cache, progress)
-    register(spec, cache, directory, source)
+    directory = build_spec(spec, progress=progress)
+    register(spec, directory, source)
     return directory
 
 
@@ -104,22 +103,22 @@ def build_version(
     return NewVersion(spec, build_spec(spec, cache, progress))
 
 
-def find_model(name: str, cache: Path | None = None) -> Path | None:
+def find_model(name: str) -> Path | None:
     """The directory of a model if it is built, else None.  Raises UnknownModel for an unknown name, and like `find_folder`."""
-    directory = find_folder(name, cache)
+    directory = find_folder(name)
     if directory is not None:
         return directory
     if name in ZOO:
-        directory = _locate_in_zoo(name, cache)
+        directory = _locate_in_zoo(name)
         return directory if is_whole(directory) else None
-    find_spec(name, cache)  # raises for a name without a specification
+    find_spec(name)  # raises for a name without a specification
     return None
 
 
-def _locate_in_zoo(name: str, cache: Path | None) -> Path:
+def _locate_in_zoo(name: str) -> Path:
     release = SOFTWARE_VERSION.partition("+")[0]
     key = hashlib.sha256(msgspec.json.encode((ZOO[name], ZOO_VERSION, release))).hexdigest()
-    return name_folder(get_cached_models_dir(cache), name, key)
+    return name_folder(get_cache_dir() / "models", name, key)
 
 
 def _write(spec: ModelSpec, earlier: Path | None, progress: Progress, directory: Path) -> None:

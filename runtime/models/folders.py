@@ -16,7 +16,7 @@ from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest, read_stored, store
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.errors import UnknownModel
-from drlctl.runtime.files import get_cache_dir, hold_lock, resolve_below
+from drlctl.runtime.files import hold_lock, resolve_below
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN
 
 KEY_DIGITS = 16
@@ -24,11 +24,6 @@ IMPORTED = "imported"
 """The folder beside a user's models with the files that their specifications name."""
 TRAINED_NAME = "trained.safetensors"
 """The PyTorch weights in the folder of a model that this host has trained.  Further variants and training jobs start from them."""
-
-
-def get_cached_models_dir(cache: Path | None = None) -> Path:
-    """The folder of the models in the cache (default: `get_cache_dir()`)."""
-    return (cache or get_cache_dir()) / "models"
 
 
 def name_folder(parent: Path, name: str, key: str) -> Path:

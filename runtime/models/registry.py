@@ -42,25 +42,25 @@ class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
     source: ModelSource | None = None
 
 
-def find_folder(name: str, cache: Path | None = None) -> Path | None:
+def find_folder(name: str) -> Path | None:
     """The folder to which one of the user's names points; None if there is none.  Raises UnknownModel like `check_whole`."""
-    entry = _read_entry(name, cache)
+    entry = _read_entry(name)
     if entry is None or not entry.folder:
         return None
-    folder = get_models_dir(cache) / entry.folder
+    folder = get_models_dir() / entry.folder
     if not folder.exists():
         return None
     check_whole(folder)
     return folder
 
 
-def find_spec(name: str, cache: Path | None = None) -> ModelSpec:
+def find_spec(name: str) -> ModelSpec:
     """The specification of a model.  Raises UnknownModel for a name that is unknown or has none."""
-    spec = read_known_spec(name, cache)
+    spec = read_known_spec(name)
     if spec is not None:
         return spec
-    if name not in list_names(cache):
-        unknown = describe_unknown_name("model", name, list_trained_names(cache))
+    if name not in list_names():
+        unknown = describe_unknown_name("model", name, list_trained_names())
         raise UnknownModel(f"{unknown}; a command also takes the path of an ONNX file, or hf://OWNER/NAME")
     raise UnknownModel(
         f"{name!r} cannot be built or changed here, because it was added as a folder or by another drlctl;"
@@ -68,11 +68,11 @@ def find_spec(name: str, cache: Path | None = None) -> ModelSpec:
     )
 
 
-def read_known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
+def read_known_spec(name: str) -> ModelSpec | None:
     """The specification of a model; None if it has none that this drlctl can read."""
     if name in ZOO:
         return ZOO[name]
-    entry = _read_entry(name, cache)
+    entry = _read_entry(name)
     if entry is None:
         return None
     try:
@@ -81,30 +81,30 @@ def read_known_spec(name: str, cache: Path | None = None) -> ModelSpec | None:
         return None
 
 
-def list_names(cache: Path | None = None) -> list[str]:
+def list_names() -> list[str]:
     """Names of all models: those of the zoo, then the user's own, each sorted."""
-    own = {path.name.removesuffix(_SUFFIX) for path in get_models_dir(cache).glob(f"[!.]*{_SUFFIX}")}
+    own = {path.name.removesuffix(_SUFFIX) for path in get_models_dir().glob(f"[!.]*{_SUFFIX}")}
     return [*sorted(ZOO), *sorted(own - set(ZOO))]
 
 
-def list_trained_names(cache: Path | None = None) -> list[str]:
+def list_trained_names() -> list[str]:
     """`list_names` without the zoo's untrained architectures."""
-    return [name for name in list_names(cache) if name not in ZOO or ZOO[name].is_trained_here]
+    return [name for name in list_names() if name not in ZOO or ZOO[name].is_trained_here]
 
 
 def read_source(name: str) -> ModelSource | None:
     """The source of a model; None if it has none, or has been changed since.  Raises UnknownModel for a damaged entry."""
-    entry = _read_entry(name, None)
+    entry = _read_entry(name)
     return entry.source if entry else None
 
 
-def register(spec: ModelSpec, cache: Path | None = None, folder: Path | None = None, source: ModelSource | None = None) -> None:
+def register(spec: ModelSpec, folder: Path | None = None, source: ModelSource | None = None) -> None:
     """Store a specification under its name, and replace an earlier one.  `folder`: its built model in `get_models_dir()`, if any.
 
     Raises InvalidConfig for a name of the zoo.
     """
     check_name(spec.name)
-    write_json(_get_path(spec.name, cache), _NameFile(folder=folder.name if folder is not None else "", spec=spec, source=source))
+    write_json(_get_path(spec.name), _NameFile(folder=folder.name if folder is not None else "", spec=spec, source=source))
 
 
 def add_folder(source: Path) -> Path:
@@ -113,7 +113,7 @@ def add_folder(source: Path) -> Path:
     Raises UnknownModel like `copy_folder`.
     """
     folder = copy_folder(source, get_models_dir())
-    write_json(_get_path(load_manifest(folder).model, None), _NameFile(folder=folder.name))
+    write_json(_get_path(load_manifest(folder).model), _NameFile(folder=folder.name))
     return folder
 
 
@@ -121,9 +121,9 @@ def remove(name: str) -> None:
     """Remove one of the user's models with all its folders, and the imported files that no model needs.  Raises UnknownModel."""
     if name not in list_names():
         raise UnknownModel(describe_unknown_name("model", name, list_names()))
-    if name in ZOO and not _get_path(name, None).exists():
+    if name in ZOO and not _get_path(name).exists():
         raise UnknownModel(f"{name!r} comes with drlctl; only your own models can be removed")
-    _get_path(name, None).unlink(missing_ok=True)
+    _get_path(name).unlink(missing_ok=True)
     parent = get_models_dir()
     for folder in list_folders(parent, name):
         shutil.rmtree(folder)
@@ -139,11 +139,11 @@ def check_name(name: str) -> None:
         raise InvalidConfig(f"{name!r} is the name of a model that comes with drlctl; choose another one with --name")
 
 
-def _read_entry(name: str, cache: Path | None) -> _NameFile | None:
-    if NAME_PATTERN.fullmatch(name) is None or not _get_path(name, cache).is_file():
+def _read_entry(name: str) -> _NameFile | None:
+    if NAME_PATTERN.fullmatch(name) is None or not _get_path(name).is_file():
         return None
-    return read_json(_get_path(name, cache), _NameFile, "the entry of a model", error=UnknownModel, fix="add the model again")
+    return read_json(_get_path(name), _NameFile, "the entry of a model", error=UnknownModel, fix="add the model again")
 
 
-def _get_path(name: str, cache: Path | None) -> Path:
-    return get_models_dir(cache) / f"{name}{_SUFFIX}"
+def _get_path(name: str) -> Path:
+    return get_models_dir() / f"{name}{_SUFFIX}"

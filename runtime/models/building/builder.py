@@ -48,7 +48,7 @@ from drlctl.runtime.models.graph.backbone import mark_as_one_answer
 from drlctl.runtime.models.graph.cut_points import spread
 from drlctl.runtime.models.graph.masks import RANDOM
 from drlctl.runtime.models.graph.match_stages import stage_like
-from drlctl.runtime.models.graph.partition import stage
+from drlctl.runtime.models.graph.partition import find_stages, stage_at
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.untouched import Untouched
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
@@ -360,12 +360,13 @@ def _make_doubled_cases(spec: ModelSpec, original: Original, request: Tensors) -
 
 
 def stage_as_specified(spec: ModelSpec, model: onnx.ModelProto, inputs: Sequence[np.ndarray]) -> StagedGraph:
-    """The network's graph with the specification's cuts.  Raises InvalidModel like `stage`, and the errors of ONNX Runtime."""
+    """The network's graph with the specification's cuts.  Raises InvalidModel like `find_stages`, and the errors of ONNX Runtime."""
     declared: list[onnx.ValueInfoProto] = []
     if spec.is_untouched:
         model, declared = prepare_graph(spec, model, inputs)
     num_exits = len(model.graph.output) if spec.has_exits or not spec.is_untouched else 1
-    graph = stage(model, after=spec.cuts, max_stages=max(spec.max_stages, num_exits), examples=inputs, declared=declared)
+    _, cuts = find_stages(model, after=spec.cuts, max_stages=max(spec.max_stages, num_exits), examples=inputs)
+    graph = stage_at(model, cuts, declared)
     if (spec.has_exits or spec.is_trained_here) and any(len(outputs) > 1 for outputs in graph.exit_outputs):
         raise InvalidModel(f"{spec.factory or 'the graph'} must return the logits of its exits shallowest first, from different depths")
     return graph

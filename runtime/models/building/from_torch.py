@@ -32,7 +32,7 @@ from drlctl.runtime.models.learn.train import use_one_thread
 from drlctl.runtime.models.learn.trained_network import make_untrained_network
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
 from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.progress import Progress, scale_progress
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec
@@ -59,9 +59,7 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
     training_share = TRAINING_SHARE if spec.is_trained_here else 0.0
     with use_one_thread():
         if spec.is_trained_here:
-            networks = make_forms(
-                spec, len(classes), train, directory / TRAINED_NAME, lambda phase, done: progress(phase, training_share * done)
-            )
+            networks = make_forms(spec, len(classes), train, directory / TRAINED_NAME, scale_progress(progress, 0.0, training_share))
         else:
             networks = {DENSE: make_untrained_network(spec, len(classes), inputs)}
         progress("exporting", training_share)
@@ -78,9 +76,7 @@ def build(spec: ModelSpec, directory: Path, progress: Progress) -> None:
                 spec = replace(spec, warnings=(*spec.warnings, f"it takes only inputs of length {spec.input.shape[1]}, because {exc}"))
         forms = forms or {name: export_network(spec, network, inputs) for name, network in networks.items()}
         original = Original(forms, untouched, convert)
-        write_model(
-            spec, original, classes, splits, directory, lambda phase, done: progress(phase, training_share + (1 - training_share) * done)
-        )
+        write_model(spec, original, classes, splits, directory, scale_progress(progress, training_share, 1.0))
 
 
 def _adopt_shapes(spec: ModelSpec, graph: onnx.GraphProto) -> ModelSpec:

@@ -7,6 +7,7 @@ from sklearn.model_selection import train_test_split
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.models.datasets.dataset import PARTS
 
 TEST_FRACTION = 0.2
 """Share of all pictures that is used for testing, if a data set has no such part."""
@@ -20,15 +21,12 @@ def complete_splits(parts: dict[str, Examples], seed: int) -> dict[str, Examples
     Parts that are sorted by class are shuffled, so that their first examples are of all classes.
     Raises InvalidDataset if a class has too few pictures for every part.
     """
-    rest = parts["train"]
-    if "test" not in parts:
-        rest, test = take(rest, round(len(rest.labels) * TEST_FRACTION), seed)
-        parts = {**parts, "test": test}
-    if "validation" not in parts:
-        rest, validation = take(rest, round(len(rest.labels) * VALIDATION_FRACTION), seed)
-        parts = {**parts, "validation": validation}
-    whole = {"train": rest, "validation": parts["validation"], "test": parts["test"]}
-    return {name: _shuffle_sorted(part, seed) for name, part in whole.items()}
+    parts = dict(parts)
+    for name, fraction in (("test", TEST_FRACTION), ("validation", VALIDATION_FRACTION)):
+        if name not in parts:
+            rest = parts["train"]
+            parts["train"], parts[name] = take(rest, round(len(rest.labels) * fraction), seed)
+    return {name: _shuffle_sorted(parts[name], seed) for name in PARTS}
 
 
 def take(examples: Examples, count: int, seed: int) -> tuple[Examples, Examples]:

@@ -24,6 +24,16 @@ def collect_shapes(graph: onnx.GraphProto) -> dict[str, tuple[int, ...]]:
     return shapes | {weight.name: tuple(weight.dims) for weight in graph.initializer}
 
 
+def collect_weights(graph: onnx.GraphProto) -> dict[str, onnx.TensorProto]:
+    """The graph's initialisers by name."""
+    return {tensor.name: tensor for tensor in graph.initializer}
+
+
+def read_attributes(node: onnx.NodeProto) -> dict[str, Any]:
+    """The values of an operator's attributes by name."""
+    return {attribute.name: helper.get_attribute_value(attribute) for attribute in node.attribute}
+
+
 def collect_readers(graph: onnx.GraphProto) -> defaultdict[str, list[int]]:
     """Name of a tensor -> the indices of the operators that have it as an input."""
     readers = defaultdict(list)

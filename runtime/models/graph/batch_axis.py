@@ -20,7 +20,11 @@ from onnx import numpy_helper
 from drlctl.runtime.artifacts.examples import draw_tensor
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.graph.basics import drop_unused
+from drlctl.runtime.models.graph.basics import (
+    collect_weights,
+    drop_unused,
+    read_attributes,
+)
 from drlctl.runtime.models.graph.staged_graph import check_well_formed, has_fixed_shape
 from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, open_trial_session
 
@@ -68,7 +72,7 @@ def enable_batches(
 
 def _check_operators(graph: onnx.GraphProto, ranks: Mapping[str, int]) -> None:
     """Raise InvalidConfig for operators through which one row can change the answer of another, even if random rows do not show it."""
-    constants = {tensor.name: tensor for tensor in graph.initializer}
+    constants = collect_weights(graph)
     for node in graph.node:
         if node.op_type in _ACROSS_ROWS or (node.op_type.startswith("Reduce") and _reduces_first_axis(node, constants, ranks)):
             raise InvalidConfig(f"its operator {node.op_type} looks at all rows of a batch at once")
@@ -76,7 +80,7 @@ def _check_operators(graph: onnx.GraphProto, ranks: Mapping[str, int]) -> None:
 
 def _reduces_first_axis(node: onnx.NodeProto, constants: Mapping[str, onnx.TensorProto], ranks: Mapping[str, int]) -> bool:
     """Whether a Reduce operator may reduce the batch axis.  Also True if it has no axes, which means all, or unknown ones."""
-    axes = [axis for attribute in node.attribute if attribute.name == "axes" for axis in attribute.ints]
+    axes = read_attributes(node).get("axes")
     if len(node.input) > 1 and node.input[1] in constants:
         axes = numpy_helper.to_array(constants[node.input[1]]).reshape(-1).tolist()
     return not axes or 0 in axes or -ranks.get(node.input[0], 1) >= min(axes)  # the axis -rank is the axis 0
@@ -168,7 +172,7 @@ def _get_shape(value: onnx.ValueInfoProto) -> list[int | str]:
 def _keep_first_axis(model: onnx.ModelProto) -> None:
     """Replace the constant target shapes [1, ...] of Reshape nodes by [0, ...]."""
     graph = model.graph
-    weights = {weight.name: weight for weight in graph.initializer}
+    weights = collect_weights(graph)
     for node in graph.node:
         if node.op_type != "Reshape" or node.input[0] in weights or node.input[1] not in weights:
             continue

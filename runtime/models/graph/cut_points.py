@@ -23,7 +23,11 @@ from drlctl.runtime.artifacts.manifest import count_payload_bytes
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.backbone import find_backbone
-from drlctl.runtime.models.graph.basics import collect_shapes, collect_values
+from drlctl.runtime.models.graph.basics import (
+    collect_shapes,
+    collect_values,
+    read_attributes,
+)
 from drlctl.runtime.models.graph.masks import find_unbounded_tensors
 from drlctl.runtime.models.graph.staged_graph import read_tensor_spec
 from drlctl.runtime.models.graph.trial import observe
@@ -68,7 +72,7 @@ def count_node_flops(node: onnx.NodeProto, shapes: Shapes) -> int:
 
 def _find_inner_extent(node: onnx.NodeProto, ins: Sequence[tuple[int, ...]]) -> int:
     """The dimension over which a matrix product sums."""
-    transposed = any(attribute.name == "transA" and attribute.i for attribute in node.attribute)
+    transposed = read_attributes(node).get("transA")
     if ins[0]:
         return ins[0][0 if transposed else -1]
     return 0

@@ -18,7 +18,10 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
-from drlctl.runtime.models.graph.basics import list_reads
+from drlctl.runtime.models.graph.basics import (
+    list_reads,
+    read_attributes,
+)
 
 RANDOM = frozenset({"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"})
 """Operators with random results.  Source: ONNX operators, opset 18."""
@@ -70,7 +73,7 @@ def find_unbounded_tensors(graph: onnx.GraphProto) -> set[str]:
 
 
 def _is_boolean(node: onnx.NodeProto) -> bool:
-    casts = node.op_type == "Cast" and any(attribute.name == "to" and attribute.i == onnx.TensorProto.BOOL for attribute in node.attribute)
+    casts = node.op_type == "Cast" and read_attributes(node)["to"] == onnx.TensorProto.BOOL
     return casts or node.op_type in _BOOLEAN
 
 

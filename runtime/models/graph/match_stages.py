@@ -21,6 +21,7 @@ import onnx
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.backbone import find_dependent_nodes
+from drlctl.runtime.models.graph.basics import collect_shapes
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
 Nodes = Sequence[onnx.NodeProto]
@@ -38,27 +39,20 @@ def stage_like(model: onnx.ModelProto, reference: StagedGraph) -> StagedGraph:
     outputs = [output.name for output in model.graph.output]
     if names is None or [names.get(name) for exit in reference.exit_outputs for name in exit] != outputs:
         raise InvalidModel(_describe_mismatch(ours, theirs))
-    smallest = _SmallestTensors(model, theirs, set(names.values()))
-    cuts = [[value.name for value in model.graph.input], *([smallest.find_near(names[name]) for name in cut] for cut in reference.cuts[1:])]
+    shapes = collect_shapes(onnx.shape_inference.infer_shapes(model, strict_mode=True).graph)
+    sources = {name: node.input for node in theirs for name in node.output}
+    extra = sources.keys() - names.values()
+
+    def find_smallest(tensor: str) -> str:
+        """The smallest tensor of the extra chain that ends at `tensor`; `tensor` itself if no chain ends there."""
+        chain = [tensor]
+        while before := [name for name in sources[chain[-1]] if name in extra]:
+            chain.append(before[0])
+        return min(chain, key=lambda name: math.prod(shapes[name]) if name in shapes else math.inf)
+
+    cuts = [[value.name for value in model.graph.input], *([find_smallest(names[name]) for name in cut] for cut in reference.cuts[1:])]
     exits = [[names[name] for name in exit] for exit in reference.exit_outputs]
     return StagedGraph(model, cuts, exits, reference.exit_ends)
-
-
-class _SmallestTensors:
-    """Finds the smallest tensor in a variant's extra chain of operators.  The chain's inner tensors are those not in `matched`."""
-
-    def __init__(self, model: onnx.ModelProto, nodes: Nodes, matched: set[str]) -> None:
-        typed = onnx.shape_inference.infer_shapes(model, strict_mode=True).graph
-        self._sizes = {each.name: math.prod(extent.dim_value for extent in each.type.tensor_type.shape.dim) for each in typed.value_info}
-        self._producer_inputs = {name: node.input for node in nodes for name in node.output}
-        self._matched = matched
-
-    def find_near(self, tensor: str) -> str:
-        """The smallest tensor of the chain that ends at `tensor`; `tensor` itself if no chain ends there."""
-        chain = [tensor]
-        while before := [name for name in self._producer_inputs[chain[-1]] if name in self._producer_inputs and name not in self._matched]:
-            chain.append(before[0])
-        return min(chain, key=lambda name: self._sizes.get(name, math.inf))
 
 
 def _match(reference: StagedGraph, other: onnx.GraphProto, ours: Nodes, theirs: Nodes) -> dict[str, str] | None:

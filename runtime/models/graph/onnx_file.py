@@ -26,7 +26,12 @@ from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.messages import DType
-from drlctl.runtime.models.graph.basics import collect_shapes, list_reads
+from drlctl.runtime.models.graph.basics import (
+    collect_shapes,
+    collect_weights,
+    list_reads,
+    read_attributes,
+)
 from drlctl.runtime.models.graph.cut_points import count_node_flops
 from drlctl.runtime.models.graph.trial import FATAL, open_trial_session
 from drlctl.runtime.models.spec.formats import check_formats
@@ -284,7 +289,7 @@ def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
     (`QDQS8ToU8Transformer`).  A cut separates them, so the next layer would run in floats, more slowly and with other rounding.
     """
     uses = Counter([*(name for node in graph.node for name in list_reads(node)), *(value.name for value in graph.output)])
-    weights = {tensor.name: tensor for tensor in graph.initializer}
+    weights = collect_weights(graph)
     quantisers = {node.output[0]: node for node in graph.node if node.op_type == "QuantizeLinear"}
     for node in graph.node:
         if node.op_type != "DequantizeLinear" or node.input[0] not in quantisers or uses[node.input[0]] > 1 or uses[node.output[0]] > 1:
@@ -292,7 +297,7 @@ def _make_activations_unsigned(graph: onnx.GraphProto) -> None:
         pair = (quantisers[node.input[0]], node)
         # The input 2 of both operators is the zero point.  Each must be one constant of int8, whose type is that of the integers.
         zeros = [weights[name] for each in pair for name in each.input[2:] if name in weights]
-        declares_type = any(attribute.name == "output_dtype" for attribute in pair[0].attribute)
+        declares_type = "output_dtype" in read_attributes(pair[0])
         if declares_type or [(zero.data_type, math.prod(zero.dims)) for zero in zeros] != [(TensorProto.INT8, 1)] * 2:
             continue
         for each, zero in zip(pair, zeros, strict=True):

@@ -10,33 +10,21 @@ import onnx
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.backbone import find_backbone, find_exit_outputs
-from drlctl.runtime.models.graph.cut_points import MAX_STAGES, CutPoint, choose_cuts, find_cuts, keep_finite_cuts
+from drlctl.runtime.models.graph.cut_points import CutPoint, choose_cuts, find_cuts, keep_finite_cuts
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
 SCOPES_KEY = "pkg.torch.onnx.name_scopes"
 """Key of the metadata in which torch's exporter lists the submodules of a node, outermost first."""
 
 
-def stage(
-    model: onnx.ModelProto,
-    *,
-    after: Sequence[str] = (),
-    max_stages: int = MAX_STAGES,
-    examples: Sequence[np.ndarray] = (),
-    declared: Sequence[onnx.ValueInfoProto] = (),
-) -> StagedGraph:
-    """Cut a graph with inferred shapes after the submodules `after`, or automatically if there are none.
-
-    `examples`: an array for each input; places whose tensors may not be finite are not cut.  `declared`: as for `StagedGraph`.
-    Raises InvalidModel if the graph cannot be cut so.
-    """
-    return stage_at(model, find_stages(model, after, max_stages, examples)[1], declared)
-
-
 def find_stages(
     model: onnx.ModelProto, after: Sequence[str], max_stages: int, examples: Sequence[np.ndarray]
 ) -> tuple[tuple[CutPoint, ...], tuple[CutPoint, ...]]:
-    """All possible cuts, and the chosen ones: after the submodules `after`, or automatic.  Arguments and errors as for `stage`."""
+    """All possible cuts, and the chosen ones: after the submodules `after`, or automatic if there are none.
+
+    The graph must have inferred shapes.  `examples`: an array for each input; places whose tensors may not be finite are not cut.
+    Raises InvalidModel if the graph cannot be cut so.
+    """
     candidates = find_cuts(model.graph)
     if examples:
         candidates = keep_finite_cuts(model, candidates, examples)

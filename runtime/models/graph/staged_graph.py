@@ -7,7 +7,7 @@ graph, the tensors do not separate it.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from copy import deepcopy
 from functools import cached_property
 
@@ -17,7 +17,11 @@ from onnx import helper
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.graph.basics import collect_values, list_reads
+from drlctl.runtime.models.graph.basics import (
+    collect_values,
+    collect_weights,
+    list_reads,
+)
 
 IR_VERSION = 10
 """ONNX IR version of the segments.  ONNX Runtime 1.18 and later can load it."""
@@ -47,9 +51,10 @@ class StagedGraph:
         self.exit_ends = tuple(exit_ends)
         self.declared = tuple(declared)
 
-    def replace_model(self, model: onnx.ModelProto, cuts: Sequence[Sequence[str]] = ()) -> StagedGraph:
-        """The same cuts and exits on another model.  `cuts`: the names of that model's tensors at the cuts, if they differ."""
-        return StagedGraph(model, cuts or self.cuts, self.exit_outputs, self.exit_ends, self.declared)
+    def replace_model(self, model: onnx.ModelProto, renamed: Mapping[str, str]) -> StagedGraph:
+        """The same cuts and exits on another model.  `renamed`: the names that inner tensors have there, if they differ."""
+        cuts = [self.cuts[0], *([renamed.get(name, name) for name in cut] for cut in self.cuts[1:])]
+        return StagedGraph(model, cuts, self.exit_outputs, self.exit_ends, self.declared)
 
     def drop_cuts(self, dropped: Collection[int]) -> StagedGraph:
         """This graph without some of the cuts 1..S.  Raises InvalidModel if an exit needs one, or if none would remain."""
@@ -181,7 +186,7 @@ class StagedGraph:
 
     @cached_property
     def _weights(self) -> dict[str, onnx.TensorProto]:
-        return {weight.name: weight for weight in self.model.graph.initializer}
+        return collect_weights(self.model.graph)
 
     @cached_property
     def _values(self) -> dict[str, onnx.ValueInfoProto]:

@@ -30,7 +30,7 @@ def detach_weights(graph: StagedGraph) -> tuple[StagedGraph, dict[str, np.ndarra
         if array.nbytes >= MIN_DETACHED_BYTES and array.dtype.name in _DTYPES:
             arrays[tensor.name] = array
             tensor.CopyFrom(_make_reference(tensor))
-    return graph.replace_model(model), arrays
+    return graph.replace_model(model, renamed={}), arrays
 
 
 def list_detached_names(segment: onnx.ModelProto) -> tuple[str, ...]:

@@ -21,7 +21,7 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.narrowing import add_narrow_layer
 from drlctl.runtime.models.learn.pruning import prune
-from drlctl.runtime.models.learn.train import Progress, Teacher, train_network, use_seed
+from drlctl.runtime.models.learn.train import Progress, train_network, use_seed
 from drlctl.runtime.models.networks.pixels import LowResolution
 from drlctl.runtime.pictures import is_picture
 from drlctl.runtime.transport.codecs.payload import pack, unpack
@@ -45,7 +45,7 @@ class TrainedNetwork(msgspec.Struct, frozen=True, kw_only=True):
     """Makes an untrained network with a relative width; 1.0 is the width of `network`."""
     train: Examples
     fit: FitSpec
-    exit_weights: tuple[float, ...] | None = None
+    exit_weights: tuple[float, ...] = ()
 
     @property
     def example(self) -> torch.Tensor:
@@ -147,6 +147,5 @@ def _make_tuning_spec(fit: FitSpec) -> FitSpec:
 
 
 def _teach(network: nn.Module, trained: TrainedNetwork, spec: FitSpec, progress: Progress | None) -> None:
-    teacher = Teacher(network=trained.network)
     with use_seed(spec.seed):
-        train_network(network, trained.train, spec, exit_weights=trained.exit_weights, teacher=teacher, progress=progress)
+        train_network(network, trained.train, spec, exit_weights=trained.exit_weights, teacher=trained.network, progress=progress)

@@ -25,14 +25,15 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.graph.cut_points import spread
 from drlctl.runtime.models.learn.counting import make_flop_counter
 from drlctl.runtime.models.learn.export import trace
+from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.learn.transfer import mark_new
 
 
 class ExitPlace(msgspec.Struct, frozen=True, kw_only=True):
     """A place where a classifier can branch off."""
 
-    name: str
-    """Name of the operator whose output is the live tensor."""
+    node: fx.Node
+    """The operator whose output is the live tensor."""
     compute_fraction: float
     """Share of the network's FLOPs up to this place."""
     shape: tuple[int, ...]
@@ -59,16 +60,14 @@ def add_exits(module: nn.Module, example: torch.Tensor, count: int, seed: int = 
     Raises InvalidConfig if the module cannot be traced, does not return one tensor of logits [N, num_classes], or has too few places.
     """
     traced, run = _trace(module, example)
-    nodes = {node.name: node for node in traced.graph.nodes}
     places = _list_places(traced.graph, run)
     chosen = [places[index] for index in spread([place.compute_fraction for place in places], count)]
     logits = []
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+    with use_seed(seed):
         for number, place in enumerate(chosen):
             traced.add_submodule(f"exit_head_{number}", mark_new(ExitHead(place.shape, run.num_classes)))
-            with traced.graph.inserting_after(nodes[place.name]):
-                logits.append(traced.graph.call_module(f"exit_head_{number}", (nodes[place.name],)))
+            with traced.graph.inserting_after(place.node):
+                logits.append(traced.graph.call_module(f"exit_head_{number}", (place.node,)))
     output = traced.graph.output_node()
     output.args = ([*logits, output.args[0]],)
     traced.recompile()
@@ -122,7 +121,7 @@ def _list_places(graph: fx.Graph, run: _Run) -> list[ExitPlace]:
         live = {other for other in live | ({node} & run.tensors.keys()) if last_use[other] > index}
         num_later_layers = sum(run.flops[other] > 0 for other in nodes[index + 1 :])
         if live == {node} and done > 0 and num_later_layers > 1 and run.tensors[node].dim() >= 2 and run.tensors[node].is_floating_point():
-            alone.append(ExitPlace(name=node.name, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
+            alone.append(ExitPlace(node=node, compute_fraction=done / total, shape=tuple(run.tensors[node].shape)))
     # Of the places with the same FLOPs before them, take the last one with feature maps, or else the last one.
     groups = groupby(alone, key=lambda place: place.compute_fraction)
     return [max(enumerate(group), key=lambda pair: (len(pair[1].shape) > 2, pair[0]))[1] for _, group in groups]

@@ -42,7 +42,7 @@ def make_forms(spec: ModelSpec, num_classes: int, train: Examples, weights_path:
 
     network = load_or_train_network(spec, num_classes, train, weights_path, partial(report, "training", 0))
     make = partial(make_trainable_network, spec, num_classes, example)
-    trained = TrainedNetwork(network=network, factory=make, train=train, fit=spec.fit, exit_weights=spec.exit_weights or None)
+    trained = TrainedNetwork(network=network, factory=make, train=train, fit=spec.fit, exit_weights=spec.exit_weights)
     networks = {DENSE: network}
     for number, form in enumerate(wanted, start=1):
         options = {"flops_share": spec.flops_shares[form]} if form in spec.flops_shares else {}

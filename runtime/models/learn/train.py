@@ -15,7 +15,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import msgspec
 import torch
 from torch import nn
 from torch.nn import functional
@@ -40,21 +39,10 @@ MIN_PART = 0.4
 """Smallest side of a random crop, as a share of the photograph's side."""
 MAX_BRIGHTNESS, MAX_CONTRAST = 20.0, 0.2
 """Largest random change of a photograph's brightness (on the scale 0..255) and of its contrast (as a share)."""
-
-
-class Teacher(msgspec.Struct, frozen=True, kw_only=True):
-    """The teacher in distillation."""
-
-    network: nn.Module
-    """Images -> logits, or a list with the logits of each exit.  All exits of the student learn from the teacher's last exit."""
-    temperature: float = 4.0
-    """Divisor of the logits.  A higher one gives the wrong classes more influence."""
-    share: float = 0.7
-    """Share of the distillation in the loss, 0..1.  The labels have the rest."""
-
-    def __post_init__(self) -> None:
-        if not self.temperature > 0 or not 0 <= self.share <= 1:
-            raise InvalidConfig(f"a teacher needs temperature > 0 and share in 0..1, got {self.temperature} and {self.share}")
+TEMPERATURE = 4.0
+"""Divisor of the logits in distillation.  A higher one gives the wrong classes more influence."""
+TEACHER_SHARE = 0.7
+"""Share of the distillation in the loss.  The labels have the rest."""
 
 
 def train_network(
@@ -62,8 +50,8 @@ def train_network(
     train: Examples,
     spec: FitSpec,
     *,
-    exit_weights: Sequence[float] | None = None,
-    teacher: Teacher | None = None,
+    exit_weights: Sequence[float] = (),
+    teacher: nn.Module | None = None,
     distort: Distortion | None = None,
     progress: Progress | None = None,
 ) -> None:
@@ -71,6 +59,7 @@ def train_network(
 
     It draws from torch's random generator, so call it inside `use_seed`.  On CPUs, it is faster in the channels-last memory format.
     `exit_weights`: weights of the exits' losses, by default 1.  `distort`: applied to the pictures of each batch after the augmentation.
+    `teacher`: a network of the same kind, from whose last exit all exits learn.
     `progress`: called with the completed share after each batch.
     Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one batch.
     """
@@ -113,8 +102,8 @@ def compute_loss(
     network: Callable[..., Any],
     batch: torch.Tensor,
     labels: torch.Tensor,
-    exit_weights: Sequence[float] | None = None,
-    teacher: Teacher | None = None,
+    exit_weights: Sequence[float] = (),
+    teacher: nn.Module | None = None,
     label_smoothing: float = 0.0,
     features: Sequence[torch.Tensor] = (),
 ) -> torch.Tensor:
@@ -173,25 +162,23 @@ def _choose_training_size(network: nn.Module, images: torch.Tensor) -> tuple[int
 
 
 def _compute_losses(
-    logits: list[torch.Tensor], batch: torch.Tensor, labels: torch.Tensor, teacher: Teacher | None, label_smoothing: float
+    logits: list[torch.Tensor], batch: torch.Tensor, labels: torch.Tensor, teacher: nn.Module | None, label_smoothing: float
 ) -> torch.Tensor:
     """Loss of each exit, [E]."""
     losses = torch.stack([functional.cross_entropy(branch, labels, label_smoothing=label_smoothing) for branch in logits])
     if teacher is None:
         return losses
     with torch.no_grad():
-        answer = teacher.network.eval()(batch)
-        last = answer if isinstance(answer, torch.Tensor) else answer[-1]
-        teacher_log_p = functional.log_softmax(last / teacher.temperature, dim=1)
-    student_log_p = [functional.log_softmax(branch / teacher.temperature, dim=1) for branch in logits]
+        teacher_log_p = functional.log_softmax(teacher.eval()(batch)[-1] / TEMPERATURE, dim=1)
+    student_log_p = [functional.log_softmax(branch / TEMPERATURE, dim=1) for branch in logits]
     distillation = torch.stack(
         [functional.kl_div(branch, teacher_log_p, reduction="batchmean", log_target=True) for branch in student_log_p]
     )
-    return (1 - teacher.share) * losses + teacher.share * teacher.temperature**2 * distillation
+    return (1 - TEACHER_SHARE) * losses + TEACHER_SHARE * TEMPERATURE**2 * distillation
 
 
-def _make_weights(exit_weights: Sequence[float] | None, num_exits: int) -> torch.Tensor:
-    if exit_weights is None or num_exits == 1:
+def _make_weights(exit_weights: Sequence[float], num_exits: int) -> torch.Tensor:
+    if not exit_weights or num_exits == 1:
         return torch.ones(num_exits)
     weights = torch.tensor(exit_weights, dtype=torch.float32)
     if len(weights) != num_exits:

@@ -90,14 +90,14 @@ def load_or_train_network(
         if spec.fitted_classes:
             with freeze_old_layers(network):
                 if any(parameter.requires_grad for parameter in network.parameters()):
-                    train_network(network, train, spec.fit, exit_weights=spec.exit_weights or None, progress=progress)
+                    train_network(network, train, spec.fit, exit_weights=spec.exit_weights, progress=progress)
         elif weights_path.is_file():
             try:
                 network.load_state_dict(load_state(weights_path.read_bytes()))
             except (SafetensorError, RuntimeError) as exc:
                 raise InvalidModel(f"{weights_path} does not contain the trained weights of {spec.name}: {exc}; delete the file") from exc
         elif spec.fit.epochs:
-            train_network(network, train, spec.fit, exit_weights=spec.exit_weights or None, progress=progress)
+            train_network(network, train, spec.fit, exit_weights=spec.exit_weights, progress=progress)
             state = {name: value.clone(memory_format=torch.contiguous_format) for name, value in network.state_dict().items()}
             write_atomically(weights_path, save_state(state))
     return network
@@ -122,9 +122,7 @@ def make_trainable_network(spec: ModelSpec, num_classes: int, example: torch.Ten
         if width != 1.0 or not spec.fitted_classes:  # else the weights of a training job have brought the new head
             replace_head(network, example.to(torch.float32), num_classes)
     network = _attach_exits(spec, network, example)
-    check_outputs(network.eval(), example)
-    with torch.no_grad():
-        results = network(example)
+    results = check_outputs(network.eval(), example)
     if not isinstance(results, list):
         network = ListedLogits(network, is_tensor=isinstance(results, torch.Tensor))
     shapes = [tuple(tensor.shape) for tensor in name_tensors(results).values()]
@@ -158,10 +156,8 @@ def _attach_exits(spec: ModelSpec, network: nn.Module, example: Example) -> nn.M
         return network
     if not isinstance(example, torch.Tensor):
         return network  # the builder adds them to the exported graph
-    check_outputs(network.eval(), example)
-    with torch.no_grad():
-        if len(name_tensors(network(example))) > 1:
-            raise InvalidModel(f"{spec.factory} already has early exits; build it without adding any")
+    if len(name_tensors(check_outputs(network.eval(), example))) > 1:
+        raise InvalidModel(f"{spec.factory} already has early exits; build it without adding any")
     try:
         return add_exits(network, example, spec.num_exits, spec.fit.seed)
     except Untraceable:

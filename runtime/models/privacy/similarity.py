@@ -52,19 +52,12 @@ def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
     return float(np.mean(alike / ((mean_x**2 + mean_y**2 + K1**2) * (var_x + var_y + K2**2))))
 
 
-def make_gaussian_window() -> np.ndarray:
-    """float64 [WINDOW], summing to 1; the two-dimensional window is its outer product with itself."""
-    places = np.arange(WINDOW) - WINDOW // 2
-    weights = np.exp(-(places**2) / (2 * SIGMA**2))
-    return weights / weights.sum()
-
-
 def _blur(pictures: np.ndarray) -> np.ndarray:
     """[N, C, H, W] -> [N, C, H - WINDOW + 1, W - WINDOW + 1]"""
-    window = make_gaussian_window()
-    for axis in (2, 3):
-        pictures = np.lib.stride_tricks.sliding_window_view(pictures, WINDOW, axis=axis) @ window
-    return pictures
+    from scipy.ndimage import gaussian_filter  # slow to import, and profiles need only the distance correlation
+
+    radius = WINDOW // 2
+    return gaussian_filter(pictures, SIGMA, radius=radius, axes=(2, 3))[..., radius:-radius, radius:-radius]
 
 
 def _check_shapes(originals: np.ndarray, guesses: np.ndarray) -> None:

@@ -39,8 +39,7 @@ def fp16(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
         converted = convert_float_to_float16(model, keep_io_types=True)
         OnnxModel(converted).topological_sort(is_deterministic=True)  # the converter appends its casts at the end
         renamed = _find_cast_names(converted.graph)
-        cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
-        staged = graph.replace_model(_infer_types(converted), cuts)
+        staged = graph.replace_model(_infer_types(converted), renamed)
         open_trial_session(staged.model)
     except Exception as exc:  # the exceptions of the converter, onnx and ONNX Runtime have no common base
         raise InvalidModel(f"the network cannot be converted to half precision: {exc}; remove `fp16` from its variants") from exc
@@ -100,8 +99,7 @@ def int8(graph: StagedGraph, calibration: Sequence[Inputs]) -> StagedGraph:
     for node in reversed(graph.model.graph.node):
         if node.op_type in ACTIVATIONS and node.input[0] not in existing:  # the quantiser made it a part of the operator before it
             renamed[node.input[0]] = renamed.get(node.output[0], node.output[0])
-    cuts = [graph.cuts[0], *([renamed.get(name, name) for name in cut] for cut in graph.cuts[1:])]
-    return graph.replace_model(quantised, cuts)
+    return graph.replace_model(quantised, renamed)
 
 
 def _find_integer_tensors(graph: onnx.GraphProto) -> dict[str, str]:

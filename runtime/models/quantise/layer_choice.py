@@ -13,7 +13,7 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
-from drlctl.runtime.models.graph.basics import collect_readers, collect_shapes
+from drlctl.runtime.models.graph.basics import collect_readers, collect_shapes, collect_weights
 from drlctl.runtime.models.graph.cut_points import count_node_flops
 from drlctl.runtime.models.quantise.integer_weights import LEVELS
 
@@ -51,7 +51,7 @@ def choose_layers(graph: onnx.GraphProto, activations: Mapping[str, Activation])
     The first one stays in float.  So do those that compute outputs, because a confidence could never exceed the largest in the sample.
     `activations`: statistics of the inputs and outputs of all convolutions.
     """
-    weights = {tensor.name: tensor for tensor in graph.initializer}
+    weights = collect_weights(graph)
     convolutions = [node for node in graph.node if node.op_type == "Conv"]
     sensitive = [
         node

@@ -19,7 +19,11 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
 
-from drlctl.runtime.models.graph.basics import collect_readers, drop_unused
+from drlctl.runtime.models.graph.basics import (
+    collect_readers,
+    drop_unused,
+    read_attributes,
+)
 from drlctl.runtime.models.graph.trial import Inputs, observe
 from drlctl.runtime.models.quantise.integer_weights import LEVELS, compute_weight_scales
 
@@ -104,7 +108,7 @@ def find_products(graph: onnx.GraphProto) -> list[Product]:
     for index, node in enumerate(graph.node):
         if node.op_type not in {"MatMul", "Gemm"} or index in heads or node.input[0] in weights or len(weights.get(node.input[1], ())) != 2:
             continue
-        settings = {attribute.name: helper.get_attribute_value(attribute) for attribute in node.attribute}
+        settings = read_attributes(node)
         is_transposed = bool(settings.get("transB"))
         shape = weights[node.input[1]]
         width = shape[0 if is_transposed else 1]

@@ -24,7 +24,13 @@ from onnxruntime.quantization.qdq_quantizer import QDQQuantizer
 from onnxruntime.quantization.quant_utils import add_pre_process_metadata
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.basics import collect_readers, collect_values, drop_unused
+from drlctl.runtime.models.graph.basics import (
+    collect_readers,
+    collect_values,
+    collect_weights,
+    drop_unused,
+    read_attributes,
+)
 from drlctl.runtime.models.graph.trial import Inputs, observe
 from drlctl.runtime.models.quantise.integer_weights import WEIGHT_LIMIT, compute_weight_scales
 from drlctl.runtime.models.quantise.layer_choice import FOLLOWING, Activation, choose_layers
@@ -161,15 +167,13 @@ def _describe(value: np.ndarray) -> Activation:
 
 
 def _merge(parts: Sequence[Activation]) -> Activation:
-    lowest = min(part.lowest for part in parts)
-    highest = max(part.highest for part in parts)
-    means, squares = (np.mean([getattr(part, name) for part in parts], axis=0) for name in ("means", "squares"))
-    return Activation(lowest, highest, means, squares)
+    lowest, highest, means, squares = zip(*parts, strict=True)
+    return Activation(min(lowest), max(highest), np.mean(means, axis=0), np.mean(squares, axis=0))
 
 
 def _add_biases(graph: onnx.GraphProto, convolutions: Sequence[onnx.NodeProto]) -> None:
     """Give every convolution a bias of its own."""
-    tensors = {tensor.name: tensor for tensor in graph.initializer}
+    tensors = collect_weights(graph)
     for node in convolutions:
         weight = tensors.get(node.input[1])
         given = node.input[2] if len(node.input) > 2 else ""
@@ -190,9 +194,9 @@ def _refine_weights(quantised: onnx.GraphProto, original: onnx.GraphProto, activ
     The mean output that a convolution loses by the rounding of its weights is added to its bias.
     Source: Nagel et al., "Data-Free Quantization Through Weight Equalization and Bias Correction", ICCV 2019, section 4.2.
     """
-    floats = {tensor.name: tensor for tensor in original.initializer}
+    floats = collect_weights(original)
     convolutions = {node.name: node for node in original.node if node.op_type == "Conv"}
-    stored = {tensor.name: tensor for tensor in quantised.initializer}
+    stored = collect_weights(quantised)
     sources = {node.output[0]: node for node in quantised.node if node.op_type == "DequantizeLinear"}
     uses = Counter(name for node in quantised.node for name in node.input)
     for node in quantised.node:
@@ -205,7 +209,7 @@ def _refine_weights(quantised: onnx.GraphProto, original: onnx.GraphProto, activ
             continue  # convolutions with common weights need common scales
         before = convolutions[node.name]
         exact, shift = (numpy_helper.to_array(floats[name]).astype(np.float64) for name in before.input[1:])
-        groups = next((attribute.i for attribute in node.attribute if attribute.name == "group"), 1)
+        groups = read_attributes(node).get("group", 1)
         image_scale = float(numpy_helper.to_array(stored[image.input[1]]))
         scales = compute_weight_scales(exact, shift, image_scale, groups)
         column = scales.reshape(-1, *[1] * (exact.ndim - 1))

@@ -35,8 +35,16 @@ def tiny_spec() -> Iterator[ModelSpec]:
 def tiny_cache(tiny_spec: ModelSpec, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A cache folder with the built model."""
     cache = tmp_path_factory.mktemp("cache")
-    ensure_model(tiny_spec.name, cache)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DRLCTL_CACHE", str(cache))
+        ensure_model(tiny_spec.name)
     return cache
+
+
+@pytest.fixture
+def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All models are in `tmp_path`."""
+    monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path))
 
 
 @pytest.fixture(scope="module")

@@ -12,31 +12,33 @@ from drlctl.runtime.errors import InvalidConfig, UnknownModel
 from drlctl.runtime.models.registry import find_spec, list_names, register
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
+pytestmark = pytest.mark.usefixtures("_own_cache")
+
 OWN = msgspec.structs.replace(ZOO["resnet"], name="own@pictures")
 
 
-def test_registered_is_found(tmp_path: Path) -> None:
+def test_registered_is_found() -> None:
     """A registered specification is found by its name, and a later one replaces it."""
-    register(OWN, tmp_path)
-    assert find_spec(OWN.name, tmp_path) == OWN
-    assert list_names(tmp_path) == [*sorted(ZOO), OWN.name]
+    register(OWN)
+    assert find_spec(OWN.name) == OWN
+    assert list_names() == [*sorted(ZOO), OWN.name]
     later = msgspec.structs.replace(OWN, max_stages=3)
-    register(later, tmp_path)
-    assert find_spec(OWN.name, tmp_path) == later
+    register(later)
+    assert find_spec(OWN.name) == later
 
 
-def test_the_zoo_cannot_be_shadowed(tmp_path: Path) -> None:
+def test_the_zoo_cannot_be_shadowed() -> None:
     """Names of built-in models cannot be registered."""
     with pytest.raises(InvalidConfig, match="choose another one with --name"):
-        register(ZOO["resnet"], tmp_path)
-    assert find_spec("resnet", tmp_path) is ZOO["resnet"]
+        register(ZOO["resnet"])
+    assert find_spec("resnet") is ZOO["resnet"]
 
 
 @pytest.mark.parametrize("name", ["", "../own", "a/b", ".hidden", "x" * 65, "a\0b"])
-def test_names_are_not_paths(name: str, tmp_path: Path) -> None:
+def test_names_are_not_paths(name: str) -> None:
     """Names that contain a path are refused."""
     with pytest.raises(UnknownModel, match="unknown model"):
-        find_spec(name, tmp_path)
+        find_spec(name)
     with pytest.raises(InvalidConfig, match="name"):
         ModelSpec(**(msgspec.structs.asdict(OWN) | {"name": name}))
 
@@ -44,11 +46,11 @@ def test_names_are_not_paths(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("data", [b"", b"{}", b"\xff", msgspec.json.encode({"spec": OWN}).replace(b"fp32", b"fp99")])
 def test_corrupt_file_is_one_clear_error(data: bytes, tmp_path: Path) -> None:
     """The error for a corrupt specification names the fix."""
-    register(OWN, tmp_path)
+    register(OWN)
     (path,) = (tmp_path / "models").glob("own*")
     path.write_bytes(data)
     with pytest.raises(UnknownModel, match=r"add (it|the model) again"):
-        find_spec(OWN.name, tmp_path)
+        find_spec(OWN.name)
 
 
 @pytest.mark.parametrize(

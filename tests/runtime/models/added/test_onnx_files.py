@@ -253,7 +253,7 @@ def test_a_wrong_rewrite_leaves_the_untouched_file(tmp_path: Path, monkeypatch: 
 @pytest.mark.slow
 def test_variants_are_measured_against_the_untouched_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that fails is left out, with the reason."""
-    monkeypatch.setitem(graph_variants.VARIANTS, "fp16", lambda graph, _: graph.replace_model(doubled(graph.model, "w")))
+    monkeypatch.setitem(graph_variants.VARIANTS, "fp16", lambda graph, _: graph.replace_model(doubled(graph.model, "w"), {}))
     file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)
     options = {"unlabelled": paint(tmp_path, red="red"), "mean": (0.0,), "std": (1.0,), "answer": "tensors"}
     manifest = add(file, variants=("fp32", "int8", "fp16"), **options).manifest

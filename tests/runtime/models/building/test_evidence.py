@@ -84,7 +84,7 @@ def break_int8(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
             values = numpy_helper.to_array(tensor).copy()
             values[index] = value
             tensor.CopyFrom(numpy_helper.from_array(values, name))
-            return graph.replace_model(model, graph.cuts)
+            return graph.replace_model(model, {})
 
         monkeypatch.setitem(VARIANTS, "int8", convert)
 

@@ -15,7 +15,6 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.building.builder import add_ordered_exits
-from drlctl.runtime.models.graph.partition import stage
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.export import Untraceable, export_graph
 from drlctl.runtime.models.networks.pixels import PixelInput
@@ -24,6 +23,7 @@ from tests.runtime.models.building.test_evidence import BLUE, RED, TRUNK, TRUNK_
 from tests.runtime.models.graphs import run_each
 from tests.runtime.models.onnx_files import write
 from tests.runtime.models.small_networks import SIDE, stripes
+from tests.runtime.models.stages import stage
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_picture_codecs")]
 

@@ -13,7 +13,7 @@ from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.training_spec import make_spec
-from drlctl.runtime.models.build import build_own, build_spec, ensure_model, find_model
+from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions, add_variant
 from drlctl.runtime.models.spec.zoo import ZOO, FitSpec, ModelSpec
 from tests.runtime.models.datasets.writers import write_folder
@@ -61,11 +61,9 @@ def spec(data: Path) -> ModelSpec:
 
 
 @pytest.fixture(scope="module")
-def cache(spec: ModelSpec, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A cache with the built and registered model."""
-    folder = tmp_path_factory.mktemp("cache")
-    build_own(spec, folder)
-    return folder
+def directory(spec: ModelSpec, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The built model."""
+    return build_spec(spec, tmp_path_factory.mktemp("cache"))
 
 
 def test_specification_follows_from_the_data(data: Path, spec: ModelSpec) -> None:
@@ -81,10 +79,8 @@ def test_specification_follows_from_the_data(data: Path, spec: ModelSpec) -> Non
     assert (chain.arguments["num_classes"], chain.scale_pixels, chain.fit.epochs) == (3, False, 2)
 
 
-def test_every_variant_keeps_stages_and_exits(cache: Path) -> None:
+def test_every_variant_keeps_stages_and_exits(directory: Path) -> None:
     """All variants have the same cuts and exits, and compressed ones have fewer FLOPs."""
-    directory = find_model("own", cache)
-    assert directory is not None
     engine = Engine(directory)
     infos = engine.manifest.variants
     assert tuple(infos) == VARIANTS
@@ -98,9 +94,8 @@ def test_every_variant_keeps_stages_and_exits(cache: Path) -> None:
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_every_variant_splits_transparently(cache: Path, variant: str) -> None:
+def test_every_variant_splits_transparently(directory: Path, variant: str) -> None:
     """For every variant, the two parts of each cut compute the same as the whole."""
-    directory = ensure_model("own", cache)
     engine = Engine(directory)
     image = load_examples(directory, "test").images[0]
     for exit, end in enumerate(engine.manifest.exit_ends):
@@ -110,13 +105,13 @@ def test_every_variant_splits_transparently(cache: Path, variant: str) -> None:
             np.testing.assert_allclose(parts, whole, rtol=1e-4, atol=1e-4)
 
 
-def test_another_variant_takes_the_weights_that_are_there(cache: Path, spec: ModelSpec) -> None:
+def test_another_variant_takes_the_weights_that_are_there(directory: Path, spec: ModelSpec, tmp_path: Path) -> None:
     """Adding a variant does not train the network again."""
     first = msgspec.structs.replace(spec, name="first", variants=("fp32",))
     phases: list[str] = []
-    directory = build_spec(first, cache, lambda phase, share: phases.append(phase), earlier=ensure_model("own", cache))
+    again = build_spec(first, tmp_path, lambda phase, share: phases.append(phase), earlier=directory)
     assert not any("training" in phase for phase in phases)
-    hashes = [{path.name: path.read_bytes() for path in (each / "fp32").iterdir()} for each in (directory, ensure_model("own", cache))]
+    hashes = [{path.name: path.read_bytes() for path in (each / "fp32").iterdir()} for each in (again, directory)]
     assert hashes[0] == hashes[1]
     added = add_variant(first, "pruned", 0.3)
     assert (added.variants, added.flops_shares, added.name) == (("fp32", "pruned"), {"pruned": 0.3}, "first")

@@ -12,8 +12,9 @@ from onnx import TensorProto, helper
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.cut_points import MAX_CUT_TENSORS, SAME_WORK_FRACTION, CutPoint, choose_cuts, find_cuts
-from drlctl.runtime.models.graph.partition import stage, stage_at
+from drlctl.runtime.models.graph.partition import stage_at
 from tests.runtime.models.graphs import CHANNELS, SHAPE, SIDE, GraphWriter, assert_splits_transparently, chain_of_blocks, run
+from tests.runtime.models.stages import stage
 
 SPEC = TensorSpec(shape=SHAPE, dtype="float32")
 TENSOR_BYTES = 4 * 4 * 6 * 6

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from drlctl.runtime.models.graph.partition import stage
 from drlctl.runtime.models.learn.export import export_graph
 from tests.runtime.models.graphs import run
+from tests.runtime.models.stages import stage
 
 
 class MaskedSeries(nn.Module):

@@ -8,9 +8,9 @@ import pytest
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.match_stages import stage_like
-from drlctl.runtime.models.graph.partition import stage
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from tests.runtime.models.graphs import CHANNELS, SHAPE, GraphWriter, assert_splits_transparently, chain_of_blocks, run
+from tests.runtime.models.stages import stage
 
 
 @pytest.fixture(scope="module")

@@ -55,12 +55,12 @@ def test_places_of_a_chain() -> None:
 
 def test_places_inside_a_skip_do_not_exist() -> None:
     """Exits are possible only between blocks, not inside a skip connection."""
-    assert [place.name for place in find_places(Residual(), picture())] == ["stem_2", "relu_1", "down_2"]
+    assert [place.node.name for place in find_places(Residual(), picture())] == ["stem_2", "relu_1", "down_2"]
 
 
 def test_exits_are_spread_over_the_compute() -> None:
     """A number of exits is spread evenly over the FLOPs."""
-    names = [place.name for place in find_places(chain(), IMAGES[:1])]
+    names = [place.node.name for place in find_places(chain(), IMAGES[:1])]
     for at, expected in ((1, names[:1]), (2, names[:2]), (3, names)):
         network = add_exits(chain(), IMAGES[:1], count=at)
         heads = [node.args[0].name for node in network.graph.nodes if str(node.target).startswith("exit_head")]

@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn import train as fitting
 from drlctl.runtime.models.learn.exits import add_exits
-from drlctl.runtime.models.learn.train import Teacher, use_seed
+from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.spec.zoo import FitSpec
 from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
 
@@ -72,10 +72,10 @@ def test_exit_without_weight_is_not_trained() -> None:
 def test_loss_with_a_teacher_by_hand() -> None:
     """The distillation loss has its hand-computed value."""
     student, taught = torch.tensor([[2.0, 0.0]]), torch.tensor([[0.0, 4.0]])
-    teacher = Teacher(network=_AsList(nn.Identity()), temperature=2.0, share=0.6)
+    teacher = _AsList(nn.Identity())
     (loss,) = fitting._compute_losses([student], taught, torch.tensor([0]), teacher, 0.0)
-    p, q = np.array([1, np.exp(2)]) / (1 + np.exp(2)), np.array([np.exp(1), 1]) / (1 + np.exp(1))
-    expected = 0.4 * np.log(1 + np.exp(-2)) + 0.6 * 4 * (p * np.log(p / q)).sum()
+    p, q = np.array([1, np.exp(1)]) / (1 + np.exp(1)), np.array([np.exp(0.5), 1]) / (1 + np.exp(0.5))
+    expected = 0.3 * np.log(1 + np.exp(-2)) + 0.7 * 16 * (p * np.log(p / q)).sum()
     assert loss.item() == pytest.approx(expected, rel=1e-5)
 
 
@@ -92,14 +92,15 @@ class _AsList(nn.Module):
 
 
 @pytest.mark.slow
-def test_student_imitates_at_every_exit() -> None:
+def test_student_imitates_at_every_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     """With distillation only, the student learns at both exits, even from wrong labels."""
     teacher = untrained()
     train_seeded(teacher, TRAIN, SPEC)
     before = copy.deepcopy(teacher)
     shuffled = Examples(images=TRAIN.images, labels=np.random.default_rng(0).permutation(TRAIN.labels))
     student = untrained(seed=1)
-    train_seeded(student, shuffled, SPEC, teacher=Teacher(network=teacher, share=1.0))
+    monkeypatch.setattr(fitting, "TEACHER_SHARE", 1.0)
+    train_seeded(student, shuffled, SPEC, teacher=teacher)
     assert min(exit_accuracies(student, TEST)) > 0.9
     assert same(teacher, before)
 
@@ -119,10 +120,8 @@ def test_augmentation_moves_and_mirrors() -> None:
 
 
 def test_impossible_training_is_refused() -> None:
-    """Too few examples, a wrong number of exit weights, and a temperature of 0 are refused."""
+    """Too few examples and a wrong number of exit weights are refused."""
     with pytest.raises(InvalidConfig, match="do not fill one batch"):
         train_seeded(untrained(), stripes(19, 0), SPEC)
     with pytest.raises(InvalidConfig, match="3 exit weights for 2 exits"):
         train_seeded(untrained(), TRAIN, SPEC, exit_weights=[1.0, 1.0, 1.0])
-    with pytest.raises(InvalidConfig, match="temperature"):
-        Teacher(network=untrained(), temperature=0.0)

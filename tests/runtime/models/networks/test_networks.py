@@ -16,7 +16,7 @@ from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.batch_axis import enable_batches
 from drlctl.runtime.models.graph.cut_points import CutPoint, find_cuts
 from drlctl.runtime.models.graph.match_stages import stage_like
-from drlctl.runtime.models.graph.partition import find_cuts_after, stage, stage_at
+from drlctl.runtime.models.graph.partition import find_cuts_after, stage_at
 from drlctl.runtime.models.learn.export import export_graph
 from drlctl.runtime.models.networks.blocks import scale_channels
 from drlctl.runtime.models.networks.generator import generator
@@ -24,6 +24,7 @@ from drlctl.runtime.models.networks.lstm import lstm
 from drlctl.runtime.models.networks.resnet import resnet
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from tests.runtime.models.graphs import assert_splits_transparently, run
+from tests.runtime.models.stages import stage
 
 pytestmark = pytest.mark.slow
 
