@@ -77,7 +77,7 @@ def _make_split_spec(target: str, shape: str, dtype: str) -> ModelSpec:
     if Path(target).is_file():
         return add_spec(target, ModelOptions(name="network", shape=given.shape if given else (), further_inputs=further))
     known = find_spec(target)
-    return replace(known, input=given or known.input, dataset=None, variants=("fp32",), flops_shares={})
+    return replace(known, input=given or known.input, dataset=None, variants=("fp32",), flops_shares={}, other_models={})
 
 
 def _make_cut(candidate: CutPoint, total_flops: int, stages: int | None, exit_ends: tuple[int, ...]) -> Cut:

@@ -99,7 +99,8 @@ def narrow(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Modu
 
     Raises InvalidConfig unless `add_exits` has given the network an early exit at feature maps.
     """
-    network = add_narrow_layer(trained.network)
+    with use_seed(trained.fit.seed):
+        network = add_narrow_layer(trained.network)
     _teach(network, trained, trained.fit, progress)
     return network
 

@@ -9,9 +9,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from drlctl.runtime.artifacts.manifest import VariantInput
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.registry import register
-from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec, OtherModel
 from drlctl.workflows.modelling.splitting import split_network
 from tests.drlctl.conftest import RunHere
 
@@ -77,12 +78,13 @@ def test_a_damaged_specification_hides_no_other(tmp_path: Path, run_here: RunHer
 
 
 def test_a_registered_model_is_split_as_it_is_built(own: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A registered model is split with its pixel scaling and its exits."""
+    """A registered model is split with its pixel scaling and its exits, also if another model is one of its variants."""
     monkeypatch.chdir(own)
     monkeypatch.setenv("DRLCTL_CACHE", str(own))
     bytes_in = TensorSpec(shape=(1, 3, 16, 16), dtype="uint8")
     spec = ModelSpec(name="mine", factory="own_networks:Plain", arguments={}, input=bytes_in, variants=("fp32",))
-    register(msgspec.structs.replace(spec, scale_pixels=True, num_exits=1, max_stages=2))
+    others = {"small": OtherModel("small.onnx", VariantInput((), None, bytes_in), spec.reading, ())}
+    register(msgspec.structs.replace(spec, scale_pixels=True, num_exits=1, max_stages=2, dataset="digits", other_models=others))
     try:
         split = split_network("mine", "", "float32")
     finally:

@@ -6,6 +6,7 @@ import copy
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from drlctl.runtime.errors import InvalidConfig
@@ -56,6 +57,13 @@ def test_narrow_layer_needs_an_early_exit(trained: TrainedNetwork) -> None:
     """A network without early exits has no place for a narrow layer."""
     with pytest.raises(InvalidConfig, match="--exits 1 or more"):
         FORMS["narrow"](TrainedNetwork(network=Residual(), factory=lambda width: Residual(), train=trained.train, fit=FIT))
+
+
+@pytest.mark.slow
+def test_the_seed_determines_the_narrow_layer(trained: TrainedNetwork) -> None:
+    brief = replace(trained, train=stripes(40, 1))
+    first, second = (FORMS["narrow"](brief).state_dict() for _ in range(2))
+    torch.testing.assert_close(first, second)
 
 
 def test_lower_resolution_averages_blocks() -> None:
