@@ -8,7 +8,6 @@ An `Observation` is what a device knows when it decides one request: the backlog
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -54,33 +53,34 @@ class _RawField:
         raw.matrix[ROW[self._name]] = values
 
 
-@dataclass(eq=False, slots=True)
 class RawState:
     """N observations as a float64 matrix [fields, N], with an attribute for each row in RAW_FIELDS.
 
     `*_reachable` are 1.0 or 0.0.  Counts, seconds and bytes are those of `Observation`, without clipping.
+    `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if there is none.
+    `file_bytes` is float64 [N], the sizes of picture files, or None if inputs are tensors.
+    `tensor_bytes` is float64 [N], the sizes of pictures that came as tensors and not as files, or None if all are 0.
+    `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
+    The edge's cores include its gain from batches.
+    `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
+    `contention` is float64 [5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone.
+    `prices` is float64 [3, N], the prices that goals add to a miss, a byte and a joule, in multiples of a miss; None without goals.
+    `input_scale` is float64 [N], the sizes of the inputs relative to the typical one; None if all are 1.
+    `max_loss` is float64 [N], the values of `Observation.max_loss`; None if all accept a degraded response.
     """
 
-    matrix: FloatArray
-    job: FloatArray | None = None
-    """[10, N] with the rows JOB_ROWS; None without a training job."""
-    file_bytes: FloatArray | None = None
-    """[N], the sizes of picture files; None if inputs are tensors."""
-    max_similarity: FloatArray | None = None
-    """[N], the limit of `Observation.max_similarity`; None if there is none."""
-    tensor_bytes: FloatArray | None = None
-    """[N], the sizes of pictures that came as tensors and not as files; None if all are 0."""
-    contention: FloatArray | None = None
-    """[5, N] with the rows OTHERS_JOBS, NUM_OTHERS and NUM_REQUESTS; None if the device is alone."""
-    machines: FloatArray | None = None
-    """[4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
-    The edge's cores include its gain from batches."""
-    prices: FloatArray | None = None
-    """[3, N], the prices that goals add to a miss, a byte and a joule, in multiples of a miss; None without goals."""
-    input_scale: FloatArray | None = None
-    """[N], the sizes of the inputs relative to the typical one; None if all are 1."""
-    max_loss: FloatArray | None = None
-    """[N], the values of `Observation.max_loss`; None if all accept a degraded response."""
+    __slots__ = (
+        "contention",
+        "file_bytes",
+        "input_scale",
+        "job",
+        "machines",
+        "matrix",
+        "max_loss",
+        "max_similarity",
+        "prices",
+        "tensor_bytes",
+    )
 
     # The rows in their order. Those that envs/cost/latency.py uses together are adjacent.
     device_backlog_s = _RawField()
@@ -119,9 +119,30 @@ class RawState:
     mean_gap_s = _RawField()
     recent_gap_s = _RawField()
 
-    def __post_init__(self) -> None:
-        if self.input_scale is not None:
-            self.input_scale = self.input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
+    def __init__(
+        self,
+        matrix: FloatArray,
+        job: FloatArray | None = None,
+        file_bytes: FloatArray | None = None,
+        max_similarity: FloatArray | None = None,
+        tensor_bytes: FloatArray | None = None,
+        contention: FloatArray | None = None,
+        machines: FloatArray | None = None,
+        prices: FloatArray | None = None,
+        input_scale: FloatArray | None = None,
+        max_loss: FloatArray | None = None,
+    ) -> None:
+        """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
+        self.matrix = matrix
+        self.job = job
+        self.file_bytes = file_bytes
+        self.max_similarity = max_similarity
+        self.tensor_bytes = tensor_bytes
+        self.contention = contention
+        self.machines = machines
+        self.prices = prices
+        self.max_loss = max_loss
+        self.input_scale = None if input_scale is None else input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
 
     @classmethod
     def empty(cls, num: int) -> RawState:
