@@ -11,7 +11,6 @@ import typer
 from drlctl.commands.options import JsonOption, ModelOption, NameOption, OutOption, SeedOption, SetOption
 from drlctl.console.completion import complete_scenario
 from drlctl.console.output import note, print_json
-from drlctl.experiments.studies.policies.conclusions import write_headline
 
 NO_PRIVACY_LIMIT = "workload.max_similarity=1"
 """The limit of the scenario `demo` relies on the shipped profile.  For another model, or a site, measuring it would take minutes."""
@@ -38,6 +37,7 @@ def command(
     from drlctl.envs.scenario import load_scenario
     from drlctl.experiments.output.report import Report, Section, Text
     from drlctl.experiments.output.terminal import print_report
+    from drlctl.experiments.studies.policies.conclusions import write_headline
     from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
     from drlctl.runtime.extras import require
     from drlctl.runtime.host.platforms import require_posix

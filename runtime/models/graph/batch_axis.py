@@ -20,11 +20,7 @@ from onnx import numpy_helper
 from drlctl.runtime.artifacts.examples import draw_tensor
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.graph.basics import (
-    collect_weights,
-    drop_unused,
-    read_attributes,
-)
+from drlctl.runtime.models.graph.basics import collect_weights, drop_unused, read_attributes
 from drlctl.runtime.models.graph.staged_graph import check_well_formed, has_fixed_shape
 from drlctl.runtime.models.graph.trial import NO_WEIGHTS, Weights, open_trial_session
 

@@ -23,11 +23,7 @@ from drlctl.runtime.artifacts.manifest import count_payload_bytes
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.graph.backbone import find_backbone
-from drlctl.runtime.models.graph.basics import (
-    collect_shapes,
-    collect_values,
-    read_attributes,
-)
+from drlctl.runtime.models.graph.basics import collect_shapes, collect_values, read_attributes
 from drlctl.runtime.models.graph.masks import find_unbounded_tensors
 from drlctl.runtime.models.graph.staged_graph import read_tensor_spec
 from drlctl.runtime.models.graph.trial import observe

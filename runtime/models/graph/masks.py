@@ -18,10 +18,7 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
-from drlctl.runtime.models.graph.basics import (
-    list_reads,
-    read_attributes,
-)
+from drlctl.runtime.models.graph.basics import list_reads, read_attributes
 
 RANDOM = frozenset({"Bernoulli", "Multinomial", "RandomNormal", "RandomNormalLike", "RandomUniform", "RandomUniformLike"})
 """Operators with random results.  Source: ONNX operators, opset 18."""

@@ -26,12 +26,7 @@ from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.messages import DType
-from drlctl.runtime.models.graph.basics import (
-    collect_shapes,
-    collect_weights,
-    list_reads,
-    read_attributes,
-)
+from drlctl.runtime.models.graph.basics import collect_shapes, collect_weights, list_reads, read_attributes
 from drlctl.runtime.models.graph.cut_points import count_node_flops
 from drlctl.runtime.models.graph.trial import FATAL, open_trial_session
 from drlctl.runtime.models.spec.formats import check_formats

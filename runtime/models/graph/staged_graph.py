@@ -17,11 +17,7 @@ from onnx import helper
 
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.graph.basics import (
-    collect_values,
-    collect_weights,
-    list_reads,
-)
+from drlctl.runtime.models.graph.basics import collect_values, collect_weights, list_reads
 
 IR_VERSION = 10
 """ONNX IR version of the segments.  ONNX Runtime 1.18 and later can load it."""

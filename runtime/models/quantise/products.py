@@ -19,11 +19,7 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
 
-from drlctl.runtime.models.graph.basics import (
-    collect_readers,
-    drop_unused,
-    read_attributes,
-)
+from drlctl.runtime.models.graph.basics import collect_readers, drop_unused, read_attributes
 from drlctl.runtime.models.graph.trial import Inputs, observe
 from drlctl.runtime.models.quantise.integer_weights import LEVELS, compute_weight_scales
 

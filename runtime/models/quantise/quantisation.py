@@ -24,13 +24,7 @@ from onnxruntime.quantization.qdq_quantizer import QDQQuantizer
 from onnxruntime.quantization.quant_utils import add_pre_process_metadata
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.models.graph.basics import (
-    collect_readers,
-    collect_values,
-    collect_weights,
-    drop_unused,
-    read_attributes,
-)
+from drlctl.runtime.models.graph.basics import collect_readers, collect_values, collect_weights, drop_unused, read_attributes
 from drlctl.runtime.models.graph.trial import Inputs, observe
 from drlctl.runtime.models.quantise.integer_weights import WEIGHT_LIMIT, compute_weight_scales
 from drlctl.runtime.models.quantise.layer_choice import FOLLOWING, Activation, choose_layers
