@@ -73,13 +73,12 @@ def trace_speeds(profile: Profile, scenario: Scenario, device: Timeline) -> Spee
     steps = []
     for is_served, group in groupby(device.requests[-MOST_STEPS:], _is_served):
         requests = list(group)
-        if not is_served and _shows_slow_server(requests, deadline_s):
-            factors["edge"] = max(factors["edge"], too_slow)
+        stalled = {"edge": too_slow} if not is_served and _shows_slow_server(requests, deadline_s) else {}
         for request in requests:
             if request.ended.status in ANSWERED:
                 for part, times in comparer.compare_times(request.observation, request.ended).items():
                     factors[part] = usual_scale * times.measured_s / times.expected_s
-            steps.append([factors[tier] for tier in TIERS])
+            steps.append([stalled.get(tier, factors[tier]) for tier in TIERS])
     clipped = np.clip(steps, 1 / LARGEST_TIME_FACTOR, LARGEST_TIME_FACTOR).round(3)
     return SpeedTrace(tuple(map(tuple, clipped.tolist())), float(device.gaps_s.mean()))
 
@@ -90,10 +89,10 @@ def _is_served(request: Recorded) -> bool:
 
 
 def _shows_slow_server(unserved: Sequence[Recorded], deadline_s: float) -> bool:
-    """Whether offloads failed for longer than a deadline, over a link that worked.  The link's own trace has its outages."""
+    """Whether many of these requests were offloaded in vain, for longer than a deadline.  An outage is in the link's trace instead."""
     failed_at_s = [one.at_s for one in unserved if one.ended.link_bytes[0]]
     is_connected = all(one.observation.nodes[1].reachable and one.observation.links[0].overdue_s < STALL_S for one in unserved)
-    return is_connected and len(failed_at_s) > 2 and failed_at_s[-1] - failed_at_s[0] > deadline_s
+    return is_connected and len(failed_at_s) > len(unserved) / 4 and failed_at_s[-1] - failed_at_s[0] > deadline_s
 
 
 def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:

@@ -174,12 +174,29 @@ def test_devices_keep_the_bursts_that_they_share(tmp_path: Path, seed: int) -> N
     assert one == pytest.approx(other, abs=1e-3)
 
 
-def test_the_speed_trace_has_measured_times_and_else_reported_paces(tmp_path: Path) -> None:
-    usual = [replace(one, paces={"edge": 0.5}) for one in requests_at(STEADY_S[:150], tensor_bytes=1000)]
-    scenario, profile = measure(tmp_path, usual)
+def test_the_speed_trace_keeps_the_last_measured_time(tmp_path: Path) -> None:
+    requests = requests_at(STEADY_S, tensor_bytes=1000)
+    scenario, profile = measure(tmp_path, requests)
     local = profile.list_tier_decisions("fp32")[0]
-    ended = replace(usual[0].ended, decision=local, is_comparable=True, busy_s=(3 * 20 * 0.031, 0.0, 0.0))
-    slowed = [replace(one, ended=ended, paces={"edge": 5.0}) for one in requests_at(STEADY_S[150:], tensor_bytes=1000)]
-    trace = trace_speeds(profile, scenario, Timeline(usual + slowed))
+    ended = replace(requests[0].ended, decision=local, is_comparable=True, busy_s=(3 * 20 * 0.031, 0.0, 0.0))
+    requests[150] = replace(requests[150], ended=ended)
+    trace = trace_speeds(profile, scenario, Timeline(requests))
     assert trace.step_s == pytest.approx(0.2)
-    np.testing.assert_allclose(trace.time_factors, [(1, 1, 1)] * 150 + [(3, 10, 1)] * 50, rtol=0.01)
+    np.testing.assert_allclose(trace.time_factors, [(1, 1, 1)] * 150 + [(3, 1, 1)] * 50, rtol=0.01)
+
+
+@pytest.mark.parametrize(("num_failed", "overdue_s", "is_slow"), [(10, 0.0, True), (3, 0.0, False), (10, 1.0, False)])
+def test_offloads_that_keep_failing_on_a_working_link_show_a_slow_server(
+    tmp_path: Path, num_failed: int, overdue_s: float, is_slow: bool
+) -> None:
+    requests = requests_at(STEADY_S, tensor_bytes=1000)
+    scenario, profile = measure(tmp_path, requests)
+    served = replace(requests[0].ended, busy_s=(0.0, 0.02, 0.0), link_bytes=(1000, 0))
+    requests = [replace(one, ended=served) for one in requests]
+    during = slice(100, 100 + num_failed)
+    failing = requests_at(STEADY_S[during], uplink__overdue_s=overdue_s)
+    requests[during] = [replace(one, ended=replace(served, status="deadline")) for one in failing]
+    edge_s = profile.variants["fp32"].sum_whole_s("edge")
+    times_s = edge_s * np.array(trace_speeds(profile, scenario, Timeline(requests)).time_factors)[:, 1]
+    np.testing.assert_allclose(times_s[during], 0.5 if is_slow else edge_s, rtol=0.1)
+    np.testing.assert_allclose(np.delete(times_s, during), edge_s)
