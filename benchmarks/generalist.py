@@ -15,29 +15,55 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.train_generalist.__main__ import draw_worlds
+from benchmarks.train_generalist.imitation import compute_prior
 from benchmarks.train_generalist.worlds import write_uplinks
 from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.overflow import OffloadUnlessFull
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import simulate_mean_costs
 from drlctl.agents.tuning.rules import tune_queue_price
 from drlctl.console.output import note
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.make import list_shipped_profiles, load_shipped_profile
+from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
+from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
 
 SETTINGS = USUAL_QUEUE_FACTORS * 2 ** np.vstack([np.zeros(3), np.eye(3), -np.eye(3)])
-NUM_EPISODES, FIRST_EPISODE = 128, 5000
+NUM_EPISODES, NUM_EPISODES_SLOW = 128, 16
+FIRST_EPISODE = 5000
+
+
+class WithPrior(BundlePolicy):
+    """The pretrained network, with the logits of the default queue price added to its own.  It is not trained again."""
+
+    def __init__(self, catalogue: CostModel) -> None:
+        super().__init__(make_generalist(catalogue).bundle)
+        self._rule = QueuePrice(catalogue)
+
+    def choose(self, raw: RawState) -> np.ndarray:
+        features = self._encoder.encode(raw)
+        logits = self._network.compute_logits(features.state, features.candidates, features.mask)
+        return (logits + compute_prior(self._rule, raw)).argmax(axis=1)
 
 
 def compare(part: Part, progress: Progress) -> np.ndarray:
-    """Percent above the tuned queue price's cost, for the pretrained policy, offload-unless-full, and each of SETTINGS."""
+    """Percent above the tuned queue price's cost, for the pretrained policy, `WithPrior`, offload-unless-full, and each of SETTINGS."""
     scenario, profile, decisions = part.argument
-    seeds = range(FIRST_EPISODE, FIRST_EPISODE + scenario.scale_episodes(NUM_EPISODES))
+    num_episodes = NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES
+    seeds = range(FIRST_EPISODE, FIRST_EPISODE + scenario.scale_episodes(num_episodes))
     episodes = HeldOut(scenario, profile, decisions, len(seeds), first_seed=FIRST_EPISODE)
     catalogue = episodes.cost_model
-    policies = tune_queue_price(scenario, profile, catalogue), make_generalist(catalogue), OffloadUnlessFull(catalogue)
+    policies = (
+        tune_queue_price(scenario, profile, catalogue),
+        make_generalist(catalogue),
+        WithPrior(catalogue),
+        OffloadUnlessFull(catalogue),
+    )
     tuned, *costs = (episodes.evaluate_policy(policy).mean() for policy in policies)
     return 100 * (np.append(costs, simulate_mean_costs(scenario, profile, decisions, SETTINGS, seeds)) / tuned - 1)
 
@@ -63,9 +89,15 @@ def main() -> None:
     for part, percents in spread(compare, parts, ray=given.ray):
         note(f"{part.name}, {part.argument.scenario.topology.num_devices} device(s): {percents.round(1).tolist()}")
         results.append(percents)
-    pretrained, overflow, *settings = np.transpose(results)
+    pretrained, with_prior, overflow, *settings = np.transpose(results)
     best = min(settings, key=np.mean)
-    rows = {"pretrained": pretrained, "default setting": settings[0], "best single setting": best, "offload-unless-full": overflow}
+    rows = {
+        "pretrained": pretrained,
+        "pretrained, with the heuristic as a prior": with_prior,
+        "default setting": settings[0],
+        "best single setting": best,
+        "offload-unless-full": overflow,
+    }
     print("| cost against the tuned heuristic, % | mean | median | worst | scenarios within 3 % |\n|---|---|---|---|---|")
     for name, row in rows.items():
         print(f"| {name} | {describe_mean(row)} | {np.median(row):+z.1f} | {row.max():+.0f} | {(row <= 3).sum()} of {len(row)} |")

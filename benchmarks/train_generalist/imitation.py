@@ -11,6 +11,7 @@ from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.scoring import CandidateScorer, ObsTensors
 from drlctl.envs.features.encoder import LEAST_RISK, USUAL_COST, Encoder
+from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.choose import choose_simulator
 
 NUM_EPISODES, NUM_SAMPLED_STEPS = 12, 40
@@ -25,6 +26,13 @@ def demonstrate(worlds: Iterable[World], rng: np.random.Generator) -> ObsTensors
     return {name: torch.tensor(np.concatenate([step[name] for step in steps]), dtype=torch.float32) for name in steps[0]}
 
 
+def compute_prior(rule: QueuePrice, raw: RawState) -> np.ndarray:
+    """The logits [N, K] of the randomised queue price; minus infinity for masked decisions."""
+    values = rule.values(raw).T
+    least = values.min(axis=1, keepdims=True)
+    return -SHARPNESS * np.sqrt(USUAL_COST * (values - least) / (least + LEAST_RISK * rule.predictor.price_of_miss))
+
+
 def _play(world: World, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
     sim = choose_simulator(world.scenario)(world.scenario, world.profile, NUM_EPISODES, decisions=world.decisions, pool_size=1)
     rule = QueuePrice(sim.cost_model)
@@ -32,15 +40,13 @@ def _play(world: World, rng: np.random.Generator) -> Iterator[dict[str, np.ndarr
     padding = [(0, 0), (0, NUM_CANDIDATES - len(world.decisions))]
     raw = sim.reset(rng.integers(2**31, size=NUM_EPISODES))
     for _ in range(sim.num_requests - 1):
-        values = rule.values(raw).T
-        least = values.min(axis=1, keepdims=True)
-        logits = -SHARPNESS * np.sqrt(USUAL_COST * (values - least) / (least + LEAST_RISK * rule.predictor.price_of_miss))
+        logits = compute_prior(rule, raw)
         if rng.random() < NUM_SAMPLED_STEPS / sim.num_requests:
             features = encoder.encode(raw)
             yield {
                 "state": features.state,
                 "candidates": np.pad(features.candidates, [*padding, (0, 0)]),
-                "mask": np.pad(np.isfinite(values), padding),
+                "mask": np.pad(np.isfinite(logits), padding),
                 "probabilities": np.pad(np.exp(logits) / np.exp(logits).sum(axis=1, keepdims=True), padding),
             }
         raw = sim.step((logits + rng.gumbel(size=logits.shape)).argmax(axis=1)).raw

@@ -14,6 +14,8 @@ from drlctl.console.output import note, print_json
 
 NO_PRIVACY_LIMIT = "workload.max_similarity=1"
 """The limit of the scenario `demo` relies on the shipped profile.  For another model, or a site, measuring it would take minutes."""
+FOR_OTHER_MODELS = ("job.num_recordings=2", "evaluation.num_requests=60")
+"""Another model must be profiled first, and a slow one stretches the live episodes."""
 
 
 def command(
@@ -47,7 +49,7 @@ def command(
         settings = [NO_PRIVACY_LIMIT, *(settings or ())]
         if model not in ("", chosen.model):
             description = f'description="An illustration: {model} on a slow device, without a privacy limit, beside a job on 8x8 digits."'
-            chosen = load_scenario(scenario, settings=[description, *settings])
+            chosen = load_scenario(scenario, settings=[description, *FOR_OTHER_MODELS, *settings])
     require_posix()
     require("train", "report")
     from drlctl.workflows.demo import run_demo

@@ -146,7 +146,7 @@ def _print_variants(profile: Profile, wide: bool) -> None:
         ]
         rows.append((name, *times, f"{info.accuracy['test'][-1]:.1%}", f"{info.size_bytes / 1e6:.2f}" if info.size_bytes else "-"))
     print_table(("variant", *(f"{tier} ms" for tier in places), "accuracy", "MB on disk"), rows, wide=wide)
-    if all(accuracy == 1 for info in profile.variants.values() for accuracy in info.accuracy["test"]):
+    if not profile.has_errors:
         print_text("without labels, every prediction counts as correct")
 
 

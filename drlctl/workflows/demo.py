@@ -23,7 +23,7 @@ from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.console.output import note
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.simulation.supported import choose_training_steps
+from drlctl.envs.simulation.supported import choose_training_steps, describe_unmodelled, list_unmodelled
 from drlctl.envs.stress_episode import write_stress_episode
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
@@ -121,18 +121,12 @@ def make_quick(scenario: Scenario) -> Scenario:
 def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: str | None, model: str = "") -> DemoResult:
     """Run all steps.  `quick`: train little, and run short episodes.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
-    scenario, profile = ensure_pair(make_quick(scenario) if quick else scenario, model)
-    note(*scenario.topology.describe_emulation())
+    with steps.step("prepare", "build the models, compile the simulator and tune the best heuristic"):
+        scenario, profile = _prepare(make_quick(scenario) if quick else scenario, model)
     num_episodes = QUICK_EPISODES if quick else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())])
     seeds = range(FIRST_SEED, FIRST_SEED + num_episodes)
     folder = create_run(root, scenario, seeds=seeds, learned=LEARNED, name=name)
     save_profile(profile, folder.profile)
-    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
-        builds = [pool.submit(ensure_model, each) for each in (scenario.model, scenario.job and scenario.fit.model) if each]
-        with steps.step("prepare", "build the models, compile the simulator and tune the best heuristic"):
-            scenario = add_queue_factors(scenario, profile)
-            for build in builds:
-                build.result()
     with steps.step("train", "train PPO from random weights in the simulator"):
         scenario, bundle = _train(scenario, profile, seed, folder, steps.report)
         folder.save_scenario(scenario)
@@ -149,6 +143,18 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: st
     return DemoResult(
         run=str(folder.path), report=str(folder.report), bundle=str(bundle), seconds=steps.seconds, summary=summary, live=live
     )
+
+
+def _prepare(given: Scenario, model: str) -> tuple[Scenario, Profile]:
+    """The scenario with tuned queue factors, and its profile.  A second process builds the models meanwhile."""
+    scenario, profile = ensure_pair(given, model)
+    note(*scenario.topology.describe_emulation(), *describe_unmodelled(list_unmodelled(scenario)))
+    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
+        builds = [pool.submit(ensure_model, each) for each in (scenario.model, scenario.job and scenario.fit.model) if each]
+        scenario = add_queue_factors(scenario, profile)
+        for build in builds:
+            build.result()
+    return scenario, profile
 
 
 def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, progress: Progress) -> tuple[Scenario, Path]:

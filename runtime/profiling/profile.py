@@ -374,6 +374,11 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
         return min(self.variants)
 
     @property
+    def has_errors(self) -> bool:
+        """Whether any prediction is known to be wrong.  Without labels, all count as correct."""
+        return any(accuracy < 1 for info in self.variants.values() for accuracy in info.accuracy["test"])
+
+    @property
     def input_bytes(self) -> float:
         """Mean size of an input on a link."""
         if self.files is not None:

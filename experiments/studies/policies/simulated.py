@@ -115,6 +115,8 @@ def simulate(
         results = {}
         for name, part in divide_progress(progress, policies):
             results[name] = join_trainings([run(*each) for each in divide_progress(part, policies[name])])
+            if not profile.has_errors:  # the accuracy would only repeat the SLO attainment
+                del results[name].columns["right"]
         return Simulated(simulator, results)
 
     if not event_driven and choose_simulator(scenario, (policy for each in policies.values() for policy in each)) == "compiled":

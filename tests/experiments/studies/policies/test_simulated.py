@@ -18,6 +18,7 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import Results, join_trainings
+from drlctl.experiments.results.metrics import compute_accuracy
 from drlctl.experiments.studies.policies.conclusions import list_caveats
 from drlctl.experiments.studies.policies.report import make_policies_report
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, simulate
@@ -153,3 +154,13 @@ def test_progress_names_a_policy_and_advances_while_it_runs(short: Pair, event_d
     assert shares == sorted(set(shares))
     assert 0.5 <= shares[-1] < 1
     assert all(step.endswith("simulator: greedy") for step, _ in steps)
+
+
+def test_a_model_without_labels_has_no_accuracy(short: Pair) -> None:
+    scenario, labelled = short
+    all_correct = dict.fromkeys(("validation", "test"), (1.0,) * len(labelled.exit_ends))
+    variants = {name: msgspec.structs.replace(info, accuracy=all_correct) for name, info in labelled.variants.items()}
+    policy = HEURISTICS["greedy"](build_cost_model(labelled, scenario), build_catalogue_costs(*short))
+    for profile in (labelled, msgspec.structs.replace(labelled, variants=variants)):
+        results = simulate(scenario, profile, {"greedy": [policy]}, SEEDS, policy).results["greedy"]
+        assert (compute_accuracy(results) is not None) == (profile is labelled)
