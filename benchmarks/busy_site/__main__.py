@@ -4,7 +4,7 @@
 
 All systems get the same requests over HTTP, the same quotas of processor time, and the same links, which the kernel shapes.
 It needs Linux, root, two quiet cores, haproxy, openssl and aiohttp.  A system takes about nine minutes for a seed, or more on a slow host.
-WORK/runs keeps each run with all its requests, and a later call plays only those that are missing.
+WORK/runs keeps each run with all its requests, and a later call plays only those that are missing.  WORK/goodput.png is the plot.
 situations.py and systems.py define the rows and the columns, and docs/evaluate/results.md has the results.
 """
 
@@ -23,6 +23,7 @@ import msgspec
 from benchmarks.busy_site.inputs import add_pair, count_probes, find_model_folder, measure_privacy, prepare_inputs
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.play import play
+from benchmarks.busy_site.plots import plot_goodput
 from benchmarks.busy_site.quotas import time_probe
 from benchmarks.busy_site.results import SiteRun, print_degradation, print_table, print_targets, print_verdict, read_runs
 from benchmarks.busy_site.situations import SERVER_S, SITUATIONS, compute_bound
@@ -160,6 +161,7 @@ def main() -> None:
     print_verdict(runs)
     print_targets(runs)
     print_degradation(runs)
+    plot_goodput(runs, work / "goodput.png")
 
 
 if __name__ == "__main__":
