@@ -31,6 +31,8 @@ DELAY_MEMORY = 0.05
 """How fast the shortest round trip moves towards longer ones, per ping."""
 JITTER_S = 0.05
 """A small payload can take this long on a fast link, so that is no reason for a probe."""
+PACKET_BYTES, SCHEDULING_S = 1500, 0.1
+"""A busy or throttled host can delay a packet this long (the default period of Linux's CPU quotas), which says nothing of the rate."""
 LARGE_LASTS_S = 10.0
 """A payload that is smaller than a probe counts only if there was no larger one for this long."""
 ANSWER_LASTS = 20.0
@@ -124,9 +126,11 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     link.acknowledged_at_s = at_s
     link.last_bytes = transfer.num_bytes
     is_large = transfer.num_bytes >= PROBE_BYTES
+    is_noise = transfer.num_bytes <= PACKET_BYTES and transfer.num_bytes / link.rate_bytes_per_s < sending_s < SCHEDULING_S
+    lasts_s = math.inf if is_noise else LARGE_LASTS_S
     if is_large:
         link.large_at_s = at_s
-    elif at_s - link.large_at_s < LARGE_LASTS_S:  # a small payload tells little about the rate, but can call for a probe
+    elif at_s - link.large_at_s < lasts_s:  # a small payload tells little about the rate, but can call for a probe
         link.has_dropped = link.has_dropped or sending_s > max(2 * PROBE_BYTES / link.rate_bytes_per_s, JITTER_S)
         link.last_s = max(sending_s, SHORTEST_S)
         return

@@ -81,11 +81,20 @@ def test_small_payloads_do_not_replace_a_recent_rate() -> None:
         (0, 5000, 0.05, 1e5, False),
         (1, 500, 0.0001, 1e5, False),
         (2, 500, 0.1, 1e5, True),
-        (11, 500, 0.1, 1e5, True),
-        (12, 500, 0.1, 5e3, True),
+        (11, 500, 0.2, 1e5, True),
+        (12, 500, 0.2, 2.5e3, True),
     ):
         on_ack(link, Transfer(num_bytes, at_s), at_s + duration_s)
         assert (link.rate_bytes_per_s, link.has_dropped) == (pytest.approx(rate), has_dropped)
+
+
+def test_scheduling_delays_of_single_packets_do_not_make_a_lan_slow() -> None:
+    """A device with rare requests seldom probes, so its next large request would not be offloaded."""
+    link = LinkEstimate()
+    on_ack(link, Transfer(100_000, 0.0), 0.004)
+    for at_s in range(15, 60, 5):
+        on_ack(link, Transfer(469, at_s), at_s + 0.03)
+    assert link.rate_bytes_per_s == pytest.approx(25e6)
 
 
 def estimates(times_s: list[float], jitter_s: float = 0.005) -> list[float]:
