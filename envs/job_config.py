@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.config import Config
 from drlctl.runtime.messages import FitJob, TauSpec
@@ -55,20 +56,20 @@ def check_beside(job: JobConfig, fit: FitJob) -> None:
 
 def make_endless(fit: FitJob) -> FitJob:
     """The job as it runs beside requests: without an end, without saved weights, and with decided taus."""
-    rule = msgspec.structs.replace(fit.tau, rule="decided")
-    return msgspec.structs.replace(fit, rounds=ENDLESS, target_accuracy=None, folder="", tau=rule)
+    rule = replace(fit.tau, rule="decided")
+    return replace(fit, rounds=ENDLESS, target_accuracy=None, folder="", tau=rule)
 
 
 def make_fixed_tau(fit: FitJob, tau: int) -> TauSpec:
     """The rule with the same tau in every round."""
-    return msgspec.structs.replace(fit.tau, rule="fixed", tau=tau)
+    return replace(fit.tau, rule="fixed", tau=tau)
 
 
 def make_decided_tau(fit: FitJob, first_tau: int) -> TauSpec:
     """The rule in which the policy decides the tau of each round after the first."""
-    return msgspec.structs.replace(fit.tau, rule="decided", tau=first_tau)
+    return replace(fit.tau, rule="decided", tau=first_tau)
 
 
 def make_adaptive_tau(fit: FitJob) -> TauSpec:
     """The adaptive rule with the job's budget and phi.  Source: Wang et al., JSAC 2019, Algorithm 2."""
-    return msgspec.structs.replace(fit.tau, rule="adaptive")
+    return replace(fit.tau, rule="adaptive")

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import gymnasium
-import msgspec
 import numpy as np
 import numpy.typing as npt
 from gymnasium import spaces
+from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Encoder, Features
@@ -214,4 +214,4 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         decision = self.cost_model.decisions[indices[0]]
         if job is None or observation.job is None or not observation.job.tau_due:
             return decision
-        return msgspec.structs.replace(decision, tau=job.taus[indices[1]])
+        return replace(decision, tau=job.taus[indices[1]])

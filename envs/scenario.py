@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.job_config import JobConfig, check_beside
 from drlctl.envs.objective import Objective
@@ -195,7 +196,7 @@ class Scenario(Config, kw_only=True):
         goals = self.goals
         share = min(self.workload.num_requests / compute_mean_rate_per_s(self.workload) / goals.period_s, 1.0)
         budgets = {name: share * limit for name in ("traffic_bytes", "energy_joules") if (limit := getattr(goals, name))}
-        return msgspec.structs.replace(goals, period_s=share * goals.period_s, **budgets)
+        return replace(goals, period_s=share * goals.period_s, **budgets)
 
     @property
     def episode_limits(self) -> RequestLimits:
@@ -236,7 +237,7 @@ class Scenario(Config, kw_only=True):
     def replace_model(self, model: str) -> Scenario:
         """The same scenario with requests to another model."""
         others = tuple(name for name in self.other_models if name != model)
-        return msgspec.structs.replace(self, model=model, other_models=others)
+        return replace(self, model=model, other_models=others)
 
     def stretch(self, factor: float) -> Scenario:
         """The same scenario for a model that takes `factor` times as long on every tier whose speed is given.
@@ -245,7 +246,6 @@ class Scenario(Config, kw_only=True):
         """
         if factor == 1:
             return self
-        replace = msgspec.structs.replace
         topology = self.topology
         tiers = {tier: topology.tier(tier) for tier in TIERS}
         slower = {
@@ -268,7 +268,7 @@ class Scenario(Config, kw_only=True):
 
     def replace_fit(self, job: FitJob) -> Scenario:
         """The same scenario with another training job."""
-        return msgspec.structs.replace(self, fit=job)
+        return replace(self, fit=job)
 
     def hash_topology(self) -> str:
         """SHA-256 of the settings that a measurement depends on: model, topology and codecs.

@@ -19,6 +19,7 @@ from types import UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, dataclass_transform, get_args, get_origin
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, find_similar_name
 
@@ -160,7 +161,7 @@ def locate_files(config: S, folder: Path) -> S:
         if located is not value:
             changes[field.name] = located
     if changes:
-        return msgspec.structs.replace(config, **changes)
+        return replace(config, **changes)
     return config
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from drlctl.envs.cost.model import CostModel
@@ -73,7 +73,7 @@ def list_accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decisi
     if plain.cuts[0] > 0:
         return [plain]
     codecs = dict.fromkeys(decision.codec for decision in cost_model.decisions if is_for_pictures(decision.codec))
-    encoded = [msgspec.structs.replace(plain, codec=codec) for codec in codecs]
+    encoded = [replace(plain, codec=codec) for codec in codecs]
     options = cost_model.restrict([plain, *(decision for decision in encoded if decision in cost_model)])
     error = options.mean("expected_error")
     return [decision for decision, each in zip(options.decisions, error, strict=True) if each <= error[0] + MAX_ACCURACY_LOSS]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static, select
@@ -28,4 +29,4 @@ def parse_tuned(text: str, decisions: CostModel, catalogue: CostModel) -> BatchP
     if name == "best-fixed":
         return Static(name, select(decisions, lambda decision, _: decision.label() == constants, text)[0])
     queue, fleet = msgspec.json.decode(constants, type=tuple[QueueFactors, FleetFactors | None])
-    return QueuePrice(msgspec.structs.replace(catalogue, queue_factors=queue, fleet_factors=fleet), name)
+    return QueuePrice(replace(catalogue, queue_factors=queue, fleet_factors=fleet), name)

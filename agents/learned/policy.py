@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from drlctl.agents.learned.bundle import Bundle
@@ -53,7 +53,7 @@ class BundlePolicy:
         decision = self.decisions[best]
         if self._tau_network is None or observation.job is None or not observation.job.tau_due:
             return decision
-        return msgspec.structs.replace(decision, tau=int(self._find_best_taus(features)[0]))
+        return replace(decision, tau=int(self._find_best_taus(features)[0]))
 
     def compute_scores(self, observation: Observation) -> NDArray[np.float32]:
         """The network's scores of all candidates, [K]; MASKED_LOGIT for those that are not allowed."""

@@ -10,8 +10,8 @@ import time
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 from stable_baselines3.common.callbacks import BaseCallback
 
@@ -169,7 +169,7 @@ class EvalCallback(BaseCallback):
         scores = dict(self._manifest.scores)
         for each, learned, rule in zip(self._episodes, costs, self._rule_costs, strict=True):
             scores |= {f"queue-price{each.suffix}": float(rule.mean()), f"learned{each.suffix}": float(learned.mean())}
-        manifest = msgspec.structs.replace(self._manifest, scores=scores)
+        manifest = replace(self._manifest, scores=scores)
         return save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays), self._folder.bundle_path)
 
 

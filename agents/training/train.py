@@ -17,6 +17,7 @@ from pathlib import Path
 import msgspec
 import torch
 from gymnasium.wrappers.vector import TransformReward
+from msgspec.structs import replace
 from stable_baselines3 import PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.logger import Logger, configure
@@ -132,7 +133,7 @@ def train(
     num_held_out = num_held_out or _count_held_out(scenario, timesteps // num_evaluations)
     held_out = apply_best_fixed_tau(HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out))
     # Training adds the goals' prices to the objective.  The bundle keeps the original objective, because devices add their own prices.
-    bundle_cost_model = msgspec.structs.replace(held_out.cost_model, objective=scenario.objective)
+    bundle_cost_model = replace(held_out.cost_model, objective=scenario.objective)
     scenario = held_out.scenario
     scores = evaluate_references(held_out)
     env = OffloadVectorEnv(

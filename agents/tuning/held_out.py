@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.generalist import make_generalist
@@ -106,7 +106,7 @@ class HeldOut:
     def replace_first_tau(self, tau: int) -> HeldOut:
         """The same episodes with another initial tau of the training job."""
         fit = self.scenario.fit
-        scenario = self.scenario.replace_fit(msgspec.structs.replace(fit, tau=msgspec.structs.replace(fit.tau, tau=tau)))
+        scenario = self.scenario.replace_fit(replace(fit, tau=replace(fit.tau, tau=tau)))
         first_seed = int(self._seeds[0])
         decisions = self.cost_model.decisions
         return HeldOut(scenario, self._profile, decisions, len(self._seeds), split=self._split, first_seed=first_seed)

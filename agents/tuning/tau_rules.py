@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import cache, cached_property
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import DecreasingTau, TauControl, ThresholdTau
@@ -72,7 +72,7 @@ class TauTuner:
         """The rule of Wang et al. with the best phi and budget.  The job ends when its budget is spent."""
 
         def make_control(phi: float, budget_s: float) -> TauControl:
-            return TauControl(msgspec.structs.replace(make_adaptive_tau(self._fit), phi=phi, budget_s=budget_s))
+            return TauControl(replace(make_adaptive_tau(self._fit), phi=phi, budget_s=budget_s))
 
         budgets_s = [self._episode_s * 2.0**power for power in range(-2, 7)]
         return self._search(make_control, [PHIS, budgets_s], [PHIS.index(1e-8), 4])

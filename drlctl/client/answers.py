@@ -7,6 +7,7 @@ from functools import lru_cache
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.client.request_inputs import RequestInput
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -162,7 +163,7 @@ def _describe_tiers(decision: Decision | None, exit: int | None, exit_ends: tupl
         return ""
     end = exit_ends[exit]
     p, q = decision.cuts
-    return describe_placement(msgspec.structs.replace(decision, cuts=(min(p, end), min(q, end)), exit=exit), exit_ends)
+    return describe_placement(replace(decision, cuts=(min(p, end), min(q, end)), exit=exit), exit_ends)
 
 
 def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tuple[ClassScore, ...]:

@@ -24,6 +24,7 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.controller.file_server import FileServer
 from drlctl.controller.metrics import Metrics
@@ -278,7 +279,7 @@ class Daemon:
             self._refuse(router, peer, message, f"{holder.name} is no machine of this site, and may only ask for its status")
         elif isinstance(message, DeviceReport) and not payload.specs:
             is_large = len(frames[0]) > MAX_KEPT_BYTES * (1 + len(message.origins))
-            self._read(sender, msgspec.structs.replace(message, origins=()) if is_large else message)
+            self._read(sender, replace(message, origins=()) if is_large else message)
             self._answer_report(router, sender, message)
         elif isinstance(message, NodeReport) and not payload.specs:
             self._supervisor.read_node(sender, message, self._ticked_at_s)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import load_manifest, write_manifest
 from drlctl.runtime.errors import MissingExtra, UnknownModel
@@ -43,19 +44,19 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
     def fill_in(self, profile: Profile) -> Profile:
         """The profile with `reconstruction_nmse` of every variant."""
         variants = {
-            name: msgspec.structs.replace(info, reconstruction_nmse=tuple(cut.nmse for cut in self.privacy[name]))
+            name: replace(info, reconstruction_nmse=tuple(cut.nmse for cut in self.privacy[name]))
             for name, info in profile.variants.items()
         }
-        return msgspec.structs.replace(profile, variants=variants)
+        return replace(profile, variants=variants)
 
     def store(self, directory: Path) -> None:
         """Write `reconstruction_ssim` of the attacked variants into the model's manifest, by which devices limit what leaves them."""
         manifest = load_manifest(directory)
         variants = manifest.variants | {
-            name: msgspec.structs.replace(manifest.variants[name], reconstruction_ssim=tuple(cut.ssim for cut in cuts))
+            name: replace(manifest.variants[name], reconstruction_ssim=tuple(cut.ssim for cut in cuts))
             for name, cuts in self.privacy.items()
         }
-        write_manifest(msgspec.structs.replace(manifest, variants=variants), directory)
+        write_manifest(replace(manifest, variants=variants), directory)
 
     def format_rows(self) -> list[tuple[str, ...]]:
         """For a table: cut, distance correlation, NMSE, SSIM, method of the attack, seconds of training."""

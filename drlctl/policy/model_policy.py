@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_bundle
 from drlctl.envs.cost.model import CostModel
@@ -53,7 +54,6 @@ class ModelPolicy(NamedTuple):
 
     def change_costs(self, **fields: object) -> ModelPolicy:
         """The same policy with other values in these fields of its cost models.  It keeps its digest until it is packed again."""
-        replace = msgspec.structs.replace
         bundle = self.bundle.replace_cost_model(replace(self.bundle.manifest.cost_model, **fields))
         return ModelPolicy(bundle, self.chooser, self.all_decisions and replace(self.all_decisions, **fields))
 

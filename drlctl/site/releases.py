@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.policy.model_policy import ModelPolicy, open_policy, pack_policy
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, StoredFile, load_manifest, parse_manifest, read_stored
@@ -204,7 +205,7 @@ class ReleaseFolder:
 
     def add(self, draft: Release, key: OwnKey) -> StoredRelease:
         """Write a release under the next number, within `hold_lock`.  It is signed with `key`.  Raises NotStored."""
-        release = msgspec.structs.replace(draft, number=max(self.numbers(), default=0) + 1)
+        release = replace(draft, number=max(self.numbers(), default=0) + 1)
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
         write_with_spare(self.path / f"{release.number}.json", data)

@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cache
 
-import msgspec
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RAW_FIELDS, ROW, FloatArray, RawState
@@ -248,7 +248,7 @@ def build_tensor_terms(cost_model: CostModel) -> FloatArray:
     change = cost_model.per_file_byte
     nothing = np.zeros(cost_model.num_exit_paths)
     undecoded = {name: tuple(np.maximum(0.0, getattr(cost_model, name) - part).tolist()) for name, part in cost_model.decoding_s.items()}
-    constant = build_linear_terms(msgspec.structs.replace(cost_model, **undecoded)) - build_linear_terms(cost_model)
+    constant = build_linear_terms(replace(cost_model, **undecoded)) - build_linear_terms(cost_model)
     # `build_file_terms` counts decoding and sending for each byte.  The coefficient of b takes back the decoding.
     square = np.zeros_like(constant)
     square[LINEAR.index("uplink_imposed"), :, COLUMNS.index("arrivals_pace")] = change["uplink_bytes"] ** 2 / 2

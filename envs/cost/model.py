@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.cost.exit_paths import FACTS, find_decoding_tier, list_exit_paths
 from drlctl.envs.cost.ranges import LinkRange, compute_link_range, compute_shortest_gap_s
@@ -66,7 +67,7 @@ class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """A copy with the decoding times of device, edge and cloud multiplied by these factors."""
         per_byte = tuple(factor * value for factor, value in zip(factors, self.decode_s_per_byte, strict=True))
         fixed = self.decode_s and tuple(factor * value for factor, value in zip(factors, self.decode_s, strict=True))
-        return msgspec.structs.replace(self, decode_s_per_byte=per_byte, decode_s=fixed)
+        return replace(self, decode_s_per_byte=per_byte, decode_s=fixed)
 
 
 class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defaults=True):
@@ -314,7 +315,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         """A copy with each tier's times multiplied by its factor.  It serves devices and controllers, which have no profile to scale."""
         times = {f"{tier}_s": tuple(factors[tier] * value for value in getattr(self, f"{tier}_s")) for tier in TIERS}
         files = self.files and self.files.slowed([factors[tier] for tier in TIERS])
-        return msgspec.structs.replace(self, files=files, **times)
+        return replace(self, files=files, **times)
 
     def restrict(self, decisions: Sequence[Decision]) -> CostModel:
         """The cost model of some of the decisions, in the given order.  Raises InvalidDecision for a decision that it does not have."""
@@ -325,7 +326,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         per_exit_path = (*PER_EXIT_PATH[1:], "joules") if self.joules else PER_EXIT_PATH[1:]
         columns = {name: tuple([getattr(self, name)[exit_path] for _, exit_path in exit_paths]) for name in per_exit_path}
         columns |= {name: tuple(values[index] for index in keep) for name in PER_DECISION if (values := getattr(self, name))}
-        return msgspec.structs.replace(self, decisions=tuple(decisions), exit_path_decision=tuple(new for new, _ in exit_paths), **columns)
+        return replace(self, decisions=tuple(decisions), exit_path_decision=tuple(new for new, _ in exit_paths), **columns)
 
     @cached_property
     def _index(self) -> dict[Decision, int]:
@@ -334,7 +335,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
 def remove_tuning(cost_model: CostModel) -> CostModel:
     """The cost model with the default queue factors and fleet factors."""
-    return msgspec.structs.replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)
+    return replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)
 
 
 def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:

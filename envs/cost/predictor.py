@@ -47,6 +47,7 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 import numpy.typing as npt
+from msgspec.structs import replace
 
 from drlctl.envs.cost.buffers import BySize
 from drlctl.envs.cost.degradation import DegradationMask
@@ -473,7 +474,7 @@ def _list_plain(decisions: tuple[Decision, ...], exit_ends: tuple[int, ...]) -> 
     for decision in decisions:
         p, q = decision.cuts
         end = exit_ends[decision.exit]
-        plain = msgspec.structs.replace(decision, cuts=(0, end if q == end else 0), codec="identity")
+        plain = replace(decision, cuts=(0, end if q == end else 0), codec="identity")
         works_before_sending = p < end and (p > 0 or decision.codec != "identity")
         found.append(indices[plain if works_before_sending and plain in indices else decision])
     return tuple(found)

@@ -14,7 +14,7 @@ import math
 from collections import deque
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import DrawnRequests, draw_background
@@ -144,7 +144,7 @@ class LiveEpisode:
         """Queue an observation with which the device asks for a decision.  It is ignored unless its request is undecided."""
         index = self.find_index(extract_request_id(observation.request_id))
         if index is not None and index in self._undecided:
-            self._questions.append(_Question(msgspec.structs.replace(observation, request_id=index), observation.request_id, at_s))
+            self._questions.append(_Question(replace(observation, request_id=index), observation.request_id, at_s))
 
     def end_request(self, wire_id: int, at_s: float) -> int | None:
         """Record the end of a request and return its index.  Returns None for a request that was withdrawn or is of another episode."""

@@ -18,8 +18,8 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from typing import NamedTuple
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.inputs import perturb_picture
 from drlctl.envs.live.emulated_model import ensure_emulated_models
@@ -390,11 +390,11 @@ class LiveSystem:
             right = bool(outcome.prediction == label)
         else:
             right = None
-        return msgspec.structs.replace(
+        return replace(
             outcome,
             request_id=index,
             latency_s=latency_s,
-            breakdown=msgspec.structs.replace(outcome.breakdown, client_s=latency_s - elsewhere_s),
+            breakdown=replace(outcome.breakdown, client_s=latency_s - elsewhere_s),
             correct=right,
             leakage=leakage,
         )
@@ -456,7 +456,7 @@ def connect_live(
         model_dir = ensure_model(scenario.model)
         manifest = load_manifest(model_dir)
         examples = load_sample(model_dir, split)
-        alone = msgspec.structs.replace(scenario, background=BackgroundConfig())
+        alone = replace(scenario, background=BackgroundConfig())
         for index, name in enumerate(scenario.topology.list_names("device")[1:], start=1):
             address = nodes.addresses[name]
             other_devices.append(LiveSystem(alone, address, "", manifest, examples, profile=profile, waits=waits, index=index))

@@ -6,8 +6,8 @@ import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.job_config import make_endless
 from drlctl.envs.scenario import Scenario
@@ -38,7 +38,7 @@ class LiveJob:
         keys: str = "",
     ) -> None:
         """`places`: the role of each node.  `is_gone`: whether a node's process has ended.  `start` and `keys` go to FitSession."""
-        self._job = msgspec.structs.replace(job, folder="")  # without a folder, no episode resumes the weights of another
+        self._job = replace(job, folder="")  # without a folder, no episode resumes the weights of another
         self.config = self._job
         """The job as the nodes got it at the last `begin`."""
         self.start = start
@@ -67,7 +67,7 @@ class LiveJob:
         self._error = None
         self._records = {}
         self._decided_tau = None
-        job = msgspec.structs.replace(self._job, name=f"{self._job.name}-{number}", tau=tau or self._job.tau)
+        job = replace(self._job, name=f"{self._job.name}-{number}", tau=tau or self._job.tau)
         self.config = job
         self._thread = threading.Thread(target=self._watch, args=(job,), name="live-job", daemon=True)
         self._thread.start()
@@ -210,7 +210,7 @@ def build_job_access(scenario: Scenario) -> TrainingAccess:
     The job's data source is also listed under the model's name, because `drlctl fit` asks a site's devices for data by that name.
     """
     fit = scenario.fit
-    access = make_access([_attach_model(fit)[0] if fit.model else msgspec.structs.replace(fit, network=NetworkSpec())])
+    access = make_access([_attach_model(fit)[0] if fit.model else replace(fit, network=NetworkSpec())])
     if fit.data.source in access.data:
         access.data[fit.model or scenario.model] = fit.data.source
     return access

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from functools import cache
 from importlib.util import find_spec
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.errors import InvalidConfig
@@ -97,7 +97,7 @@ def _differs_from_edf(tenancy: TenancyConfig) -> bool:
 
 def _strip_weight(tenant: TenantConfig) -> TenantConfig:
     """The tenant without name and weight, which have no effect on a single tenant."""
-    return msgspec.structs.replace(tenant, name="any", weight=1.0)
+    return replace(tenant, name="any", weight=1.0)
 
 
 def _count_most_waiting(scenario: Scenario, tier: Tier) -> int:

@@ -8,7 +8,7 @@ import textwrap
 from collections.abc import Iterable, Sequence
 from typing import TextIO
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.experiments.output.report import Facts, Grid, Report, Text
 from drlctl.runtime.text import make_printable
@@ -50,7 +50,7 @@ def print_grid(grid: Grid, file: TextIO | None = None, *, wide: bool = False) ->
 
     stream = file or sys.stdout
     rows = tuple(tuple(make_printable(str(cell)) for cell in row) for row in grid.rows)
-    grid = msgspec.structs.replace(grid, header=tuple(map(make_printable, grid.header)), rows=rows)
+    grid = replace(grid, header=tuple(map(make_printable, grid.header)), rows=rows)
     width = Console(file=stream).width
     widths = _measure_widths(grid, whole_titles=True)
     # If the table is too wide, first wrap the titles, and then drop columns from the right.

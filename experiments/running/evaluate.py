@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.policy import Policy
 from drlctl.envs.scenario import Scenario
@@ -45,8 +46,8 @@ class Evaluation(msgspec.Struct, frozen=True, kw_only=True):
 
 def adapt_for_evaluation(scenario: Scenario) -> Scenario:
     """Set the scenario's episode length to `evaluation.num_requests`.  An evaluation and its systems must use the result."""
-    workload = msgspec.structs.replace(scenario.workload, num_requests=scenario.evaluation.num_requests)
-    return msgspec.structs.replace(scenario, workload=workload)
+    workload = replace(scenario.workload, num_requests=scenario.evaluation.num_requests)
+    return replace(scenario, workload=workload)
 
 
 def schedule(names: Sequence[str], seeds: Sequence[int]) -> list[tuple[str, int]]:
@@ -106,7 +107,7 @@ class EpisodeRunner:
             self._discard()
             return f"{type(exc).__name__}: {exc}"
         steal = meter.fraction() if self.system_kind == "live" else None
-        return [msgspec.structs.replace(record, policy=turn.name, host_steal=steal, kept_awake=awake) for record in records]
+        return [replace(record, policy=turn.name, host_steal=steal, kept_awake=awake) for record in records]
 
     def _discard(self) -> None:
         """Close the running system, if there is one.  An error in closing it is logged."""
@@ -228,4 +229,4 @@ def _get_steal(records: Sequence[Record]) -> float:
 
 
 def _choose_less_disturbed(first: list[Record], again: list[Record]) -> list[Record]:
-    return [msgspec.structs.replace(record, attempts=2) for record in min(first, again, key=_get_steal)]
+    return [replace(record, attempts=2) for record in min(first, again, key=_get_steal)]

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Protocol, runtime_checkable
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.policy import LearningPolicy, NoDecision, Policy, TauRule
 from drlctl.envs.observation_batch import RawState
@@ -176,12 +177,10 @@ def run_on_all_devices(
     with ThreadPoolExecutor(len(devices)) as pool:
         parts = list(pool.map(run_one, range(len(devices))))
     outcomes = [
-        msgspec.structs.replace(outcome, request_id=index * num_each + outcome.request_id)
-        for index, part in enumerate(parts)
-        for outcome in part.outcomes
+        replace(outcome, request_id=index * num_each + outcome.request_id) for index, part in enumerate(parts) for outcome in part.outcomes
     ]
     choices = {index * num_each + number: choice for index, part in enumerate(parts) for number, choice in part.choices.items()}
-    return msgspec.structs.replace(parts[0], outcomes=tuple(outcomes), choices=choices)
+    return replace(parts[0], outcomes=tuple(outcomes), choices=choices)
 
 
 class _CopyForEachDevice:
@@ -240,7 +239,7 @@ def _add_tau(choice: TimedDecision, rule: TauRule) -> TimedDecision:
     if job is None or not job.tau_due:
         return choice
     tau = int(rule.choose_taus(RawState.from_observation(choice.observation))[0])
-    return msgspec.structs.replace(choice, decision=msgspec.structs.replace(choice.decision, tau=tau))
+    return replace(choice, decision=replace(choice.decision, tau=tau))
 
 
 def _choose(policy: Policy, fallback: Policy | None, observation: Observation) -> TimedDecision:

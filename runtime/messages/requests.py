@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages.common import (
@@ -65,7 +66,7 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
         """This decision without tau and route, which is the form that cost models use."""
         if self.tau is None and not self.route:
             return self
-        return msgspec.structs.replace(self, tau=None, route="")
+        return replace(self, tau=None, route="")
 
     def label(self) -> str:
         """Short text such as `int8 x1 d2-e5`. `x<1`: may stop before exit 1. A codec other than identity comes last."""

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.config import FilePath, locate_files
@@ -138,14 +139,14 @@ def make_node_configs(device: NodeConfig, num_devices: int) -> list[NodeConfig]:
     topology = device.topology
     if topology.devices and num_devices > topology.num_devices:
         raise InvalidConfig(f"expected {num_devices} devices, but [topology.devices] names {topology.num_devices}; raise a `count` there")
-    server = msgspec.structs.replace(device, cost_model="")
-    configs = [msgspec.structs.replace(server, name="cloud", tier="cloud")]
-    configs += [msgspec.structs.replace(server, name=name, tier="edge", upstream="cloud") for name in topology.list_names("edge")]
+    server = replace(device, cost_model="")
+    configs = [replace(server, name="cloud", tier="cloud")]
+    configs += [replace(server, name=name, tier="edge", upstream="cloud") for name in topology.list_names("edge")]
     if topology.devices:
         names = topology.list_names("device")[:num_devices]
     else:
         names = tuple(make_node_name("device", index) for index in range(num_devices))
     for index, name in enumerate(names):
         home, *others = topology.list_servers(name, index)
-        configs.append(msgspec.structs.replace(device, name=name, upstream=home, other_edges=tuple(others)))
+        configs.append(replace(device, name=name, upstream=home, other_edges=tuple(others)))
     return configs

@@ -8,6 +8,7 @@ A server's report is one link delay old when it arrives, so both directions of a
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.latency import Estimate, compute_window_share, estimate_done_s
 from drlctl.runtime.messages import TIERS, LinkView
@@ -43,7 +44,7 @@ def assume_downlink(link: LinkView, answer_bytes: int) -> LinkView:
     """The link, with an assumed sending time for a large response that no recent measurement covers."""
     if answer_bytes <= max(LARGE_ANSWER_BYTES, link.answer_s and 2 * link.answer_bytes):
         return link
-    return msgspec.structs.replace(link, answer_bytes=answer_bytes, answer_s=answer_bytes / (DOWNLINK_FACTOR * link.rate_bytes_per_s))
+    return replace(link, answer_bytes=answer_bytes, answer_s=answer_bytes / (DOWNLINK_FACTOR * link.rate_bytes_per_s))
 
 
 class Estimator:

@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.config import locate_files
 from drlctl.runtime.errors import InvalidConfig
@@ -62,7 +63,7 @@ class RunningNodes:
     def start(self, config: NodeConfig, above: str = "") -> None:
         """Start one more node below the node `above`. Its `other_edges` may be names. Raises SystemFailure."""
         other_edges = tuple(self.addresses.get(edge, edge) for edge in config.other_edges)
-        config = msgspec.structs.replace(config, upstream=self.addresses.get(above, ""), other_edges=other_edges)
+        config = replace(config, upstream=self.addresses.get(above, ""), other_edges=other_edges)
         self.add(config, launch_node(config, self.directory, self._entry), above)
 
     def add(self, config: NodeConfig, process: Process, above: str) -> None:
@@ -70,7 +71,7 @@ class RunningNodes:
         self.processes[config.name] = process
         self.addresses[config.name] = str(process.ready["address"])
         self.upstreams[config.name] = above
-        self._configs[config.name] = msgspec.structs.replace(config, listen=self.addresses[config.name])
+        self._configs[config.name] = replace(config, listen=self.addresses[config.name])
 
     def restart(self, name: str) -> None:
         """Stop a node if it runs, and start it again at the same address. Raises SystemFailure."""

@@ -32,6 +32,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import DrlctlError, InvalidPicture, PeerLost
 from drlctl.runtime.factory import import_from_here
@@ -174,12 +175,10 @@ class NodeLoop:
             stack.callback(self._workers.close)  # first, because the loader may wait for it
             equipment = build_equipment(config, provision, fallback, self._releases.first())
             if self._releases.power is not None:  # a measured power replaces the configured one
-                config = msgspec.structs.replace(
-                    config, topology=msgspec.structs.replace(config.topology, compute_power=self._releases.power)
-                )
+                config = replace(config, topology=replace(config.topology, compute_power=self._releases.power))
             self._ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
             """A device's accounts for its goals, and its audit results. The state machine changes them, and this loop saves them."""
-            self.machine = build_machine(config, msgspec.structs.replace(equipment, ledger=self._ledger))
+            self.machine = build_machine(config, replace(equipment, ledger=self._ledger))
             self._start_saver(stack)
             self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
@@ -320,9 +319,7 @@ class NodeLoop:
         request_id = next(self._request_ids)
         reply = self._replies[request_id] = self._loop.create_future()
         try:
-            self._take_from_front(
-                msgspec.structs.replace(submit, request_id=request_id, waited_s=time.perf_counter() - began_at_s), payload
-            )
+            self._take_from_front(replace(submit, request_id=request_id, waited_s=time.perf_counter() - began_at_s), payload)
             return await reply
         finally:
             del self._replies[request_id]
@@ -422,7 +419,7 @@ class NodeLoop:
         self._waker.clear()
         self._has_worked = True
         while self._releases.done:
-            self._handle(msgspec.structs.replace(self._releases.done.popleft(), at_s=time.perf_counter()))
+            self._handle(replace(self._releases.done.popleft(), at_s=time.perf_counter()))
         while self._trainer.done:
             self._handle(events.TrainerDone(result=self._trainer.done.popleft(), at_s=time.perf_counter()))
         if self._browser is not None and self._browser.addresses is not self._announced:

@@ -16,6 +16,7 @@ from typing import Annotated
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import name_segment
@@ -47,9 +48,7 @@ class CodecProfile(msgspec.Struct, frozen=True, kw_only=True):
 
     def scale_times(self, factors: Factors) -> CodecProfile:
         """A copy with the times on each tier multiplied by the tier's factor."""
-        return msgspec.structs.replace(
-            self, encode_s=scale_tier_times(self.encode_s, factors), decode_s=scale_tier_times(self.decode_s, factors)
-        )
+        return replace(self, encode_s=scale_tier_times(self.encode_s, factors), decode_s=scale_tier_times(self.decode_s, factors))
 
 
 def scale_tier_times(seconds: Mapping[str, tuple[float, ...]], factors: Factors) -> dict[str, tuple[float, ...]]:
@@ -109,7 +108,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
             tier: {key: StagesCost(run.seconds * factors.get(tier, 1.0), run.joules) for key, run in measured.items()}
             for tier, measured in self.runs.items()
         }
-        return msgspec.structs.replace(
+        return replace(
             self,
             stage_s=scale_tier_times(self.stage_s, factors),
             head_s=scale_tier_times(self.head_s, factors),
@@ -173,7 +172,7 @@ class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
 
     def scale_times(self, factors: Factors) -> FileProfile:
         """A copy with the times on each tier multiplied by the tier's factor."""
-        return msgspec.structs.replace(self, decode_s=scale_tier_times(self.decode_s, factors))
+        return replace(self, decode_s=scale_tier_times(self.decode_s, factors))
 
 
 class LinkProfile(msgspec.Struct, frozen=True, kw_only=True):
@@ -308,7 +307,6 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
 
     def scale_times(self, factors: Factors) -> Profile:
         """A copy in which all computation times of a tier, including its machine's, are multiplied by the tier's factor."""
-        replace = msgspec.structs.replace
         device = factors.get("device", 1.0)
         edge = factors.get("edge", 1.0)
         return replace(

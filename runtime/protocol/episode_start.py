@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.messages import EpisodeStarted, ResumeEpisode, StartEpisode
 from drlctl.runtime.protocol.clients import KnownClient
@@ -46,7 +46,7 @@ class EpisodeStarts:
         client.epoch_s = at_s + start.starts_in_s
         connections = self._list_onward()
         is_started_by_other = any(other.message.seed == start.seed for number, other in self._starts.items() if number != client.number)
-        passed_on = msgspec.structs.replace(start, client=client.number)
+        passed_on = replace(start, client=client.number)
         self._starts[client.number] = _Start(client, passed_on, {connection.name for connection in connections})
         if not start.is_guest:
             self._down.forget_jobs()  # the statistics of the recent jobs from the nodes below
@@ -64,7 +64,7 @@ class EpisodeStarts:
         """Set the client's emulated links to the time at which its episode goes on, and forward the message like a start."""
         client.epoch_s = at_s - resume.elapsed_s
         connections = self._list_onward()
-        passed_on = msgspec.structs.replace(resume, client=client.number)
+        passed_on = replace(resume, client=client.number)
         return [_restart_links(client, resume.seed), *(connection.send_control(passed_on) for connection in connections)]
 
     def _list_onward(self) -> list[Connection]:
@@ -85,7 +85,7 @@ class EpisodeStarts:
         out: list[Instruction] = []
         for start in self._starts.values():
             start.awaited = start.awaited - {former} | {up.name}
-            out.append(up.send_control(msgspec.structs.replace(start.message, starts_in_s=max(0.0, start.client.epoch_s - at_s))))
+            out.append(up.send_control(replace(start.message, starts_in_s=max(0.0, start.client.epoch_s - at_s))))
         return out
 
     def note_lost(self, node: bytes) -> None:

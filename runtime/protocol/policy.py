@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -58,7 +59,7 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     try:
         return msgspec.json.decode(data, type=RequestLimits)
     except (msgspec.DecodeError, ValueError):
-        return msgspec.structs.replace(
+        return replace(
             known,
             max_similarity=0.0,
             allowance=Allowance(degrades=False),

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.config import FilePath, NameOrPath, list_named_files
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
@@ -62,13 +63,13 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         `is_private`: treat them as private even without `private`.
         """
         if job.has_strategy and role == "root":
-            job = msgspec.structs.replace(job, aggregator=self._resolve_strategy(job.aggregator))
+            job = replace(job, aggregator=self._resolve_strategy(job.aggregator))
         if job.data.is_own:
             return self._resolve_own(job, role)
         if (self.private or is_private) and job.architecture == "centralised":
             raise NotAllowed("`centralised` copies examples to the server, and this node's scenario has fit.data.private: use `federated`")
         self._check_network(job.network)
-        return msgspec.structs.replace(
+        return replace(
             job,
             data=self._resolve_data(job.data),
             folder=self._resolve_state(job.folder) if job.folder else "",
@@ -76,7 +77,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     def _resolve_own(self, job: FitJob, role: Role) -> FitJob:
         """Resolve a job on the clients' own data. Only clients have data and build the network."""
-        saved = msgspec.structs.replace(job, folder=self._resolve_state(job.folder) if job.folder and self.state_dir else "")
+        saved = replace(job, folder=self._resolve_state(job.folder) if job.folder and self.state_dir else "")
         if role != "client":
             return saved
         if job.data.source not in self.data:
@@ -87,7 +88,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
         self._check_network(job.network)
         path = self.data[job.data.source]
         source = AllowedDataset(path) if path.startswith(DATASET) else path
-        return msgspec.structs.replace(saved, data=msgspec.structs.replace(job.data, source=source))
+        return replace(saved, data=replace(job.data, source=source))
 
     def _resolve_strategy(self, name: str) -> str:
         if (target := find_allowed_code(name, self.strategies)) is None:
@@ -114,7 +115,7 @@ class TrainingAccess(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
             raise NotAllowed(f"the examples of {spec.source!r} stay on this node: train on them with `drlctl fit --model NAME`")
         if spec.source not in self.data:
             raise NotAllowed(f"this node has no data set named {spec.source!r}: `drlctl up` adds the one in its scenario's [fit]")
-        return msgspec.structs.replace(spec, source=self.data[spec.source])
+        return replace(spec, source=self.data[spec.source])
 
     def _resolve_state(self, name: str) -> str:
         """The path of a name below `state_dir`, after symbolic links."""

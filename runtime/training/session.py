@@ -19,6 +19,7 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput, MalformedMessage, PeerLost, RoundFailed
 from drlctl.runtime.keys.keyring import read_own_key
@@ -179,7 +180,7 @@ class FitSession:
             if report.phase == "failed":
                 raise RoundFailed(f"job {self.job.name!r}: {report.message}")
             if report.phase == "done" and max(records, default=0) >= report.round:
-                return msgspec.structs.replace(report, records=tuple(records[number] for number in sorted(records)))
+                return replace(report, records=tuple(records[number] for number in sorted(records)))
             if time.perf_counter() > until_s:
                 raise PeerLost(f"job {self.job.name!r} was not done within {timeout_s:g} s: {report.round} rounds")
             if time.perf_counter() > check_at_s:
@@ -290,7 +291,7 @@ class FitSession:
             key = self._keyring.own if self._keyring is not None else read_own_key()
             self._invitation = sign_invitation(Terms(job=self.job, clients=self._clients, signed_at_s=now_s), key)
             self._signed_at_s = now_s
-        return msgspec.structs.replace(self._invitation, request_id=next(_ids))
+        return replace(self._invitation, request_id=next(_ids))
 
     def _list_present(self) -> list[str]:
         """List the nodes that have not ended. Contacting any other node would cost a timeout."""

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import DrlctlError, InvalidModel
 from drlctl.runtime.extras import make_extra_error
@@ -127,7 +127,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             result = TrainingResult(error=f"{type(exc).__name__}: {exc}")
         finally:
             self._awaited.discard(task.number)
-        return msgspec.structs.replace(result, number=task.number)
+        return replace(result, number=task.number)
 
     def _run_task(self, task: TrainingTask) -> TrainingResult | None:
         if isinstance(task, Prepare):
@@ -150,11 +150,11 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         done = method(task)
         if isinstance(task, LocalSteps):  # it times its steps without the compression
             return done
-        return msgspec.structs.replace(done, compute_s=time.perf_counter() - began_s)
+        return replace(done, compute_s=time.perf_counter() - began_s)
 
     def _prepare(self, task: Prepare) -> Prepared:
         job = self._access.resolve(task.job, task.role, is_private=self.has_private_data)  # before any import, for every role
-        task = msgspec.structs.replace(task, job=job)
+        task = replace(task, job=job)
         self._folder = task.folder
         if task.role == "relay":  # it only forwards messages, so it needs no trainer
             return Prepared()
@@ -170,7 +170,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             raise InvalidModel(f"the weights take {num_bytes} bytes, expected at most {MAX_WEIGHTS_BYTES}; use a smaller network")
         if self._slowdown > 1 and hasattr(self._trainer, "time_step"):
             self._time_first_steps(self._trainer.time_step)
-        return msgspec.structs.replace(prepared, hardware=hardware)
+        return replace(prepared, hardware=hardware)
 
     def _make_trainer(self, task: Prepare) -> tuple[Any, str]:
         """The trainer, and the name of its hardware. Its modules are imported here, so that a node without jobs needs none of them."""
@@ -184,7 +184,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         hardware, name = trainers.choose_hardware(task, self._access.train_on)
         importlib.import_module("torch").set_num_threads(hardware.threads)
         self._begin_step()
-        return trainers.make_trainer(msgspec.structs.replace(task, hardware=hardware), self._after_step), name
+        return trainers.make_trainer(replace(task, hardware=hardware), self._after_step), name
 
     def _time_first_steps(self, step_s: Callable[[], float | None]) -> None:
         """Measure the duration of a step before the first one, which is slower because of cold caches and would be scaled by `slowdown`.

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.agents.heuristics.generalist import make_generalist
@@ -123,7 +124,7 @@ def evaluate_simulated(
     summary = summarise(folder.load_info(), evaluated, results, simulator=simulator)
     if scenario.goals.has_prices:
         make_policy = partial(_make_released_policy, next(iter(whole.bundles.values()), None), profile)
-        summary = msgspec.structs.replace(summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress)))
+        summary = replace(summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress)))
     write_json(folder.summary, summary)
     write_json(folder.traces, collect_traces(results))
     return folder, summary
@@ -147,7 +148,7 @@ def simulate_parts(parts: Sequence[SimulatedPart], *, ray: str, progress: Progre
         return {part.argument.seeds: found for part, found in spread(_simulate_spread, named, ray=ray, progress=progress)}
 
     by_seeds = simulate_all(parts)
-    again = [msgspec.structs.replace(one, event_driven=True) for one in parts if by_seeds[one.seeds].simulator == "compiled"]
+    again = [replace(one, event_driven=True) for one in parts if by_seeds[one.seeds].simulator == "compiled"]
     if 0 < len(again) < len(parts):
         by_seeds |= simulate_all(again)
     simulator, names = by_seeds[parts[0].seeds]
@@ -169,7 +170,7 @@ def _simulate_spread(part: Part, progress: Progress) -> Simulated:
 
 def _split_episodes(whole: SimulatedPart) -> list[SimulatedPart]:
     starts = range(0, len(whole.seeds), EPISODES_PER_PART)
-    return [msgspec.structs.replace(whole, seeds=whole.seeds[start : start + EPISODES_PER_PART]) for start in starts]
+    return [replace(whole, seeds=whole.seeds[start : start + EPISODES_PER_PART]) for start in starts]
 
 
 def check_bundles(whole: SimulatedPart) -> None:
@@ -222,7 +223,7 @@ def _group_bundles(bundles: Mapping[str, Bundle]) -> dict[str, list[Bundle]]:
     groups: dict[bytes, list[str]] = {}
     for path, bundle in bundles.items():
         manifest = bundle.manifest
-        origin = msgspec.structs.replace(manifest.provenance, seed=0, created_at="")
-        alike = msgspec.structs.replace(manifest, provenance=origin, weights_sha256="", scores={}, digest="")
+        origin = replace(manifest.provenance, seed=0, created_at="")
+        alike = replace(manifest, provenance=origin, weights_sha256="", scores={}, digest="")
         groups.setdefault(msgspec.json.encode(alike), []).append(path)
     return {LEARNED if len(groups) == 1 else paths[0]: [bundles[path] for path in paths] for paths in groups.values()}

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.console.output import note
 from drlctl.envs.scenario import Scenario
@@ -128,7 +129,7 @@ def read_jobs(folder: RunFolder) -> list[FitJob]:
 def _reload_initial_weights(job: FitJob) -> tuple[np.ndarray, ...]:
     """The initial weights of a run's model.  Raises InvalidInput if this host's model of that name has changed since the run began."""
     again, start = resolve_job(job)
-    facts = msgspec.structs.replace(again.model_facts, probe=job.model_facts.probe)  # nodes compare the probe, with a tolerance
+    facts = replace(again.model_facts, probe=job.model_facts.probe)  # nodes compare the probe, with a tolerance
     if msgspec.json.encode([again.network, facts]) != msgspec.json.encode([job.network, job.facts]):
         raise InvalidInput(f"the model {job.model_name!r} has changed since this run began; start a new run")
     return start
@@ -162,7 +163,7 @@ def _assign_folder(folder: RunFolder, job: FitJob) -> FitJob:
     """The job with its state in the run's folder.  Raises InvalidConfig for a job with another folder."""
     if job.folder and (folder.nodes / job.folder).resolve() != (folder.nodes / job.name).resolve():
         raise InvalidConfig(f"job {job.name!r} keeps its state in {folder.nodes / job.name}: remove its `folder`, which is {job.folder!r}")
-    return msgspec.structs.replace(job, folder=job.name)
+    return replace(job, folder=job.name)
 
 
 def _run_jobs(
@@ -175,7 +176,7 @@ def _run_jobs(
 ) -> FitRun:
     kept = [_assign_folder(folder, job) for job in jobs]
     access = make_access(kept[:1], folder.nodes.resolve())  # the others have its data, and its model or one of the zoo
-    access = msgspec.structs.replace(access, strategies=strategies)
+    access = replace(access, strategies=strategies)
     num_devices = jobs[0].data.num_clients
     with lock_run(folder):
         write_json(folder.path / JOBS_NAME, kept)

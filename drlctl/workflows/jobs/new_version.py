@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.comparison import VersionComparison
@@ -45,7 +45,7 @@ def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVe
         comparison=run.jobs[0].comparison if job.data.is_own else _compare_here(job, folder.weights),
         notes=(*manifest.notes, *manifest.warnings),
     )
-    write_json(folder.summary, msgspec.structs.replace(run, version=version))
+    write_json(folder.summary, replace(run, version=version))
     return version, built
 
 

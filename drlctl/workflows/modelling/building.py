@@ -11,6 +11,7 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.console.output import ProgressLine, note
 from drlctl.runtime.artifacts.examples import load_examples, load_exit_results
@@ -122,7 +123,7 @@ def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
         if name in others:
             raise InvalidConfig(f"--variant has the name {name!r} twice; give each variant its own")
         others[name] = describe_built(ensure_model(model)) if model in list_names() else describe_file(model, options)
-    spec = msgspec.structs.replace(add_spec(target, options), other_models=others)
+    spec = replace(add_spec(target, options), other_models=others)
     source = ModelSource(fingerprint_source(target), options != ModelOptions()) if is_source(target) else None
     return report(build_own(spec, progress=progress, source=source))
 

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
 from drlctl.envs.live.training_job import LiveJob, make_live_job
@@ -79,10 +79,7 @@ def profile_job_live(
     step_s = measure_step_s(timed)
     transfer_s = float(np.median([record.transfer_s for record in timed]))
     covered_s = EPISODES_COVERED * scenario.workload.num_requests / compute_mean_rate_per_s(scenario.workload)
-    adaptive = [
-        _Run("adaptive tau", msgspec.structs.replace(make_adaptive_tau(fit), phi=phi, budget_s=MAX_STRETCH * config.record_s))
-        for phi in PHIS
-    ]
+    adaptive = [_Run("adaptive tau", replace(make_adaptive_tau(fit), phi=phi, budget_s=MAX_STRETCH * config.record_s)) for phi in PHIS]
     with start_fast_nodes() as fast:
         # A round counts with the time that it would take on the scenario's nodes.
         fitted = _record(scenario, fast, [*changing, *adaptive], lambda record: (record.tau * step_s + transfer_s) / covered_s, progress)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.records import group_by_policy
@@ -50,7 +50,7 @@ def run_levels(scenario: Scenario, *, root: Path, run_name: str | None = None, p
     if not find_spec(scenario.fit.model_name).has_labels:
         raise InvalidConfig(f"the levels answer labelled examples of {scenario.fit.model_name!r}, which has none; add it with --data")
     reference_s = load_manifest(ensure_model(scenario.model, progress=progress)).full_reference_s
-    throttled = msgspec.structs.replace(scenario, topology=fix_slowdowns(scenario.topology, reference_s))
+    throttled = replace(scenario, topology=fix_slowdowns(scenario.topology, reference_s))
     folder = create_run(root, throttled, seeds=[scenario.fit.seed], name=run_name)
     num_requests = scenario.evaluation.num_requests
     meter = StealMeter()
@@ -93,7 +93,7 @@ def _export(jobs: Mapping[Place, FitJob], folder: RunFolder, progress: Progress)
             progress(f"building {weights.stem}", index / len(jobs))
             save_result(resolved, read_trained(RunFolder(folder.training).nodes / job.name / node), frozen, weights)
             spec = make_fitted_spec(find_spec(job.model_name), weights, resolved.data.classes)
-            directory = build_spec(msgspec.structs.replace(spec, name=weights.stem, variants=(VARIANT,)), folder.path)
+            directory = build_spec(replace(spec, name=weights.stem, variants=(VARIANT,)), folder.path)
             networks[place].append(directory)
             # The cloud's job is the first, so its network exists already.
             write_manifest(copy_reference_times(load_manifest(networks["cloud"][0]), load_manifest(directory)), directory)

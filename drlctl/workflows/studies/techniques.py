@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.heuristics.selection import Static
 from drlctl.envs.cost.model import build_cost_model
@@ -100,8 +101,8 @@ def split_into_blocks(scenario: Scenario) -> Scenario:
     seeds = scenario.evaluation.seeds
     num_requests = scenario.evaluation.num_requests
     length = max(SHORTEST_BLOCK, -(-len(seeds) * num_requests // NUM_BLOCKS))  # the division rounds up
-    evaluation = msgspec.structs.replace(scenario.evaluation, seeds=tuple(range(seeds[0], seeds[0] + NUM_BLOCKS)), num_requests=length)
-    return msgspec.structs.replace(scenario, evaluation=evaluation)
+    evaluation = replace(scenario.evaluation, seeds=tuple(range(seeds[0], seeds[0] + NUM_BLOCKS)), num_requests=length)
+    return replace(scenario, evaluation=evaluation)
 
 
 def alternate_trials(techniques: Iterable[Technique], seeds: Iterable[int]) -> list[tuple[int, str, TechniqueTrial]]:
@@ -119,8 +120,8 @@ def enable_techniques(scenario: Scenario, names: tuple[str, ...]) -> Scenario:
     codecs = _choose_codecs(scenario)
     if names:
         codecs = tuple(codec for codec in codecs if codec == "identity" or f"codec {codec}" in names)
-    topology = msgspec.structs.replace(scenario.topology, decision_budget_s=max(DECISION_BUDGET_S, scenario.topology.decision_budget_s))
-    return msgspec.structs.replace(scenario, topology=topology, techniques=Techniques(codecs=codecs, picture_codecs=(), early_exit=True))
+    topology = replace(scenario.topology, decision_budget_s=max(DECISION_BUDGET_S, scenario.topology.decision_budget_s))
+    return replace(scenario, topology=topology, techniques=Techniques(codecs=codecs, picture_codecs=(), early_exit=True))
 
 
 def _measure(techniques: Sequence[Technique], profile: Profile, folder: RunFolder, progress: Progress) -> tuple[Effect, ...]:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME, TAUS_NAME
@@ -67,7 +68,7 @@ def train_part(part: Part, progress: Progress) -> Trained:
 
 def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, progress: Progress) -> list[Trained]:
     """Train once with each seed.  Several seeds get the folders seed-0, seed-1, ... in `out`.  Raises what `spread` raises."""
-    trainings = [msgspec.structs.replace(training, seed=seed) for seed in seeds]
+    trainings = [replace(training, seed=seed) for seed in seeds]
     parts = [Part(f"seed {one.seed}", one, out / f"seed-{one.seed}") for one in trainings]
     if len(trainings) == 1:
         parts = [Part("", trainings[0], out)]
@@ -75,7 +76,7 @@ def train_seeds(training: Training, seeds: Sequence[int], out: Path, ray: str, p
     for part, trained in spread(train_part, parts, ray=ray, progress=progress):
         assert part.folder is not None
         # A Ray worker trains in a copy of the folder, so its result names the wrong path.
-        results.append(msgspec.structs.replace(trained, bundle=str(part.folder / BUNDLE_NAME)))
+        results.append(replace(trained, bundle=str(part.folder / BUNDLE_NAME)))
     return sorted(results, key=lambda trained: trained.seed)
 
 

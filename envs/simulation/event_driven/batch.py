@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 from types import SimpleNamespace
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.predictor import Predictor
@@ -91,7 +91,7 @@ class EventSim:
                 self._pending[env][request_id] = predicted[env] + self.cost_model.objective.latency_per_s * waited_s
                 decision = self.decisions[action]
                 tau = taus[env]
-                self._episodes[env].decide(request_id, decision if tau is None else msgspec.structs.replace(decision, tau=tau))
+                self._episodes[env].decide(request_id, decision if tau is None else replace(decision, tau=tau))
         self._index += 1
         over = self._index == self.num_requests
         requests = [episode.take_next_request() for episode in self._episodes]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import sys
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
@@ -53,12 +53,12 @@ class SimulationConstants:
 
     def _set_nodes(self, scenario: Scenario) -> None:
         """Use a scenario whose links are all emulated.  Its devices wait for every decision."""
-        self.topology = msgspec.structs.replace(scenario.topology, decision_budget_s=sys.float_info.max)
+        self.topology = replace(scenario.topology, decision_budget_s=sys.float_info.max)
         device = NodeConfig(name="device", tier="device", topology=self.topology, limits=scenario.episode_limits)
         self.configs = make_node_configs(device, self.topology.num_devices)
         if not self.profile.has_cloud:
             below = [config for config in self.configs if config.tier != "cloud"]
-            self.configs = [msgspec.structs.replace(config, upstream="") if config.tier == "edge" else config for config in below]
+            self.configs = [replace(config, upstream="") if config.tier == "edge" else config for config in below]
 
     def get_worker(self, node: NodeConfig) -> Worker:
         """The simulated workers of a node. Nodes with the same tier and speedup share one object, and so its cache of run costs."""

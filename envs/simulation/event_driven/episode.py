@@ -12,6 +12,7 @@ from collections import deque
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.simulation.event_driven.client import DeviceClient
@@ -177,9 +178,9 @@ class EventEpisode:
         message = send.message
         # Each device counts its requests from 0, so convert to the episode's ids.
         if client.first_id and isinstance(message, Observation | Outcome):
-            message = msgspec.structs.replace(message, request_id=client.first_id + message.request_id)
+            message = replace(message, request_id=client.first_id + message.request_id)
         if isinstance(message, Outcome) and send.payload.frames:  # only for models without classes; see KnownAnswers
-            message = msgspec.structs.replace(message, prediction=int(unpack(send.payload).tensors[0].item()))
+            message = replace(message, prediction=int(unpack(send.payload).tensors[0].item()))
         match message:
             case Observation(request_id=request_id):
                 self._observed.add(request_id)
@@ -200,8 +201,8 @@ class EventEpisode:
     def _add_overhead(self, outcome: Outcome) -> Outcome:
         base_s = self._constants.profile.overheads.base_s
         breakdown = outcome.breakdown
-        delayed = msgspec.structs.replace(breakdown, client_s=breakdown.client_s + base_s)
-        return msgspec.structs.replace(outcome, latency_s=outcome.latency_s + base_s, breakdown=delayed)
+        delayed = replace(breakdown, client_s=breakdown.client_s + base_s)
+        return replace(outcome, latency_s=outcome.latency_s + base_s, breakdown=delayed)
 
     def _observe(self, request_id: int) -> Observation:
         """The observation of a request that needs no decision."""
@@ -236,5 +237,5 @@ class EventEpisode:
         label = self._constants.answers.label(simulated_input.example)
         right = outcome.prediction == label if outcome.prediction is not None else None
         named = outcome.prediction if profile.classes else None
-        self._ended.append(msgspec.structs.replace(outcome, prediction=named, correct=right, leakage=leakage, energy_joules=joules))
+        self._ended.append(replace(outcome, prediction=named, correct=right, leakage=leakage, energy_joules=joules))
         self.num_ended += 1

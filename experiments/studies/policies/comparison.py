@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.agents.policy import Policy
 from drlctl.envs.scenario import Scenario
@@ -46,16 +47,16 @@ def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_pro
     Failed episodes are in `Summary.failures`.  Raises InvalidInput if all failed, OSError if the folder cannot be written, and the
     exceptions of the first call of `make_system`.
     """
-    info = msgspec.structs.replace(folder.load_info(), best_heuristic=matchup.best_heuristic)
+    info = replace(folder.load_info(), best_heuristic=matchup.best_heuristic)
     write_json(folder.info, info)
     run = partial(evaluate, matchup.scenario, seeds=info.seeds, run=info.name, fallback=matchup.fallback, progress=progress)
     with RecordWriter(folder.records) as writer:
         failures = run(matchup.make_system, matchup.policies, sources=matchup.sources, writer=writer).failures
     if matchup.make_simulator is not None:
-        sources = msgspec.structs.replace(matchup.sources, replayer=None)
+        sources = replace(matchup.sources, replayer=None)
         with RecordWriter(folder.simulated) as writer:
             simulated = run(matchup.make_simulator, matchup.simulated_policies, system_kind="simulated", sources=sources, writer=writer)
-        failures += tuple(msgspec.structs.replace(failure, error=f"in the simulator: {failure.error}") for failure in simulated.failures)
+        failures += tuple(replace(failure, error=f"in the simulator: {failure.error}") for failure in simulated.failures)
     return _sum_up(folder, failures)
 
 

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.envs.objective import TERMS, TRAINING_TERM
 from drlctl.envs.scenario import Scenario
@@ -134,7 +134,7 @@ def _can_compare(arm: Results, reference: Results) -> bool:
 def _add_details(policy: PolicySummary, arm: Results, records: Sequence[Record]) -> PolicySummary:
     parts = [split_latency(record.breakdown) for record in records if not record.failed]
     exits = Counter(str(record.exit) for record in records if record.exit is not None)
-    return msgspec.structs.replace(
+    return replace(
         policy,
         memory_bytes={tier: max(record.memory_bytes[index] for record in records) for index, tier in enumerate(TIERS)},
         exits={exit: count / exits.total() for exit, count in sorted(exits.items())},

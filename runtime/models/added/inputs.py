@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 from drlctl.runtime.artifacts.tensor_types import TensorType
@@ -34,7 +35,7 @@ _FAMILIES = {
     "yolov8": _YOLO,
     "yolov8-rows": _YOLO,
     "rows": _YOLO,
-    "yolox": msgspec.structs.replace(_YOLO, fit="pad", colours="bgr", scale=1.0),
+    "yolox": replace(_YOLO, fit="pad", colours="bgr", scale=1.0),
     "rt-detr": Settings(mean=(0.0,), std=(1.0,)),
     "torchvision": Settings(mean=(0.0,), std=(1.0,)),
 }
@@ -92,8 +93,8 @@ def can_take_sounds(inputs: Sequence[TensorSpec]) -> bool:
 def mark_channel_axis(own: TensorType, shape: Sequence[int]) -> TensorType:
     """The input's type, with the number of channels filled in if only `shape`, from --input, shows that they come last."""
     declared = own.shape or (None,) * 4
-    if len(shape) == len(declared) == 4 and declared[3] is None and is_channels_last(msgspec.structs.replace(own, shape=tuple(shape))):
-        return msgspec.structs.replace(own, shape=(*declared[:3], shape[3]))
+    if len(shape) == len(declared) == 4 and declared[3] is None and is_channels_last(replace(own, shape=tuple(shape))):
+        return replace(own, shape=(*declared[:3], shape[3]))
     return own
 
 
@@ -145,7 +146,7 @@ def assume_preprocessing(known: Settings, channels: int) -> list[Source]:
     order = -1 if known.colours == "bgr" else 1  # the usual mean and std are in RGB order
     fit = "crop" if known.answer in (CLASS, LABELS, "embedding") else "stretch"
     values = Settings(**msgspec.structs.asdict(usual))
-    values = msgspec.structs.replace(values, fit=fit, mean=usual.mean[::order], std=usual.std[::order])
+    values = replace(values, fit=fit, mean=usual.mean[::order], std=usual.std[::order])
     return [Source(ASSUMED, family), Source(ASSUMED, values)]  # so the habits of a detector's family win over the general defaults
 
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, LOGITS, PROBABILITIES, TENSORS, Reading
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidModel, describe_unknown_name
@@ -150,7 +151,7 @@ def _interpret_scores(sources: list[Source], seen: TrialRun) -> tuple[list[Sourc
     elif scores.size > 1 and scores.min() >= 0 and abs(scores.sum(dtype=np.float64) - 1) < _SUM_TOLERANCE:
         sources = [sources[0], Source("their sum of 1", Settings(scores=PROBABILITIES)), *sources[1:]]
     sources = [*sources, Source(GRAPH if seen.last_operators.get(name) == "LogSoftmax" else ASSUMED, Settings(scores=LOGITS))]
-    return sources, msgspec.structs.replace(_make_reading(merge(sources)[0], [_find_index(name, seen)]), is_binary=is_binary)
+    return sources, replace(_make_reading(merge(sources)[0], [_find_index(name, seen)]), is_binary=is_binary)
 
 
 # ----------------------------------------------------------------

@@ -18,6 +18,7 @@ from itertools import pairwise
 import msgspec
 import numpy as np
 import onnx
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import count_payload_bytes
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
@@ -127,7 +128,7 @@ def find_cuts(graph: onnx.GraphProto) -> tuple[CutPoint, ...]:
     # The last exit gets the last cut, which must be neither the input nor the cut of an early exit.
     if found[-1].exits or not found[-1].position:
         raise InvalidModel(f"no place before the last layer has at most {MAX_CUT_TENSORS} tensors that can be sent")
-    return (*found[:-1], msgspec.structs.replace(found[-1], exits=(len(exits),)))
+    return (*found[:-1], replace(found[-1], exits=(len(exits),)))
 
 
 def _find_fused_tensors(graph: onnx.GraphProto, nodes: Sequence[onnx.NodeProto]) -> set[str]:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
@@ -144,7 +145,7 @@ def _fine_tune(network: nn.Module, trained: TrainedNetwork, progress: Progress |
 
 def _make_tuning_spec(fit: FitSpec) -> FitSpec:
     epochs = max(1, round(fit.epochs * FINE_TUNING_SHARE))
-    return msgspec.structs.replace(fit, epochs=epochs, learning_rate=fit.learning_rate * FINE_TUNING_RATE)
+    return replace(fit, epochs=epochs, learning_rate=fit.learning_rate * FINE_TUNING_RATE)
 
 
 def _teach(network: nn.Module, trained: TrainedNetwork, spec: FitSpec, progress: Progress | None) -> None:

@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.messages import TensorSpec
@@ -95,7 +96,7 @@ def add_variant(spec: ModelSpec, variant: str, flops_share: float | None, name: 
         raise InvalidConfig(f"{spec.name!r} is not trained, so it cannot be compressed; build it with --data first")
     form = parse_variant(variant).form
     shares = spec.flops_shares | ({form: flops_share} if flops_share is not None else {})
-    return msgspec.structs.replace(
+    return replace(
         spec,
         name=name or (f"{spec.name}-{variant}" if spec.name in ZOO else spec.name),
         variants=tuple(dict.fromkeys((*spec.variants, variant))),

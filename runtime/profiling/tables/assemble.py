@@ -20,7 +20,7 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
-import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import name_segment
 from drlctl.runtime.errors import InvalidTable
@@ -94,7 +94,7 @@ def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:
         return {name_segment(stage[a], stage[b]): runs[key] for key, (a, b) in ends.items() if a in stage and b in stage}
 
     variants = {
-        name: msgspec.structs.replace(
+        name: replace(
             info,
             stage_s=merge_stages(info.stage_s),
             stage_joules=merge_stages(info.stage_joules),
@@ -104,9 +104,7 @@ def merge_blocks(profile: Profile, cuts: Iterable[int]) -> Profile:
         )
         for name, info in profile.variants.items()
     }
-    return msgspec.structs.replace(
-        profile, variants=variants, exit_ends=tuple(stage[end] for end in profile.exit_ends), table_cuts=tuple(bounds)
-    )
+    return replace(profile, variants=variants, exit_ends=tuple(stage[end] for end in profile.exit_ends), table_cuts=tuple(bounds))
 
 
 def _find_exit_ends(measured: Iterable[BlockMeasurement], num_blocks: int, config: TableConfig) -> tuple[int, ...]:

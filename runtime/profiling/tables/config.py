@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.config import Config, FilePath, decode_config, load_toml, locate_files
 from drlctl.runtime.messages import Tier
@@ -58,4 +59,4 @@ def load_tables(path: Path, model: str = "") -> tuple[TableConfig, ...]:
     if path.suffix != ".toml":
         return (TableConfig(file=str(path), model=model),)
     tables = decode_config(load_toml(path), TablesFile, str(path)).tables
-    return tuple(locate_files(msgspec.structs.replace(table, model=model or table.model), path.parent) for table in tables)
+    return tuple(locate_files(replace(table, model=model or table.model), path.parent) for table in tables)

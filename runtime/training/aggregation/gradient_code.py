@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.training.aggregation.update import Update
@@ -38,4 +38,4 @@ def decode(updates: Sequence[Update], places: Sequence[int], factors: np.ndarray
     if not np.allclose(weights @ answers, 1.0, atol=1e-6):
         raise InvalidInput(f"the answers of clients {sorted(places)} of {len(factors)} do not give the sum: the code needs more of them")
     total = weights @ np.stack([update.delta for update in updates]).astype(np.float64)
-    return msgspec.structs.replace(updates[0], delta=total.astype(np.float32))
+    return replace(updates[0], delta=total.astype(np.float32))

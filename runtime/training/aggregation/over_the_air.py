@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.messages import AirCost, AirSpec
 from drlctl.runtime.training.aggregation.rules import sort_updates, stack, weighted_mean
@@ -39,7 +39,7 @@ def receive(updates: Sequence[Update], spec: AirSpec, rng: np.random.Generator, 
     power = np.square(signals).mean(axis=1)
     noise_power = float((power / gains[sends]).max()) / compute_snr(spec)
     mean[:num_trained] += rng.normal(scale=np.sqrt(noise_power), size=num_trained).astype(np.float32)
-    header = msgspec.structs.replace(sent[0].header, client="air", num_examples=int(examples.sum()))
+    header = replace(sent[0].header, client="air", num_examples=int(examples.sum()))
     return Update(header=header, delta=mean), compute_upload_cost(spec, num_trained, gains, sends)
 
 

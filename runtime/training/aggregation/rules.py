@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.training.aggregation.update import Update, Vector, compute_shares, find_defect
@@ -36,7 +36,7 @@ def stack(updates: Sequence[Update]) -> np.ndarray:
 
 def slice_updates(updates: Sequence[Update], part: slice) -> list[Update]:
     """The updates restricted to a slice of their values: those with gradients, or the running statistics."""
-    return [msgspec.structs.replace(update, delta=update.delta[part]) for update in updates]
+    return [replace(update, delta=update.delta[part]) for update in updates]
 
 
 # ----------------------------------------------------------------

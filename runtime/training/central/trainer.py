@@ -8,8 +8,8 @@ Source: McMahan et al., AISTATS 2017 (arXiv:1602.05629), section 2 (FedSGD).
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
@@ -106,7 +106,7 @@ class CentralTrainer:
         if self._local is None or clients != self._clients:
             if self._local is not None:
                 self._optimiser_state = self._local.save()
-            spec = msgspec.structs.replace(self._job.local, batch_size=self._job.local.batch_size * len(clients))
+            spec = replace(self._job.local, batch_size=self._job.local.batch_size * len(clients))
             self._local = LocalTrainer(self.network, self._received.join_examples(clients), spec)
             self._clients = clients
             if self._optimiser_state:

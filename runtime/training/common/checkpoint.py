@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
@@ -61,7 +62,7 @@ def resume_prepared(prepared: Prepared, folder: Path | None) -> Prepared:
     weights = read_trained(folder)
     if (defect := find_defect(weights, prepared.num_parameters)) is not None:
         raise InvalidCheckpoint(f"weights in {folder} are {defect}, expected finite float32 [{prepared.num_parameters}]")
-    return msgspec.structs.replace(prepared, weights=weights, records=kept.records, attempt=kept.attempt, tau=kept.tau)
+    return replace(prepared, weights=weights, records=kept.records, attempt=kept.attempt, tau=kept.tau)
 
 
 def keep_trained(folder: Path, weights: np.ndarray) -> None:

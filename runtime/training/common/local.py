@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 import torch
+from msgspec.structs import replace
 from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import nn
@@ -244,4 +245,4 @@ class LocalTrainer:
 
 def make_client_spec(job: FitJob, client: int) -> LocalSpec:
     """The job's local training with the seed of one client."""
-    return msgspec.structs.replace(job.local, seed=job.local.seed + client)
+    return replace(job.local, seed=job.local.seed + client)

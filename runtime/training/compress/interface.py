@@ -13,6 +13,7 @@ from typing import Protocol
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
@@ -148,7 +149,7 @@ class UpdateCompressor:
         """
         check_update(vector, state)
         compressed = self._operator.encode(vector, rng)
-        return compressed, msgspec.structs.replace(state, round_number=state.round_number + 1)
+        return compressed, replace(state, round_number=state.round_number + 1)
 
     def decompress(self, compressed: CompressedUpdate, num_elements: int) -> np.ndarray:
         """Decode float32 [num_elements]. Raises MalformedMessage. Allocates no more than `Operator.decode`."""
@@ -177,4 +178,4 @@ class ErrorFeedback(UpdateCompressor):
         check_finite(corrected)
         compressed = self._operator.encode(corrected, rng)
         residual = corrected - self._operator.decode(compressed, vector.size)
-        return compressed, msgspec.structs.replace(state, round_number=state.round_number + 1, residual=residual)
+        return compressed, replace(state, round_number=state.round_number + 1, residual=residual)

@@ -12,6 +12,7 @@ from typing import Annotated
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
 from drlctl.runtime.files import write_atomically
@@ -50,7 +51,7 @@ class Aggregation:
         self._num_parameters = num_parameters
         self._num_trained = num_parameters if num_trained is None else num_trained
         aggregator = find_aggregator(job.aggregator)
-        self._aggregator = aggregator if role == "root" else msgspec.structs.replace(aggregator, optimiser=ServerOptimiser())
+        self._aggregator = aggregator if role == "root" else replace(aggregator, optimiser=ServerOptimiser())
         self._state: ServerState = self._aggregator.start(num_parameters)
         self._releases: dict[float, int] = {}
         """Share of clients sampled -> number of private sums released with it, including rounds without a record."""

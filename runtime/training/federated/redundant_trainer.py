@@ -6,8 +6,8 @@ The update of a part must not depend on the client that computes it, so its mini
 
 from __future__ import annotations
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.messages import Round
 from drlctl.runtime.training.aggregation.gradient_code import make_encoding
@@ -38,9 +38,7 @@ class RedundantTrainer(ClientTrainer):
             return self._train_part(order.copy, weights, order)
         results = [self._train_part(copy, weights, order) for copy in range(len(self._held_parts))]
         combined = self._factors[self._held_parts] @ np.stack([result.update for result in results]).astype(np.float64)
-        return msgspec.structs.replace(
-            results[0], update=combined.astype(np.float32), loss=float(np.mean([result.loss for result in results]))
-        )
+        return replace(results[0], update=combined.astype(np.float32), loss=float(np.mean([result.loss for result in results])))
 
     def _train_part(self, copy: int, weights: np.ndarray, order: Round) -> LocalResult:
         trainer = self._trainers[copy]

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import TYPE_CHECKING
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.factory import import_factory
@@ -44,7 +44,7 @@ class ServerTrainer:
 
             self._test_network = ServerNetwork(prepare)
             _, loss = self._test_network.evaluate(self.prepared.weights)
-            self.prepared = msgspec.structs.replace(self.prepared, initial_loss=loss)
+            self.prepared = replace(self.prepared, initial_loss=loss)
         self._codec = UpdateCodec(job, self.prepared.num_parameters, self.num_trained, derive_codec_seed(prepare))
         self._aggregation = Aggregation(job, self.prepared.num_parameters, prepare.role, self.num_trained)
         if self._folder is not None and prepare.role == "root":
@@ -84,7 +84,7 @@ class StrategyTrainer(ServerTrainer):
     """The server's trainer with a custom strategy (strategy.py). `TrainingAccess.resolve` has put the operator's copy into the job."""
 
     def __init__(self, prepare: Prepare) -> None:
-        super().__init__(msgspec.structs.replace(prepare, job=msgspec.structs.replace(prepare.job, aggregator="fedavg")))
+        super().__init__(replace(prepare, job=replace(prepare.job, aggregator="fedavg")))
         self._strategy = import_factory(prepare.job.aggregator)()
 
     def run_strategy(self, task: RunStrategy) -> StrategyStep:

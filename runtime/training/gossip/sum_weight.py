@@ -14,6 +14,7 @@ from collections.abc import Sequence
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.training.aggregation.update import Vector, find_defect
@@ -46,7 +47,7 @@ def can_send(state: GossipState) -> bool:
 
 def send_half(state: GossipState) -> tuple[GossipState, GossipState]:
     """(the node's new state, the message to a peer). Pass an undelivered message to `receive`; otherwise its weight is lost."""
-    half = msgspec.structs.replace(state, weight=state.weight / 2.0)
+    half = replace(state, weight=state.weight / 2.0)
     return half, half
 
 

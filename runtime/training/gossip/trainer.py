@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import functools
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import keep_trained
@@ -47,7 +47,7 @@ class PeerTrainer:
         vector = np.add(state.vector, result.update, dtype=np.float32)
         if self._prepare.folder is not None and task.round >= self._prepare.job.rounds:
             keep_trained(self._prepare.folder, vector)
-        return GossipDone(state=msgspec.structs.replace(state, vector=vector), loss=result.loss)
+        return GossipDone(state=replace(state, vector=vector), loss=result.loss)
 
 
 class ObserverTrainer:
@@ -71,7 +71,7 @@ class ObserverTrainer:
             vectors = [compute_consensus(task.states).astype(np.float32)]
         accuracy, loss = np.mean([self._server.evaluate(vector) for vector in vectors], axis=0).tolist()
         num_trained = flat.count_trainable(self._server.network)
-        trained = [msgspec.structs.replace(state, vector=state.vector[:num_trained]) for state in task.states]
+        trained = [replace(state, vector=state.vector[:num_trained]) for state in task.states]
         return Evaluated(accuracy=accuracy, test_loss=loss, consensus_distance=compute_consensus_distance(trained))
 
     def save(self, task: Save) -> None:

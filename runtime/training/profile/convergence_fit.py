@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 from scipy.optimize import least_squares
 
 from drlctl.runtime.errors import InvalidInput
@@ -63,7 +63,7 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
     def make_model(logarithms: Array) -> ConvergenceModel:
         values = dict(zip(_FITTED, np.exp(logarithms).tolist(), strict=True))
         values["least_loss"] = min(values["least_loss"], 0.99 * initial_loss)
-        return msgspec.structs.replace(first, **values)
+        return replace(first, **values)
 
     def compute_residuals(logarithms: Array) -> Array:
         off = np.log(np.concatenate(predict(make_model(logarithms), recordings)) / recorded)
@@ -75,7 +75,7 @@ def fit(recordings: Sequence[Recording]) -> ConvergenceModel:
         _fit_power_law(recordings, _make_surface_getter(1)),
         _fit_power_law(recordings, _make_surface_getter(2)),
     )
-    return msgspec.structs.replace(model, drift_odds=_fit_power_law(recordings, _compute_drift_odds), surface=surface)
+    return replace(model, drift_odds=_fit_power_law(recordings, _compute_drift_odds), surface=surface)
 
 
 def compute_relative_errors(model: ConvergenceModel, recordings: Sequence[Recording]) -> Array:

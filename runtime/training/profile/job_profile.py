@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.messages import FitJob, TauSpec
 from drlctl.runtime.messages.common import NotNegative, Positive
@@ -54,5 +55,5 @@ class JobProfile(msgspec.Struct, frozen=True, kw_only=True):
 
 def hash_job(job: FitJob) -> str:
     """SHA-256 of all settings that affect the cost and the progress of a round. Excludes tau and the number of rounds."""
-    measured = msgspec.structs.replace(job, name="fit", tau=TauSpec(), rounds=1, target_accuracy=None, folder="")
+    measured = replace(job, name="fit", tau=TauSpec(), rounds=1, target_accuracy=None, folder="")
     return hashlib.sha256(msgspec.json.encode(measured, order="deterministic")).hexdigest()

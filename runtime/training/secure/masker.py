@@ -19,8 +19,8 @@ import math
 import os
 from collections.abc import Mapping
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.messages import FitJob, KeyBook, KeyPair, KeyShares, Masking, MaskKeys, Revealed, Survivors
@@ -130,4 +130,4 @@ def unmask_mean(task: Unmask, num_parameters: int) -> Update:
     mean = (total / weight).astype(np.float32)
     if (defect := find_defect(mean, num_parameters)) is not None:
         raise InvalidTensor(f"the unmasked mean is {defect}")
-    return Update(header=msgspec.structs.replace(updates[0].header, client="sum", num_examples=1), delta=mean)
+    return Update(header=replace(updates[0].header, client="sum", num_examples=1), delta=mean)

@@ -19,8 +19,8 @@ from __future__ import annotations
 from pathlib import Path
 from urllib.parse import quote
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 from torch import nn
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
@@ -196,7 +196,7 @@ class _ServedClient:
         update = flat.to_vector(self._network) - self._first_weights
         written = self._codec.write(update, None, number=task.message.round, sent_round=-1)  # split jobs use stateless compressors
         self._half.save()
-        return msgspec.structs.replace(make_answer(task, "update", written.payload), parameters=written.parameters)
+        return replace(make_answer(task, "update", written.payload), parameters=written.parameters)
 
 
 def _locate_half(folder: Path | None, client: str) -> Path | None:

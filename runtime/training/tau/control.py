@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.training.tau.adaptive import MIN_SMOOTHNESS, LossSurface, compute_objective
 from drlctl.runtime.training.tau.sketch import SKETCH_SIZE
@@ -84,7 +85,7 @@ def _spend(state: TauState, report: RoundReport, budget: float, reserve: float, 
     steps = count_affordable_steps(budget - spent - reserve, report.step_cost, report.aggregation_cost)
     finished = steps is not None and steps < 1
     next_tau = tau if steps is None or finished else min(tau, steps)
-    return msgspec.structs.replace(state, tau=next_tau, spent=spent, finished=finished)
+    return replace(state, tau=next_tau, spent=spent, finished=finished)
 
 
 class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,12 +110,12 @@ class AdaptiveTau(msgspec.Struct, frozen=True, kw_only=True):
         """
         reserve = report.step_cost + report.aggregation_cost
         if report.surface is not None and not report.surface.is_finite():
-            return _spend(msgspec.structs.replace(state, discard=True), report, self.budget, reserve, 1)
+            return _spend(replace(state, discard=True), report, self.budget, reserve, 1)
         surface = state.surface
         if report.surface is not None:
-            surface = msgspec.structs.replace(report.surface, smoothness=max(report.surface.smoothness, MIN_SMOOTHNESS))
+            surface = replace(report.surface, smoothness=max(report.surface.smoothness, MIN_SMOOTHNESS))
         tau = state.tau if surface is None else self.find_best_tau(surface, report, state.tau)
-        return _spend(msgspec.structs.replace(state, surface=surface, discard=False), report, self.budget, reserve, tau)
+        return _spend(replace(state, surface=surface, discard=False), report, self.budget, reserve, tau)
 
     def find_best_tau(self, surface: LossSurface, report: RoundReport, previous: int) -> int:
         """argmin of G(t) over 1 .. min(SEARCH_FACTOR previous, max_tau); the smallest in case of a tie."""

@@ -10,8 +10,8 @@ import sys
 from typing import Protocol
 
 import lz4.block
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import TensorSpec
@@ -92,7 +92,7 @@ class CompressedCodec:
         compressed = self._compressor.compress(inner.frame)
         if len(compressed) >= len(inner.frame):
             return inner
-        return EncodedTensor(header=msgspec.structs.replace(inner.header, compressed=True), frame=compressed)
+        return EncodedTensor(header=replace(inner.header, compressed=True), frame=compressed)
 
     def decode(self, header: TensorHeader, frame: Frame, spec: TensorSpec) -> np.ndarray:
         """Decompress, up to the upper bound of the inner codec, and decode."""
