@@ -44,7 +44,9 @@ def assume_downlink(link: LinkView, answer_bytes: int) -> LinkView:
     """The link, with an assumed sending time for a large response that no recent measurement covers."""
     if answer_bytes <= max(LARGE_ANSWER_BYTES, link.answer_s and 2 * link.answer_bytes):
         return link
-    return replace(link, answer_bytes=answer_bytes, answer_s=answer_bytes / (DOWNLINK_FACTOR * link.rate_bytes_per_s))
+    is_measured = link.answer_s and link.answer_bytes > LARGE_ANSWER_BYTES  # a small response may have passed in a burst
+    bytes_per_s = link.answer_bytes / link.answer_s if is_measured else DOWNLINK_FACTOR * link.rate_bytes_per_s
+    return replace(link, answer_bytes=answer_bytes, answer_s=answer_bytes / bytes_per_s)
 
 
 class Estimator:

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.messages import Observation, Result, Span, Submit, TensorSpec
 from drlctl.runtime.node.device.machine import DeviceMachine
+from drlctl.runtime.node.device.routes import UNKNOWN_LINK
+from drlctl.runtime.node.estimator import assume_downlink
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.transport.codecs import PACKED
 from drlctl.runtime.transport.codecs.payload import pack
@@ -45,6 +47,12 @@ def test_a_large_response_counts_before_the_downlink_is_measured(device: DeviceM
     assert seen.answer_bytes == pytest.approx(4e6, rel=0.01)
     assert seen.links[0].expect_answer_s(seen.answer_bytes) == pytest.approx(2.0, rel=0.01)
     assert device.requests[1].attempts[0].estimate.expected_at_s > 1.0 + 2.0
+
+
+@pytest.mark.parametrize(("measured_bytes", "measured_s", "expected_s"), [(2e6, 0.02, 0.08), (2e6, 0.0, 8.0), (1e4, 1e-4, 8.0)])
+def test_only_a_recent_large_response_predicts_a_much_larger_one(measured_bytes: float, measured_s: float, expected_s: float) -> None:
+    link = replace(UNKNOWN_LINK, rate_bytes_per_s=5e5, answer_bytes=measured_bytes, answer_s=measured_s)
+    assert assume_downlink(link, 8_000_000).expect_answer_s(8e6) == pytest.approx(expected_s)
 
 
 def test_the_size_of_responses_is_learned(device: DeviceMachine) -> None:
