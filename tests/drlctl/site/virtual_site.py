@@ -64,7 +64,7 @@ class VirtualSite:
         """The limits in each release, by its hash."""
         self.ids = itertools.count()
         self.daemon: Daemon | None = None
-        self.router: Any = SimpleNamespace(send=self._send, sender_host="", displaced_at_s=-math.inf)
+        self.router: Any = SimpleNamespace(send=self._send, sender_host="", guard=SimpleNamespace(displaced_at_s=-math.inf))
         self.router.gatekeeper = SimpleNamespace(last_refusal=("", -math.inf))
         patch.setattr("time.monotonic", lambda: self.now_s)
         patch.setattr("secrets.randbelow", draw.randrange)
