@@ -34,7 +34,8 @@ def hide_proc(event, arguments):
 class MacSys(types.ModuleType):
     @property
     def platform(self):
-        return "darwin" if is_asked_by_drlctl() else vars(self)["platform"]
+        """Later modules get this class too, because importlib creates them with `type(sys)`."""
+        return "darwin" if self is sys and is_asked_by_drlctl() else vars(self)["platform"]
 
 
 sys.__class__ = MacSys
