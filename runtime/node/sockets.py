@@ -17,7 +17,7 @@ from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, No
 from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
-from drlctl.runtime.transport.frames import to_frames, unseal
+from drlctl.runtime.transport.frames import seal, to_frames, unseal
 from drlctl.runtime.transport.sockets import Context, Dealer, Endpoint, Poller, traffic_bytes
 
 log = logging.getLogger(__name__)
@@ -107,7 +107,7 @@ class NodeSockets:
     def send(self, send: Send) -> bool:
         """Send a message. Returns whether a socket has accepted it."""
         try:
-            frames = send.frames
+            frames = seal(send.message, send.payload)
         except (OverflowError, TypeError, ValueError) as exc:  # a programming error must not end the node
             log.error("cannot encode %s: %s", type(send.message).__name__, exc)
             return False

@@ -42,7 +42,7 @@ def colours(folder: Path) -> str:
 
 def add(folder: Path, name: str, text: str, data: str, order: np.ndarray, **settings: Any) -> None:
     options = ModelOptions(name=name, data=data, variants=("fp32",), settings=Settings(**settings))
-    build_own(add_spec(str(write(folder, text, order=order)), options), folder)
+    build_own(add_spec(str(write(folder, text, order=order)), options))
 
 
 @pytest.fixture(autouse=True)
