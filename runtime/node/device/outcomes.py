@@ -17,7 +17,8 @@ from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.energy.radio import Radio, Transmission
-from drlctl.runtime.inference.answers import find_best_class, is_answer
+from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.inference.answers import find_best_class, has_declared_types, is_answer
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.messages import (
     ANSWERED,
@@ -42,7 +43,7 @@ from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.identity import Plan
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
-from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, try_unpack
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, unpack
 
 NO_SPAN = Span()
 NO_SERVER = NodeTelemetry(tier="edge")
@@ -59,7 +60,10 @@ messages and the monitoring system. Further kinds count as requests of the varia
 
 def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
     """Read the prediction and the confidence from an exit's output; None if the model cannot have computed this output."""
-    tensors = try_unpack(logits)
+    try:
+        tensors = unpack(logits).tensors
+    except MalformedMessage:
+        return None
     if not is_answer(manifest, variant, exit, tensors):
         return None
     prediction, confidence = find_best_class(manifest, tensors) or (None, None)
@@ -68,9 +72,21 @@ def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) ->
 
 def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) -> ExitAnswer | None:
     """Read the answer to a request that wants a detector's objects; None if the exit or the objects are invalid."""
-    if 0 <= exit < len(manifest.exit_ends) and are_objects(try_unpack(objects)):
+    try:
+        is_valid = 0 <= exit < len(manifest.exit_ends) and are_objects(unpack(objects).tensors)
+    except MalformedMessage:
+        return None
+    if is_valid:
         return ExitAnswer(prediction=None, confidence=None, exit=exit)
     return None
+
+
+def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload) -> bool:
+    """Whether an exit's output has the right types and shapes. If `read_answer` refuses such an output, it is not finite."""
+    try:
+        return has_declared_types(manifest, variant, exit, unpack(logits).tensors)
+    except MalformedMessage:
+        return False
 
 
 def name_losses(manifest: Manifest, plan: Plan | None, response: Response) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from drlctl.runtime.inference.answers import has_declared_types
 from drlctl.runtime.latency import OVERDUE_S
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.node.device.cascade import escalate, should_escalate
@@ -19,7 +18,7 @@ from drlctl.runtime.node.device.dispatcher import Dispatcher
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
-from drlctl.runtime.node.device.outcomes import ReadAnswer, name_losses, read_objects
+from drlctl.runtime.node.device.outcomes import ReadAnswer, is_well_formed, name_losses, read_objects
 from drlctl.runtime.node.device.request import DeviceRequest, Flow
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Send
@@ -27,7 +26,6 @@ from drlctl.runtime.protocol.identity import Plan
 from drlctl.runtime.protocol.peers.connection import LARGE_PROBE
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
 from drlctl.runtime.transport.codecs import PACKED
-from drlctl.runtime.transport.codecs.payload import try_unpack
 
 NO_ROOM = Failed("overload", "no machine had capacity for the request before its deadline")
 MAY_BE_LATE = ("deadline", "overload", "peer_lost")
@@ -173,6 +171,6 @@ class RequestFlow:
             return response
         # Floats for a user's network are not checked on arrival, because NaN may stand for a missing value.
         has_own_floats = manifest.own_inputs and any(spec.dtype.startswith("float") for spec in request.payload.specs)
-        if has_own_floats and has_declared_types(manifest, variant, response.exit, try_unpack(response.outputs)):
+        if has_own_floats and is_well_formed(manifest, variant, response.exit, response.outputs):
             return Failed("bad_input", "the model's output for this input is not finite", response.outputs)
         return Failed("internal", "the exit's output has the wrong type or shape, or is not finite")
