@@ -26,7 +26,7 @@ PAUSE_S, PAUSE_STEP = 3.0, 100
 SETTINGS: dict[str, tuple[Any, dict[str, Any]]] = {
     "ppo": (PPO, {"n_steps": 256, "learning_rate": 1e-3, "gamma": 0.9}),
     "dqn": (DQN, {"learning_rate": 1e-3, "gamma": 0.9, "buffer_size": 20_000, "train_freq": 256, "gradient_steps": 128,
-                  "target_update_interval": 256}),
+                  "target_update_interval": 256, "exploration_fraction": 0.5}),
 }  # fmt: skip
 
 Choose = Callable[[dict[str, np.ndarray]], Any]
