@@ -145,11 +145,11 @@ class LiveSystem:
                 return step
         return self._begin(seed, tau)
 
-    def play(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
+    def play(self, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None) -> SystemStep:
         """Run a whole episode in which the device's released policy decides, and return all outcomes."""
-        return self._begin(seed, tau, decides=False)
+        return self._begin(seed, tau, decides=False, count=count)
 
-    def _begin(self, seed: int, tau: TauSpec | None, *, decides: bool = True) -> SystemStep:
+    def _begin(self, seed: int, tau: TauSpec | None, *, decides: bool = True, count: Callable[[int], None] | None = None) -> SystemStep:
         if self._is_guest:
             self._drain()
         start = StartEpisode(seed=seed, starts_in_s=PREPARE_S, decides=decides, is_guest=self._is_guest)
@@ -166,7 +166,7 @@ class LiveSystem:
         self._orders.append(_EpisodeOrder(start=start, episode=episode))
         self._waker.wake()
         self._await(lambda: self._started_seed == seed, ANSWER_S, "the nodes did not start the episode")
-        return self.wait()
+        return self.wait(count)
 
     def _restart_other_clients(self, job: LiveJob, seed: int) -> None:
         """Give the job's other clients the uplinks of this seed, so that all policies have the same ones."""
@@ -196,8 +196,8 @@ class LiveSystem:
         self._waker.wake()
         return self.wait()
 
-    def wait(self) -> SystemStep:
-        """Wait until a request needs a decision or the episode is over.
+    def wait(self, count: Callable[[int], None] | None = None) -> SystemStep:
+        """Wait until a request needs a decision or the episode is over.  `count` gets the number of outcomes meanwhile.
 
         Raises SystemFailure if no outcome arrives for the deadline plus ANSWER_S.
         """
@@ -216,6 +216,8 @@ class LiveSystem:
                 if episode.num_events != seen:
                     last_s = time.perf_counter()
                     seen = episode.num_events
+                    if count is not None:
+                        count(len(self._ended))
                 due_s = episode.find_next_at_s()
                 # Silence counts from the last event, but not before the next request is due.
                 quiet_s = time.perf_counter() - max(last_s, due_s if np.isfinite(due_s) else 0.0)
@@ -468,7 +470,7 @@ def connect_live(
             examples,
             profile=profile,
             nodes=nodes,
-            job=make_live_job(scenario, nodes),
+            job=make_live_job(scenario, nodes, profile),
             other_devices=other_devices,
             waits=waits,
             keys=keys,

@@ -16,6 +16,7 @@ from drlctl.runtime.errors import DrlctlError, PeerLost, SystemFailure
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.messages import FitJob, FitReport, NetworkSpec, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
+from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.access import TrainingAccess, make_access
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.training.session import PREPARE_NODE_S, PREPARE_S, FitSession
@@ -192,13 +193,18 @@ class LiveJob:
             self._loss = record.test_loss if record.test_loss is not None else self._loss
 
 
-def make_live_job(scenario: Scenario, nodes: RunningNodes) -> LiveJob | None:
-    """The scenario's training job on its running nodes, or None.  Raises like `build_model_job`."""
+def make_live_job(scenario: Scenario, nodes: RunningNodes, profile: Profile | None = None) -> LiveJob | None:
+    """The scenario's training job on its running nodes, or None.  Raises like `build_model_job`.
+
+    Emulated devices take the profile's time for a step, as in the simulators.
+    """
     if scenario.job is None:
         return None
     from drlctl.runtime.training.data.labelled import describe_left_out  # imports Pillow
 
     job, start = _attach_model(make_endless(scenario.fit))
+    if profile and profile.job and scenario.topology.device.emulated:
+        job = replace(job, local=replace(job.local, step_s=profile.job.step_s))
     for line in describe_left_out(job.data, job.model_facts):
         log.warning("the job leaves out %s", line)
     return LiveJob(job, assign_roles(job, nodes.upstreams, nodes.addresses), nodes.has_ended, start, nodes.keys)

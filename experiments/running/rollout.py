@@ -36,7 +36,7 @@ class OnDevice(msgspec.Struct, frozen=True, kw_only=True):
 class ServingSystem(Protocol):
     """A system whose device can have a released policy."""
 
-    def play(self, seed: int, tau: TauSpec | None = None) -> SystemStep:
+    def play(self, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None) -> SystemStep:
         """Run a whole episode in which the device's released policy decides, and return all outcomes.
 
         `tau`: the rule for the number of local steps per round of the training job.
@@ -122,7 +122,7 @@ def run_episode(
             own.reset(derive_device_seed(seed, device))
     outcomes: dict[int, Outcome] = {}
     choices: dict[int, TimedDecision] = {}
-    step = _reset(system, decider, seed, tau)
+    step = _reset(system, decider, seed, tau, count)
     while True:
         _collect(step, outcomes)
         if isinstance(decider, LearningPolicy):
@@ -215,11 +215,11 @@ def is_batched(policy: Policy | OnDevice) -> bool:
     return hasattr(policy, "choose") and not isinstance(policy, LearningPolicy)
 
 
-def _reset(system: System, policy: Policy | OnDevice, seed: int, tau: TauSpec | None) -> SystemStep:
+def _reset(system: System, policy: Policy | OnDevice, seed: int, tau: TauSpec | None, count: Callable[[int], None] | None) -> SystemStep:
     if isinstance(policy, OnDevice):
         if not isinstance(system, ServingSystem):
             raise InvalidInput(f"{type(system).__name__} has no released policy; run {policy.name} in this process")
-        return system.play(seed, tau)
+        return system.play(seed, tau, count)
     if tau is None:
         return system.reset(seed)
     if not isinstance(system, TrainingSystem):

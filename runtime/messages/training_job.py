@@ -91,6 +91,8 @@ def _check_without_updates(job: FitJob) -> None:
             f"{job.architecture!r} aggregates no client updates: it needs compressor 'identity', no privacy and a fixed or decided tau; "
             f"got {job.compressor!r}, {job.privacy} and {job.tau.rule!r}"
         )
+    if job.local.step_s and job.architecture not in AVERAGED:
+        raise ValueError(f"local.step_s needs the `federated` or `hierarchical` architecture, got {job.architecture!r}")
     if job.architecture == "split" and (job.cut < 1 or job.local.proximal or job.local.max_gradient_norm):
         raise ValueError(
             "`split` needs cut >= 1, proximal 0 and max_gradient_norm 0, because neither side has the whole gradient; "
@@ -204,6 +206,8 @@ class LocalSpec(Config, kw_only=True):
     """Gradient clipping norm, proximal term included. 0: no clipping."""
     seed: Count = 0
     """Seed of the order of examples and of dropout. Each client adds its own number."""
+    step_s: Positive | msgspec.UnsetType = msgspec.UNSET
+    """Emulate slower clients: time of a step. Default: the tier's slowdown applies, or in a live episode the profile's time."""
 
     def count_steps(self, tau: int, num_examples: int) -> int:
         """A client's local steps in a round: enough for `epochs` if they are set, else `tau`."""

@@ -97,6 +97,8 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         self._trainer: Any = None
         self._folder: Path | None = None
         self._slowdown = 1.0
+        self._step_s = 0.0
+        """The job's own duration of a local step, which overrides the slowdown; 0 for none."""
         self._steps = ShortestDurations()
         """The shortest duration of each kind of step on this host. An emulated tier takes `_slowdown` times as long."""
         self._step_began = (0.0, 0.0)
@@ -159,6 +161,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         if task.role == "relay":  # it only forwards messages, so it needs no trainer
             return Prepared()
         self._slowdown = task.slowdown
+        self._step_s = job.local.step_s or 0.0
         self._steps = ShortestDurations()
         try:
             self._trainer, hardware = self._make_trainer(task)
@@ -207,9 +210,12 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         """
         began_s, busy_before_s = self._step_began
         shortest_s = self._steps.add(kind, time.perf_counter() - began_s)
+        emulated_s = self._slowdown * shortest_s if self._slowdown > 1 else 0.0
+        if kind == STEP:
+            emulated_s = self._step_s or emulated_s
         while not (self.stopping.is_set() or self._leaving.is_set()) and self._task.number in self._awaited:
             trained_s = time.perf_counter() - began_s - (self._busy_s() - busy_before_s)  # time for requests does not count
-            rest_s = self._slowdown * shortest_s - trained_s if self._slowdown > 1 else 0.0
+            rest_s = emulated_s - max(trained_s, 0.0)
             if rest_s <= 0:
                 self._begin_step()
                 if kind == STEP:

@@ -181,6 +181,10 @@ def test_learning(run: Run) -> None:
     assert Path("runs/learning/curves.png").exists()
 
 
+def test_plain_ppo(run: Run) -> None:
+    assert "after 256 steps" in run("plain_ppo tiny.toml --timesteps 256", NUM_ENVS=8, NUM_EPISODES=4)
+
+
 def test_goals(run: Run, tiny_worlds: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.agents.tuning.goal_prices.NUM_REQUESTS", 20)
     assert "| best weights |" in run("goals .", load_worlds=tiny_worlds, NUM_REQUESTS=20, NUM_DRIVES=2, SHARES={"energy_joules": 0.7})

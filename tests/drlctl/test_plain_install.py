@@ -89,6 +89,7 @@ def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pyt
 
 @pytest.mark.live
 def test_another_model_is_served_as_a_variant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     pictures = colours(tmp_path)
     add(tmp_path, "coarse", f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}", pictures, HALF_BLIND, **PLAIN)

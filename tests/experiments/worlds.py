@@ -69,7 +69,7 @@ class QueueSystem:
             return SystemStep(observation=self._observe(), outcomes=self._ended(float(self._requests.arrival_s[self._next])))
         return SystemStep(observation=None, outcomes=self._ended(float("inf")))
 
-    def play(self, seed: int, tau: object = None) -> SystemStep:
+    def play(self, seed: int, tau: object, count: object) -> SystemStep:
         """Run an episode with the released policy."""
         self._plays = True
         outcomes = run_episode(self, self._released, seed).outcomes

@@ -19,7 +19,7 @@ from drlctl.envs.live.training_job import LiveJob
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.offload import OffloadEnv
-from drlctl.envs.scenario import Scenario, load_scenario
+from drlctl.envs.scenario import Scenario, load_scenario, override_settings
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
@@ -106,3 +106,16 @@ def test_every_episode_begins_the_job_anew(system: LiveSystem) -> None:
         bad.begin(1)
     system.job.begin(78)  # the nodes accept another job
     system.job.end()
+
+
+@pytest.mark.long
+def test_an_emulated_device_trains_as_slowly_as_the_profile_says(digits_model: Path) -> None:
+    """The device's slowdown alone would make a step take a few milliseconds."""
+    scenario = override_settings(brief(), ["topology.device.slowdown=2", "workload.num_requests=6"])
+    slow = msgspec.structs.replace(BESIDE, step_s=0.5)
+    counts: list[int] = []
+    with launch_live(scenario, profile=msgspec.structs.replace(known(), job=measured(slow, FIT))) as system:
+        system.play(1, None, counts.append)
+        system.job.wait(2, timeout_s=60.0)
+        assert min(record.compute_s for record in system.job.records) >= 0.5
+    assert any(0 < count < 6 for count in counts)
