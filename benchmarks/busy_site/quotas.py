@@ -8,6 +8,7 @@ No quota helps while a whole core is too slow, so all times are stretched on a s
 from __future__ import annotations
 
 import os
+import sys
 import time
 import timeit
 from collections import deque
@@ -25,6 +26,8 @@ LEAST_QUOTA_US = 1000
 PROBE_EVERY_S = 0.1
 LEAST_CHANGE = 0.06
 """Smaller changes leave a quota as it is, because the kernel forgives a group's excess whenever it gets a new quota."""
+MAX_SLOW_PROBES = 30
+"""Consecutive probes for which a core may be too slow without a warning."""
 PROBE = """<ir_version: 8, opset_import: ["": 17]>
 probe (float[1, 64, 14, 14] x) => (float[1, 64, 14, 14] y) { y = Conv<pads = [1, 1, 1, 1]>(x, kernel) }"""
 
@@ -60,10 +63,14 @@ def keep_speeds(core: int, probes_per_s: dict[Path, float]) -> None:
     os.sched_setaffinity(0, [core])
     recent_s: deque[float] = deque(maxlen=3)
     applied_s = 0.0
+    num_slow = 0
     while True:
         recent_s.append(time_probe())
         if abs(median(recent_s) - applied_s) > LEAST_CHANGE * applied_s:
             applied_s = median(recent_s)
             for group, speed in probes_per_s.items():
                 set_quota(group, speed * applied_s)
+        num_slow = num_slow + 1 if max(probes_per_s.values()) * applied_s > 1 else 0
+        if num_slow == MAX_SLOW_PROBES:
+            print("warning: the host is too slow for this run; raise the factor in WORK/stretch, and delete WORK/runs", file=sys.stderr)
         time.sleep(PROBE_EVERY_S)

@@ -90,9 +90,9 @@ def _is_served(request: Recorded) -> bool:
 
 def _shows_slow_server(unserved: Sequence[Recorded], deadline_s: float) -> bool:
     """Whether many of these requests were offloaded in vain, for longer than a deadline.  An outage is in the link's trace instead."""
-    failed_at_s = [one.at_s for one in unserved if one.ended.link_bytes[0]]
-    is_connected = all(one.observation.nodes[1].reachable and one.observation.links[0].overdue_s < STALL_S for one in unserved)
-    return is_connected and len(failed_at_s) > len(unserved) / 4 and failed_at_s[-1] - failed_at_s[0] > deadline_s
+    connected = [one for one in unserved if one.observation.nodes[1].reachable and one.observation.links[0].overdue_s < STALL_S]
+    failed_at_s = [one.at_s for one in connected if one.ended.link_bytes[0]]
+    return len(failed_at_s) > len(unserved) / 4 and failed_at_s[-1] - failed_at_s[0] > deadline_s
 
 
 def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:

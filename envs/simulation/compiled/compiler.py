@@ -1,4 +1,4 @@
-"""Compiles the event loop with numba, once, in two or three minutes. numba keeps the result beside the code, or in the user's cache."""
+"""Compiles the event loop with numba, once, in one or two minutes. numba keeps the result beside the code, or in the user's cache."""
 
 from __future__ import annotations
 
@@ -68,11 +68,14 @@ def compile_loop() -> CompiledLoop:
     """The entry points of the event loop. Each is compiled or loaded at its first call. Raises ImportError without numba."""
     from numba.extending import register_jitable
 
+    from drlctl.envs.simulation.compiled.helper_pipeline import HelperPipeline
+
     for module in MODULES:  # without inlining, each call copies the World, and the loop takes twice as long
         for _, function in inspect.getmembers(module, inspect.isfunction):
             if function.__module__ == module.__name__:
                 is_inlined = module is not accounts and function not in NOT_INLINED
-                register_jitable(no_cfunc_wrapper=True, forceinline=is_inlined, **OPTIONS | SPECIAL.get(function, {}))(function)
+                options = OPTIONS | SPECIAL.get(function, {})
+                register_jitable(pipeline_class=HelperPipeline, no_cfunc_wrapper=True, forceinline=is_inlined, **options)(function)
     digest = _hash_sources()
     return CompiledLoop(*(_compile(getattr(loop, name), digest) for name in CompiledLoop._fields))
 
@@ -89,7 +92,7 @@ def _compile(function: FunctionType, digest: str) -> Any:
         log.debug("each process compiles the simulator, because numba has no folder for it: %s", exc)
         return numba.njit(**OPTIONS)(named)
     if function is loop.advance_all and not any(Path(compiled.stats.cache_path).glob(f"*{named.__qualname__}*")):
-        log.warning("compiling the simulator, which takes two or three minutes and happens once")
+        log.warning("compiling the simulator, which takes one or two minutes and happens once")
     return compiled
 
 

@@ -185,16 +185,16 @@ def test_the_speed_trace_keeps_the_last_measured_time(tmp_path: Path) -> None:
     np.testing.assert_allclose(trace.time_factors, [(1, 1, 1)] * 150 + [(3, 1, 1)] * 50, rtol=0.01)
 
 
-@pytest.mark.parametrize(("num_failed", "overdue_s", "is_slow"), [(10, 0.0, True), (3, 0.0, False), (10, 1.0, False)])
+@pytest.mark.parametrize(("num_failed", "num_stalled", "is_slow"), [(10, 0, True), (10, 1, True), (3, 0, False), (10, 8, False)])
 def test_offloads_that_keep_failing_on_a_working_link_show_a_slow_server(
-    tmp_path: Path, num_failed: int, overdue_s: float, is_slow: bool
+    tmp_path: Path, num_failed: int, num_stalled: int, is_slow: bool
 ) -> None:
     requests = requests_at(STEADY_S, tensor_bytes=1000)
     scenario, profile = measure(tmp_path, requests)
     served = replace(requests[0].ended, busy_s=(0.0, 0.02, 0.0), link_bytes=(1000, 0))
     requests = [replace(one, ended=served) for one in requests]
     during = slice(100, 100 + num_failed)
-    failing = requests_at(STEADY_S[during], uplink__overdue_s=overdue_s)
+    failing = requests_at(STEADY_S[during], uplink__overdue_s=1.0)[:num_stalled] + requests[during][num_stalled:]
     requests[during] = [replace(one, ended=replace(served, status="deadline")) for one in failing]
     edge_s = profile.variants["fp32"].sum_whole_s("edge")
     times_s = edge_s * np.array(trace_speeds(profile, scenario, Timeline(requests)).time_factors)[:, 1]
