@@ -30,7 +30,7 @@ from drlctl.envs.workload import WorkloadConfig
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.config import list_named_files
 from drlctl.runtime.latency import STALL_S
-from drlctl.runtime.messages import TIERS, LinkView, RouteView
+from drlctl.runtime.messages import ANSWERED, TIERS, LinkView, RouteView
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, strip_emulation
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, ConstantRate, TraceRate
@@ -50,6 +50,18 @@ OWN_LINK_OUTAGE = 0.01
 """An edge also gets a link of its own if its share of time in outages exceeds the usual one by more than this."""
 
 
+def _sort_by_time(requests: Sequence[Recorded], at_s: np.ndarray) -> tuple[list[Recorded], np.ndarray]:
+    """The R requests in the order of these times, and the R - 1 gaps between them.  Requests that were not reported divide a gap."""
+    ordered = [requests[index] for index in at_s.argsort()]
+    num_gaps = [1 + request.num_omitted for request in ordered[1:]]
+    return ordered, (np.diff(np.sort(at_s)) / num_gaps).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
+
+
+def is_served(request: Recorded) -> bool:
+    """Whether a server has computed the response."""
+    return request.ended.status in ANSWERED and any(request.ended.busy_s[1:])
+
+
 class Timeline:
     """The requests of one device in the order of their arrival.  There must be at least two."""
 
@@ -60,13 +72,11 @@ class Timeline:
         offset_s = np.array([request.at_s for request in requests]) - own_s
         # An observation has the time that was left until the deadline.  The request has waited for the rest since its arrival.
         waited_s = np.array([request.ended.deadline_s - request.observation.deadline_s for request in requests]).clip(0, LONGEST_GAP_S)
-        at_s = own_s + np.minimum.accumulate(offset_s[::-1])[::-1] - waited_s
+        decided_at_s = own_s + np.minimum.accumulate(offset_s[::-1])[::-1]
         self.name = requests[0].device
-        self.requests = [requests[index] for index in at_s.argsort()]
-        # Requests that the device has not reported divide the time between two recorded ones.
-        num_gaps = [1 + request.num_omitted for request in self.requests[1:]]
-        self.gaps_s = (np.diff(np.sort(at_s)) / num_gaps).clip(SHORTEST_GAP_S, LONGEST_GAP_S)
-        """[R - 1] the time from each request to the next."""
+        self.requests, self.gaps_s = _sort_by_time(requests, decided_at_s - waited_s)
+        self.by_decision = _sort_by_time(requests, decided_at_s)
+        """The order and gaps of the observations.  A request that arrives during an outage may be decided only after it."""
 
     def find_slowdown(self, tier: str) -> float:
         """The median slowdown of the device, or of its home edge."""
@@ -156,9 +166,12 @@ def _trace_link(devices: Sequence[Timeline], find_views: Callable[[list[RouteVie
     down_s = total_s = 0.0
     for device in devices:
         periods: list[tuple[float, float]] = []  # (seconds, bytes per second)
-        steps_s = device.gaps_s.clip(max=LONGEST_STEP * device.gaps_s.mean())
-        for request, step_s in zip(device.requests, steps_s, strict=False):
-            found = find_views([route for route in _list_routes(request) if route.uplink.overdue_s < STALL_S])
+        requests, gaps_s = device.by_decision
+        seen = [find_views([route for route in _list_routes(one) if route.uplink.overdue_s < STALL_S]) for one in requests]
+        for index in reversed(range(len(gaps_s))):  # a device notices an outage late, so the offloads that failed just before are in it
+            if seen[index + 1] == [] and requests[index].ended.link_bytes[0] and not is_served(requests[index]):
+                seen[index] = []
+        for found, step_s in zip(seen, gaps_s.clip(max=LONGEST_STEP * gaps_s.mean()), strict=False):
             if found:
                 views.append(found[0])
                 periods.append((step_s, min(found[0].rate_bytes_per_s, FASTEST_BYTES_PER_S)))

@@ -27,7 +27,7 @@ from drlctl.runtime.latency import STALL_S
 from drlctl.runtime.messages import ANSWERED, TIERS
 from drlctl.runtime.profiling.profile import Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
-from drlctl.workflows.profiles.recorded_world import Timeline
+from drlctl.workflows.profiles.recorded_world import Timeline, is_served
 
 LARGEST_INPUT_BYTES = 1 << 28
 MOST_STEPS = 1000
@@ -71,9 +71,9 @@ def trace_speeds(profile: Profile, scenario: Scenario, device: Timeline) -> Spee
     too_slow = deadline_s / profile.variants[profile.full_variant].sum_whole_s("edge")
     factors: dict[str, float] = dict.fromkeys(TIERS, 1.0)
     steps = []
-    for is_served, group in groupby(device.requests[-MOST_STEPS:], _is_served):
+    for are_served, group in groupby(device.requests[-MOST_STEPS:], is_served):
         requests = list(group)
-        stalled = {"edge": too_slow} if not is_served and _shows_slow_server(requests, deadline_s) else {}
+        stalled = {"edge": too_slow} if not are_served and _shows_slow_server(requests, deadline_s) else {}
         for request in requests:
             if request.ended.status in ANSWERED:
                 for part, times in comparer.compare_times(request.observation, request.ended).items():
@@ -81,11 +81,6 @@ def trace_speeds(profile: Profile, scenario: Scenario, device: Timeline) -> Spee
             steps.append([stalled.get(tier, factors[tier]) for tier in TIERS])
     clipped = np.clip(steps, 1 / LARGEST_TIME_FACTOR, LARGEST_TIME_FACTOR).round(3)
     return SpeedTrace(tuple(map(tuple, clipped.tolist())), float(device.gaps_s.mean()))
-
-
-def _is_served(request: Recorded) -> bool:
-    """Whether a server has computed the response."""
-    return request.ended.status in ANSWERED and any(request.ended.busy_s[1:])
 
 
 def _shows_slow_server(unserved: Sequence[Recorded], deadline_s: float) -> bool:

@@ -26,7 +26,7 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.environments import make_sim
-from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology
+from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology, trace_uplink
 from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
@@ -103,6 +103,16 @@ def test_an_outage_is_in_the_trace(tmp_path: Path, cause: str) -> None:
     world = measure(tmp_path, requests_at(STEADY_S[:100]) + during + requests_at(STEADY_S[150:]))
     assert find_outage_share(world.scenario.topology.uplink) == pytest.approx(0.25, abs=0.01)
     assert draw_gaps_s(world) == pytest.approx(0.2)
+
+
+def test_an_outage_lasts_from_the_first_failed_offload_until_waiting_requests_are_decided(tmp_path: Path) -> None:
+    """The link is down from 20.0 to 20.8 s.  Only one decision sees that, because the next request waits until it is over."""
+    requests = requests_at(STEADY_S)
+    requests[100] = replace(requests[100], ended=replace(requests[100].ended, status="deadline", link_bytes=(1000, 0)))
+    (lost,) = requests_at([20.2], has_edge=False)
+    (late,) = requests_at([20.8])
+    requests[101:104] = [lost, replace(late, observation=replace(late.observation, deadline_s=late.ended.deadline_s - 0.4))]
+    assert trace_uplink([Timeline(requests)]).outage_share == pytest.approx(0.8 / STEADY_S[-1], rel=0.01)
 
 
 def test_each_device_has_its_own_speed_link_and_arrivals(tmp_path: Path) -> None:
