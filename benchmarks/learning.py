@@ -56,7 +56,6 @@ def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[str]:
         cells.append(f"{np.mean(percents):+z.1f} ({max(percents):+z.1f})")
     plot.axhline(curve[0].rule_cost, color="black", linestyle="--", label="queue price, not tuned")
     plot.set(title=scenario.name, xlabel="thousand steps", ylabel="cost per request")
-    plot.legend()
     return cells
 
 
@@ -77,6 +76,8 @@ def main() -> None:
     for number, name in enumerate(given.scenarios, start=1):
         cells = compare(name, given, figure.add_subplot(num_rows, NUM_COLUMNS, number))
         print(f"| {name} | {' | '.join(cells)} |", flush=True)
+        if number == 1:
+            figure.legend(loc="outside lower center", ncols=len(given.algos) + 1, frameon=False)
         figure.savefig(given.out / "curves.png")
 
 

@@ -202,6 +202,7 @@ class Predictor:
         self._on_edge = self.uses["edge"].astype(dtype)
         self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
         self._plain = np.array(_list_plain(cost_model.decisions, cost_model.exit_ends))
+        self._encoded = np.flatnonzero([each.cuts[0] == 0 and each.codec != "identity" for each in cost_model.decisions])
         objective = cost_model.objective
         self._miss_prices = (objective.miss + objective.error * (1 - cost_model.mean("expected_error"))).astype(dtype)[:, None]
         """[D, 1] what a miss adds to the cost: its own weight, and that of the right answer which is lost."""
@@ -372,6 +373,7 @@ class Predictor:
         """bool [D, N]: the action mask: allowed decisions, without detours, blocking and hopeless ones.  At least one remains.
 
         A detour computes a part or encodes on the device, although sending the plain input is faster and costs no more in other respects.
+        Encoding the input is one too if that costs more and the link is not the bottleneck: the server would wait for the device's worker.
         envs/cost/throughput.py says which decisions block.
         """
         allowed = self.find_allowed(raw, timeline).T
@@ -380,14 +382,17 @@ class Predictor:
         # `rest` is the cost without latency and misses.  `_plain` maps a decision to the one that sends the plain input instead.
         rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - per_miss * timeline.miss
         is_detour = (time_s > time_s.take(self._plain, axis=0)) & (rest + ROUNDING * timeline.cost >= rest.take(self._plain, axis=0))
+        link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
+        if self._encoded.size:
+            plain = self._plain[self._encoded]
+            link_keeps_up = link_s < self._occupancy.find_bottleneck_s(timeline.inputs, link_s)
+            is_detour[self._encoded] |= link_keeps_up[plain] & (timeline.cost[self._encoded] > timeline.cost[plain])
         sensible = allowed & ~(is_detour & allowed.take(self._plain, axis=0))
         if self.cost_model.always_starts_on_device and raw.contention is None:
-            link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
             can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (raw.deadline_s + raw.waited_s)
             other_cost = np.where(sensible & can_be_on_time, rest / self.price_of_miss, np.nan)
             sensible &= ~self._occupancy.find_blocking(timeline.inputs, link_s, other_cost)
         if self._degradation is not None:
-            link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
             sensible = self._degradation.drop_overloading(sensible, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s)
         cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
         sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
