@@ -47,7 +47,7 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """Raise InvalidConfig for a number outside the range in its field's type; msgspec itself checks only when it decodes."""
         for name, limits in _list_ranged_fields(type(self)):
             value = getattr(self, name)
-            if value not in (None, msgspec.UNSET) and not all(COMPARISONS[sign](value, bound) for sign, bound in list_bounds(limits)):
+            if value is not None and not all(COMPARISONS[sign](value, bound) for sign, bound in list_bounds(limits)):
                 raise InvalidConfig(f"{name} must be {format_range(limits)}, got {value}")
 
 

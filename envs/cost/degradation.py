@@ -47,9 +47,9 @@ class DegradationMask:
     def drop_overloading(
         self, allowed: npt.NDArray[np.bool_], state: Inputs, latency_s: FloatArray, wait_s: FloatArray, link_s: FloatArray
     ) -> npt.NDArray[np.bool_]:
-        """`allowed` without the decisions that leave the next requests far too little time, if a less accurate one leaves more."""
+        """`allowed` without the decisions that leave the next requests too little time, if a less accurate one leaves more."""
         is_on_time = allowed & (latency_s <= state.deadline_s)
-        needed_s = np.where(is_on_time, latency_s + self._reserve_s(state, wait_s, link_s) / 2, np.inf)
+        needed_s = np.where(is_on_time, latency_s + self._reserve_s(state, wait_s, link_s), np.inf)
         keeps_up: npt.NDArray[np.bool_] = is_on_time & (needed_s <= np.maximum(state.deadline_s, needed_s.min(axis=0)))
         has_no_alternative: npt.NDArray[np.bool_] = self._errors >= np.where(keeps_up, self._errors, -1.0).max(axis=0)
         return keeps_up | (allowed & has_no_alternative)

@@ -206,8 +206,8 @@ class LocalSpec(Config, kw_only=True):
     """Gradient clipping norm, proximal term included. 0: no clipping."""
     seed: Count = 0
     """Seed of the order of examples and of dropout. Each client adds its own number."""
-    step_s: Positive | msgspec.UnsetType = msgspec.UNSET
-    """Emulate slower clients: time of a step. Default: the tier's slowdown applies, or in a live episode the profile's time."""
+    step_s: NotNegative = 0.0
+    """Emulate slower clients: time of a step. 0: the tier's slowdown applies. Live episodes take it from the profile."""
 
     def count_steps(self, tau: int, num_examples: int) -> int:
         """A client's local steps in a round: enough for `epochs` if they are set, else `tau`."""

@@ -161,7 +161,7 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
         if task.role == "relay":  # it only forwards messages, so it needs no trainer
             return Prepared()
         self._slowdown = task.slowdown
-        self._step_s = job.local.step_s or 0.0
+        self._step_s = job.local.step_s
         self._steps = ShortestDurations()
         try:
             self._trainer, hardware = self._make_trainer(task)

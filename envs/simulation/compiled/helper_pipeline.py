@@ -32,5 +32,5 @@ class HelperPipeline(Compiler):
     def compile_extra(self: Any, func: Any) -> Any:
         """Compile a Python function."""
         if numba.version_info.short == TESTED_VERSION:
-            self.state.library = HelperLibrary(self.state.targetctx.codegen(), func.__qualname__)
-        return super().compile_extra(func)
+            self.state.library = HelperLibrary(self.state.targetctx.codegen(), func.__qualname__)  # type: ignore[no-untyped-call]
+        return super().compile_extra(func)  # type: ignore[no-untyped-call]
