@@ -73,8 +73,11 @@ class DQNConfig(Config, kw_only=True):
 
 
 CONFIGS: dict[Algorithm, type[PPOConfig | DQNConfig]] = {"ppo": PPOConfig, "dqn": DQNConfig}
+FINE_TUNING = {"ppo": {"learning_rate": 3e-4}}
+"""Defaults for fine-tuning.  At its usual rate, PPO first raised the pretrained policy's cost by 13 % on benchmarks.busy_site."""
 
 
-def build_config(algo: Algorithm, settings: dict[str, Any]) -> PPOConfig | DQNConfig:
+def build_config(algo: Algorithm, settings: dict[str, Any], *, fine_tune: bool = False) -> PPOConfig | DQNConfig:
     """The algorithm's defaults with a scenario's `training.settings`.  Raises InvalidConfig with the allowed names or range."""
-    return decode_config(settings, CONFIGS[algo], f"training.settings of {algo}")
+    defaults = FINE_TUNING.get(algo, {}) if fine_tune else {}
+    return decode_config(defaults | settings, CONFIGS[algo], f"training.settings of {algo}")

@@ -126,7 +126,7 @@ def train(
     """
     torch.set_num_threads(1)
     timesteps = timesteps or choose_training_steps(scenario)
-    settings = config or build_config(algo, scenario.training.settings)
+    settings = config or build_config(algo, scenario.training.settings, fine_tune=fine_tune)
     chosen = decisions or build_catalogue_costs(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (128 if timesteps >= 150_000 else 64)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)

@@ -90,7 +90,8 @@ def command(
         )
     measured_site = measure_site(scenario, model, settings) if site else None
     chosen = measured_site.pair.scenario if measured_site else load_scenario(scenario or "congested", settings=settings)
-    config = build_config(algo, chosen.training.settings)
+    fine_tune = site if fine_tune is None else fine_tune
+    config = build_config(algo, chosen.training.settings, fine_tune=fine_tune)
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
     # These imports follow `require`, which explains a missing package.
     from drlctl.envs.simulation.supported import describe_training_gaps
@@ -123,7 +124,7 @@ def command(
             seed=seed,
             timesteps=n_timesteps,
             config=config,
-            fine_tune=site if fine_tune is None else fine_tune,
+            fine_tune=fine_tune,
             tensorboard=tensorboard,
             decisions=decisions,
         )
@@ -132,7 +133,7 @@ def command(
             train_tau(measured_site, training, results, folder, progress)
     best = min(results, key=lambda trained: trained.scores["learned"])
     if not as_json:
-        _print_results(best, results)
+        _print_results(best, results, fine_tune=fine_tune)
     is_offered = measured_site is None or may_offer(measured_site, Path(best.bundle))
     if measured_site is not None and release and is_offered:
         _release(measured_site.folder, best, as_json=as_json)
@@ -190,7 +191,7 @@ def _print_json(training: Training, results: list[Trained], offered: Trained | N
     print_json(shown[0] if len(shown) == 1 else shown)
 
 
-def _print_results(best: Trained, results: list[Trained]) -> None:
+def _print_results(best: Trained, results: list[Trained], *, fine_tune: bool) -> None:
     from drlctl.agents.learned.bundle import VARIED
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.experiments.results.metrics import describe_saving
@@ -207,6 +208,5 @@ def _print_results(best: Trained, results: list[Trained]) -> None:
         print_text("mean cost per request in the simulator")
         print_grid(tabulate_seeds(results))
     if best.scores["learned"] >= best.scores["generalist"]:
-        print_text(
-            f"That is no better than the pretrained policy, which costs {best.scores['generalist']:.4f}; try --fine-tune or a larger -n."
-        )
+        advice = "a larger -n" if fine_tune else "--fine-tune or a larger -n"
+        print_text(f"That is no better than the pretrained policy, which costs {best.scores['generalist']:.4f}; try {advice}.")

@@ -71,3 +71,8 @@ def test_a_training_without_release_only_names_the_next_command(tmp_path: Path, 
     done = run_here("train", "congested", cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     assert "next: drlctl up congested --bundle best" in done.stdout
+
+
+def test_fine_tuning_has_a_lower_learning_rate_unless_one_is_set() -> None:
+    assert build_config("ppo", {}, fine_tune=True).learning_rate < build_config("ppo", {}).learning_rate
+    assert build_config("ppo", {"learning_rate": 0.01}, fine_tune=True).learning_rate == 0.01
