@@ -23,7 +23,7 @@ from tests.drlctl.fronts.pictures import LIMIT_S
 from tests.drlctl.operate.test_live_releases import Built, versions  # noqa: F401  # a fixture
 from tests.drlctl.processes import daemon, run_joined, until
 
-pytestmark = [pytest.mark.timed, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.timed, pytest.mark.long]
 
 HEAD = b"POST /v2/models/net/infer?deadline_s=3000 HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: */*\r\nContent-Length: %d\r\n\r\n"
 """The deadline is long, so that no request is hedged.
@@ -33,8 +33,7 @@ The device seems thousands of times slower than this host, and expects the same 
 MAX_CALLS = 400
 RATE_PER_S = 4
 NUM_REQUESTS = 120
-MAX_WINDOWS = 3
-"""A device refits its policy whenever the host's speed changes, which adds calls. So the calmest of these windows counts."""
+"""Enough to average out the refits of the policy, which follow changes of the host's speed."""
 
 
 def send_requests(connection: socket.socket, count: int) -> set[str]:
@@ -78,11 +77,8 @@ def test_an_offloaded_request_stays_within_the_call_budget(
     ):
         until(lambda: send_requests(connection, NUM_REQUESTS // 6) == {"edge"}, LIMIT_S)
         take_calls(device.ready["pid"], file)
-        for _ in range(MAX_WINDOWS):
-            assert send_requests(connection, NUM_REQUESTS) == {"edge"}
-            calls = take_calls(device.ready["pid"], file)
-            if calls.total() <= MAX_CALLS * NUM_REQUESTS:
-                break
+        assert send_requests(connection, NUM_REQUESTS) == {"edge"}
+        calls = take_calls(device.ready["pid"], file)
     assert any(name.endswith("http_connection.py") for name in calls), "the event loop's calls are counted"
     by_file = "\n".join(f"{number / NUM_REQUESTS:6.1f} {name}" for name, number in calls.most_common(40))
     calls_per_request = calls.total() / NUM_REQUESTS
