@@ -59,7 +59,7 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
 
     def to_probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
         """Scores [..., C] of an answer of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
-        values = self.expand_scores(scores)
+        values = self.expand_scores(scores) if self.is_binary else scores.astype(np.float64)
         if self.scores == PROBABILITIES:
             return values
         if kind == LABELS:

@@ -396,7 +396,9 @@ class Dealer:
         if frames is not None:
             size = sum(map(len, frames))
             self._progress.record_received(size)
-            self._count(estimate_traffic(size))
+            wire_bytes = estimate_traffic(size)
+            self._counted_bytes += wire_bytes
+            traffic_bytes[self.address] += wire_bytes
         return frames
 
     def send(self, frames: Sequence[Frame]) -> bool:
@@ -405,7 +407,9 @@ class Dealer:
         if is_sent:
             size = sum(map(len, frames))
             self._progress.record_sent(size)
-            self._count(estimate_traffic(size))
+            wire_bytes = estimate_traffic(size)
+            self._counted_bytes += wire_bytes
+            traffic_bytes[self.address] += wire_bytes
         return is_sent
 
     def _count(self, num_bytes: float) -> None:

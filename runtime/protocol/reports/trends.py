@@ -44,20 +44,14 @@ def advance_averages(
     of_gap = 1 / min(max(num - 1, 1), LONG)  # there is one gap fewer than requests, so the first real gap replaces the deadline
     gap_s = gap_s + LEAST_GAP_S
     rate = rate_bytes_per_s + LEAST_RATE_BYTES_PER_S
-    mean_rate = _blend_geometric(before.uplink_bytes_per_s, rate, weight)
+    of_recent = max(of_gap, 1 / SHORT)
+    mean_rate = math.pow(before.uplink_bytes_per_s, 1 - weight) * math.pow(rate, weight)
+    spread = abs(rate - mean_rate) / (rate + mean_rate)
     return (
-        _blend_geometric(before.gap_s, gap_s, of_gap),
-        _blend_geometric(before.recent_gap_s, gap_s, max(of_gap, 1 / SHORT)),
+        math.pow(before.gap_s, 1 - of_gap) * math.pow(gap_s, of_gap),
+        math.pow(before.recent_gap_s, 1 - of_recent) * math.pow(gap_s, of_recent),
         mean_rate,
-        _blend_arithmetic(before.uplink_spread, abs(rate - mean_rate) / (rate + mean_rate), weight),
-        _blend_arithmetic(before.edge_backlog_s, edge_backlog_s, weight),
-        _blend_arithmetic(before.neighbours_load, neighbours_load, weight),
+        before.uplink_spread + weight * (spread - before.uplink_spread),
+        before.edge_backlog_s + weight * (min(edge_backlog_s, LARGEST_REPORT) - before.edge_backlog_s),
+        before.neighbours_load + weight * (min(neighbours_load, LARGEST_REPORT) - before.neighbours_load),
     )
-
-
-def _blend_arithmetic(mean: float, value: float, weight: float) -> float:
-    return mean + weight * (min(value, LARGEST_REPORT) - mean)
-
-
-def _blend_geometric(mean: float, value: float, weight: float) -> float:
-    return math.pow(mean, 1 - weight) * math.pow(value, weight)
