@@ -178,7 +178,7 @@ METRICS: tuple[Metric, ...] = (
     ),
     Metric(
         key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=compute_accuracy, better="more",
-        meaning="correct predictions per request; a failed request counts as wrong",
+        meaning="correct predictions per request; a failed request counts as wrong; without labels, the full model is the judge",
     ),
     Metric(
         key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_make_mean("energy_joules"),

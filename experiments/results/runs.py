@@ -37,6 +37,7 @@ from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import hold_lock, read_json, write_atomically, write_json
 from drlctl.runtime.host.software import find_version
+from drlctl.runtime.models.registry import is_unlabelled
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _LOCK_NAME = ".lock"
@@ -65,6 +66,8 @@ class RunInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The heuristic that costs least in simulated episodes with other seeds; None: it is chosen by the results of the run."""
     nodes: tuple[str, ...] = ()
     """Sentences about the site whose policy is evaluated; empty without one."""
+    is_unlabelled: bool = False
+    """Whether the full model's predictions stand in for labels."""
 
 
 class RunFolder:
@@ -135,6 +138,7 @@ def create_run(
         learned=learned,
         reference=reference,
         nodes=tuple(nodes),
+        is_unlabelled=isinstance(scenario, Scenario) and is_unlabelled(scenario.model),
     )
     write_json(folder.info, info)
     if isinstance(scenario, Scenario):

@@ -81,6 +81,12 @@ def read_known_spec(name: str) -> ModelSpec | None:
         return None
 
 
+def is_unlabelled(name: str) -> bool:
+    """Whether a model is known to have sample data without labels.  Its accuracy is then the agreement with the full model."""
+    spec = read_known_spec(name)
+    return spec is not None and spec.dataset is not None and not spec.has_labels
+
+
 def list_names() -> list[str]:
     """Names of all models: those of the zoo, then the user's own, each sorted."""
     own = {path.name.removesuffix(_SUFFIX) for path in get_models_dir().glob(f"[!.]*{_SUFFIX}")}

@@ -97,8 +97,9 @@ def _compile(function: FunctionType, digest: str) -> Any:
 
 
 def _hash_sources() -> str:
-    """A short hash of this file, of the code of MODULES, and of the numbers that they import."""
+    """A short hash of the compiler, of the code of MODULES, and of the numbers that they import."""
     digest = hashlib.sha256(Path(__file__).read_bytes())
+    digest.update(Path(__file__).with_name("helper_pipeline.py").read_bytes())
     for module in MODULES:
         digest.update(Path(inspect.getfile(module)).read_bytes())
         digest.update(repr([(name, value) for name, value in vars(module).items() if isinstance(value, int | float)]).encode())

@@ -99,12 +99,18 @@ def write_headline(summary: Summary) -> str:
     return headline
 
 
+def describe_labels(summary: Summary) -> list[str]:
+    """A warning if the accuracy was measured without labels."""
+    return ["The sample data have no labels, so accuracy means agreement with the full model."] if summary.is_unlabelled else []
+
+
 def list_caveats(summary: Summary) -> list[str]:
     """The conditions and limits of the figures."""
     caveats = [
         *describe_few_seeds(summary),
         *describe_fallbacks(summary),
         *describe_steal_time(summary),
+        *describe_labels(summary),
         *summary.emulation,
         *summary.modelled,
     ]

@@ -19,6 +19,7 @@ from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.conclusions import (
     describe_fallbacks,
     describe_few_seeds,
+    describe_labels,
     describe_lost_episodes,
     describe_steal_time,
     list_caveats,
@@ -119,6 +120,7 @@ def _list_findings(summary: Summary) -> list[str]:
         write_headline(summary),
         *describe_few_seeds(summary),
         *describe_fallbacks(summary),
+        *describe_labels(summary),
         *(f"  lost: {line}" for line in describe_lost_episodes(summary)),
     ]
 

@@ -88,6 +88,7 @@ def summarise(
         emulation=() if info.nodes else tuple(scenario.topology.describe_emulation()),
         nodes=info.nodes,
         modelled=MODELLED,
+        is_unlabelled=info.is_unlabelled,
         kept_awake=any(record.kept_awake for record in records),
         not_modelled=list_unmodelled(scenario),
         method=METHOD,

@@ -117,6 +117,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """Sentences about the site whose policy is evaluated; empty without one."""
     modelled: tuple[str, ...]
     """One sentence for each figure that is modelled, not measured."""
+    is_unlabelled: bool = False
+    """Whether each accuracy is only the agreement with the full model."""
     kept_awake: bool
     """Whether the processors of this machine were kept busy (runtime/host/keep_awake.py)."""
     not_modelled: tuple[str, ...]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from drlctl.experiments.output.report import Block, Grid, Text
 from drlctl.experiments.results.metrics import COST, KB, MS, PERCENT
-from drlctl.experiments.studies.policies.conclusions import list_disturbances
+from drlctl.experiments.studies.policies.conclusions import describe_labels, list_disturbances
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
 COLUMN_TITLES = ("on time", "p50 ms", "p99 ms", "accuracy", "kB sent", "cost")
@@ -12,7 +12,7 @@ COLUMN_TITLES = ("on time", "p50 ms", "p99 ms", "accuracy", "kB sent", "cost")
 
 def make_verdict_blocks(summary: Summary, live: Summary) -> list[Block]:
     """A table of the simulated comparison, one of the live run, and the conditions of both."""
-    lines = []
+    lines = describe_labels(summary)
     if live.sim_to_live is not None and (error := live.sim_to_live.cost_pct_error_by_policy.get(str(live.learned))) is not None:
         lines.append(f"The simulator's error in the agent's live cost: {error:+.0f}%.")
     if found := list_disturbances(live):

@@ -12,12 +12,18 @@ import onnx
 import pytest
 
 import drlctl
+from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.results.columns import tabulate_arms
+from drlctl.experiments.results.runs import create_run
+from drlctl.experiments.studies.policies.conclusions import list_caveats
+from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.models.build import ensure_model
 from drlctl.workflows.modelling.building import resolve_model, resolve_models
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import ENVIRONMENT, up, use_home
+from tests.experiments.studies.policies.test_summarise import NOISE, three_seeds
 from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
 
 pytestmark = pytest.mark.slow
@@ -81,6 +87,17 @@ def test_two_files_do_not_share_a_name(tmp_path: Path) -> None:
 def test_each_command_refuses_tflite_with_the_way_forward(command: str, tmp_path: Path, run_here: RunHere) -> None:
     Path("net.tflite").write_bytes(b"\x1c\0\0\0TFL3")
     assert "tf2onnx" in run_here(*command.split(), "net.tflite", cwd=tmp_path).stderr
+
+
+@pytest.mark.parametrize("has_images", [True, False])
+def test_a_run_says_when_its_accuracy_is_only_agreement(has_images: bool, tmp_path: Path) -> None:
+    images = paint(tmp_path, blue="blue", red="red") if has_images else None
+    name = drlctl.add_model(write(tmp_path, IMAGES, order=EYE), unlabelled=images, variants=["fp32"])
+    for model in (name, "digits-cnn"):
+        scenario = load_scenario("calm").replace_model(model)
+        info = create_run(tmp_path, scenario, seeds=[1, 2, 3]).load_info()
+        caveats = list_caveats(summarise(info, scenario, tabulate_arms(three_seeds("greedy", NOISE))))
+        assert any("agreement" in line for line in caveats) == (has_images and model == name)
 
 
 def test_a_decoder_is_refused(tmp_path: Path) -> None:
