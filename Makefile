@@ -129,7 +129,7 @@ $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt drlctl/__init__.py $(MISS
 	  { echo "error: $(PYTHON) is $$($(PYTHON) -V 2>&1); drlctl needs Python 3.11 or newer: make PYTHON=python3.11 ..." >&2; exit 1; }
 	@test -x $(BIN)/python || { echo "== making $(VENV) with $$($(PYTHON) -V)"; $(PYTHON) -m venv $(VENV); }
 	@test -x $(BIN)/pip || { echo "error: $(VENV) has no pip; on Debian: apt-get install python3-venv, then make clean" >&2; exit 1; }
-	@$(BIN)/python scripts/install.py --editable --no-compile $(EXTRAS)
+	@$(BIN)/python scripts/install.py --editable --fast $(EXTRAS)
 	@# Unlike pip, this uses all cores. The demo compiles only the modules that it imports.
 	@test $@ = $(DEMO_STAMP) || { echo "== compiling the packages"; \
 	  $(BIN)/python -W ignore -c 'import compileall; compileall.compile_dir("$(VENV)/lib", quiet=2, workers=0)'; }

@@ -7,6 +7,7 @@ A torch that is installed already stays.
 from __future__ import annotations
 
 import argparse
+import ast
 import os
 import re
 import subprocess
@@ -23,6 +24,17 @@ EXTRAS_WITH_TORCH = {"train", "hub", "timm", "ci"}
 CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 PIP_INSTALL = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
 HEARTBEAT_S = 10.0
+UV_INSTALL = (sys.executable, "-m", "uv", "pip", "install", "--quiet", "--no-config", "--python", sys.executable)
+UV_VARIABLES = {
+    "index-url": "UV_INDEX_URL",
+    "extra-index-url": "UV_EXTRA_INDEX_URL",
+    "find-links": "UV_FIND_LINKS",
+    "trusted-host": "UV_INSECURE_HOST",
+    "cert": "SSL_CERT_FILE",
+}
+"""Setting of pip -> the environment variable that gives it to uv. Unlike an option, it hides a password from other users."""
+IGNORED_SETTINGS = {"timeout", "default-timeout", "retries", "disable-pip-version-check", "progress-bar", "root-user-action"}
+"""Settings of pip that change neither what is installed nor where it comes from."""
 
 
 def restore_links(root: Path) -> None:
@@ -66,6 +78,45 @@ def version_options(own_torch: str) -> list[str]:
     return [f"torch=={own_torch}"]
 
 
+def read_pip_settings() -> dict[str, str]:
+    """The settings that `pip install` gets from configuration files and the environment."""
+    listing = subprocess.check_output([sys.executable, "-m", "pip", "config", "list"], text=True)
+    settings = {}
+    for section in ("global", "install", ":env:"):  # a later one overrides
+        for name, value in re.findall(rf"^{section}\.([\w-]+)=(.*)", listing, re.MULTILINE):
+            settings[name] = ast.literal_eval(value)
+    return {name: value for name, value in settings.items() if value}
+
+
+def make_uv_environment(settings: dict[str, str]) -> dict[str, str] | None:
+    """The environment in which uv uses the sources of these pip settings; None if there is one that only pip understands."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("UV_")}
+    environment["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # as in pip, all indexes have the same priority
+    for name, value in settings.items():
+        if name in UV_VARIABLES:
+            separator = "," if name == "find-links" else " "
+            environment[UV_VARIABLES[name]] = separator.join(value.split())
+        elif name not in IGNORED_SETTINGS:
+            return None
+    return environment
+
+
+def install_with_uv(arguments: list[str]) -> bool:
+    """Install uv, and run it with these arguments of `pip install`. Returns whether that worked."""
+    settings = read_pip_settings()
+    constraints = [f"--constraint={file}" for file in settings.pop("constraint", "").split()]
+    environment = make_uv_environment(settings)
+    if environment is None:
+        return False
+    try:
+        subprocess.run([*PIP_INSTALL, "--constraint", str(LOCK), "uv"], check=True)
+        subprocess.run([*UV_INSTALL, *constraints, *arguments], env=environment, check=True)
+    except subprocess.CalledProcessError:
+        print("note: uv failed, so pip installs the packages", flush=True)
+        return False
+    return True
+
+
 def print_heartbeats() -> None:
     """Show that the script is alive, because pip unpacks its packages in silence."""
     started_s = time.monotonic()
@@ -80,20 +131,22 @@ def main() -> int:
     parser.add_argument("extras", nargs="?", default="", help="such as train,report")
     parser.add_argument("--editable", action="store_true", help="use the files of this folder in place of a copy")
     parser.add_argument("--torch-index", default=CPU_INDEX, help="index with torch for the CPU [default: %(default)s]")
-    parser.add_argument("--no-compile", action="store_true", help="compile each module at its first import, which installs faster")
+    parser.add_argument("--fast", action="store_true", help="install with uv from pip's indexes, and compile modules at their first import")
     arguments = parser.parse_args()
-    pip_options = ["--no-compile"] if arguments.no_compile else []
+    pip_options = ["--no-compile"] if arguments.fast else []
     if arguments.editable and os.name == "posix":  # Windows lets few users make links; drlctl/__init__.py does without them
         restore_links(ROOT)
     own_torch = installed_torch()
     if sys.platform == "linux" and not own_torch and EXTRAS_WITH_TORCH.intersection(arguments.extras.split(",")):
         install_cpu_torch(arguments.torch_index, *pip_options)
-    options = [*pip_options, *version_options(own_torch)]
+    options = version_options(own_torch)
     if arguments.editable:
         options.append("--editable")
     target = f"{ROOT}[{arguments.extras}]" if arguments.extras else str(ROOT)
-    print(f"== installing {target}; the first time takes some minutes", flush=True)
-    return subprocess.run([*PIP_INSTALL, *options, target], check=False).returncode
+    print(f"== installing {target}", flush=True)
+    if arguments.fast and install_with_uv([*options, target]):
+        return 0
+    return subprocess.run([*PIP_INSTALL, *pip_options, *options, target], check=False).returncode
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -119,6 +120,25 @@ def test_the_lock_has_every_requirement_within_its_range() -> None:
         assert versions, f"{wanted.name} is not in constraints.txt: run `make lock`"
         assert all(version in wanted.specifier for version in versions), f"{wanted} excludes {versions}: run `make lock`"
         assert ">=" in str(wanted.specifier), f"{wanted} needs a lower bound"
+
+
+@pytest.mark.slow
+def test_uv_gets_the_indexes_of_pip_or_is_not_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("pip")
+    for name in [name for name in os.environ if name.startswith("PIP_")]:
+        monkeypatch.delenv(name)
+    file = tmp_path / "pip.conf"
+    file.write_text(
+        "[global]\nindex-url=https://a\ncert=/a\n[install]\nindex-url=https://b\nfind-links=/x\n /y\n[wheel]\nindex-url=https://c"
+    )
+    monkeypatch.setenv("PIP_CONFIG_FILE", str(file))
+    monkeypatch.setenv("PIP_CERT", "/b")
+    monkeypatch.setenv("UV_DEFAULT_INDEX", "https://d")
+    settings = install.read_pip_settings()
+    found = install.make_uv_environment({name: settings[name] for name in ("index-url", "find-links", "cert")})
+    assert (found["UV_INDEX_URL"], found["UV_FIND_LINKS"], found["SSL_CERT_FILE"]) == ("https://b", "/x,/y", "/b")
+    assert "UV_DEFAULT_INDEX" not in found
+    assert install.make_uv_environment({"no-index": "1"}) is None
 
 
 def test_an_own_torch_stays() -> None:

@@ -10,7 +10,10 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections.abc import Callable
+from concurrent.futures import Executor
 from datetime import UTC, datetime
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 
@@ -24,6 +27,7 @@ from stable_baselines3.common.logger import Logger, configure
 
 from drlctl.agents.heuristics.generalist import load_generalist_network
 from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.learned.network import NetworkShape, Weights, price_first_feature
@@ -105,6 +109,7 @@ def train(
     tensorboard: bool = False,
     fine_tune: bool = False,
     tau_share: float = TAU_SHARE,
+    executor: Executor | None = None,
 ) -> TrainResult:
     """Train a policy for one scenario.  Writes the run folder `out_dir` (agents/training/folder.py) during training.
 
@@ -120,6 +125,7 @@ def train(
     In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The first steps train the
     policy for requests at this tau.  The policy for tau then imitates the tuned threshold rule, and PPO goes on from there
     (agents/training/tau_ppo.py), for `tau_share` of the steps.  If that is 1, the initial network decides the requests.
+    With an `executor`, that rule is tuned there during the first steps.
 
     Raises InvalidProfile when the profile does not match the scenario, InvalidInput when a run is resumed with other arguments or from a
     damaged checkpoint, InvalidBundle when it is for another catalogue, InvalidConfig when `fine_tune` meets another network, and OSError.
@@ -135,6 +141,9 @@ def train(
     # Training adds the goals' prices to the objective.  The bundle keeps the original objective, because devices add their own prices.
     bundle_cost_model = replace(held_out.cost_model, objective=scenario.objective)
     scenario = held_out.scenario
+    find_tau_rule: Callable[[], TauControl] = partial(_tune_tau_rule, scenario, profile, num_held_out)
+    if executor is not None and scenario.job is not None:
+        find_tau_rule = executor.submit(find_tau_rule).result
     scores = evaluate_references(held_out)
     env = OffloadVectorEnv(
         scenario,
@@ -187,7 +196,7 @@ def train(
             pool_size=1,
             varied_share=scenario.training.varied_share,
         )
-        imitated_rule = TauTuner(scenario, profile, num_held_out).tune_threshold().rule
+        imitated_rule = find_tau_rule().rule
         assert imitated_rule is not None
         tau_env = SB3VecEnv(TauEnv(runs, make_network_chooser(best.build_network()), imitated_rule))
         learn(make_ppo(tau_env, TAU_CONFIG, seed, TauPPO), eval_callback, folder if resume else None, logger)
@@ -195,6 +204,10 @@ def train(
     return TrainResult(
         bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds
     )
+
+
+def _tune_tau_rule(scenario: Scenario, profile: Profile, num_episodes: int) -> TauControl:
+    return TauTuner(scenario, profile, num_episodes).tune_threshold()
 
 
 def _count_held_out(scenario: Scenario, num_steps: int) -> int:

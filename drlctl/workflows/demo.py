@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
+import signal
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import Executor, ProcessPoolExecutor
+from importlib import import_module
 from pathlib import Path
 
 import msgspec
@@ -121,15 +123,17 @@ def make_quick(scenario: Scenario) -> Scenario:
 def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: str | None, model: str = "") -> DemoResult:
     """Run all steps.  `quick`: train little, and run short episodes.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
-    with steps.step("prepare", "build the models, compile the simulator and tune the best heuristic"):
-        scenario, profile = _prepare(make_quick(scenario) if quick else scenario, model)
-    num_episodes = QUICK_EPISODES if quick else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())])
-    seeds = range(FIRST_SEED, FIRST_SEED + num_episodes)
-    folder = create_run(root, scenario, seeds=seeds, learned=LEARNED, name=name)
-    save_profile(profile, folder.profile)
-    with steps.step("train", "train PPO from random weights in the simulator"):
-        scenario, bundle = _train(scenario, profile, seed, folder, steps.report)
-        folder.save_scenario(scenario)
+    # Ctrl-C ends the second process without a traceback.
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), signal.signal, (signal.SIGINT, signal.SIG_DFL)) as pool:
+        with steps.step("prepare", "build the models, compile the simulator and tune the best heuristic"):
+            scenario, profile = _prepare(make_quick(scenario) if quick else scenario, model, pool)
+        num_episodes = QUICK_EPISODES if quick else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())])
+        seeds = range(FIRST_SEED, FIRST_SEED + num_episodes)
+        folder = create_run(root, scenario, seeds=seeds, learned=LEARNED, name=name)
+        save_profile(profile, folder.profile)
+        with steps.step("train", "train PPO from random weights in the simulator"):
+            scenario, bundle = _train(scenario, profile, seed, folder, pool, steps.report)
+            folder.save_scenario(scenario)
     with steps.step("simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"):
         part = SimulatedPart(scenario=scenario, profile=profile, names=BASELINES, bundles={str(bundle): load_bundle(bundle)}, seeds=seeds)
         simulator, results = simulate_part(part, steps.report)
@@ -145,19 +149,24 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: st
     )
 
 
-def _prepare(given: Scenario, model: str) -> tuple[Scenario, Profile]:
-    """The scenario with tuned queue factors, and its profile.  A second process builds the models meanwhile."""
+def _prepare(given: Scenario, model: str, pool: Executor) -> tuple[Scenario, Profile]:
+    """The scenario with tuned queue factors, and its profile.  The pool builds the models meanwhile."""
     scenario, profile = ensure_pair(given, model)
     note(*scenario.topology.describe_emulation(), *describe_unmodelled(list_unmodelled(scenario)))
-    with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
-        builds = [pool.submit(ensure_model, each) for each in (scenario.model, scenario.job and scenario.fit.model) if each]
-        scenario = add_queue_factors(scenario, profile)
-        for build in builds:
-            build.result()
+    builds = [pool.submit(ensure_model, each) for each in (scenario.model, scenario.job and scenario.fit.model) if each]
+    pool.submit(_import_training)
+    scenario = add_queue_factors(scenario, profile)
+    for build in builds:
+        build.result()
     return scenario, profile
 
 
-def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, progress: Progress) -> tuple[Scenario, Path]:
+def _import_training() -> None:
+    """In a new installation, the first import compiles the libraries and lists the fonts, which takes seconds."""
+    import_module("drlctl.agents.training.train")
+
+
+def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, pool: Executor, progress: Progress) -> tuple[Scenario, Path]:
     """Train, and print the learning curve.  Returns the scenario to evaluate, in which baselines use the best fixed tau, and the bundle."""
     from drlctl.agents.training.train import train  # imports torch, which takes seconds
 
@@ -176,6 +185,7 @@ def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, p
         num_evaluations=NUM_EVALUATIONS,
         num_held_out=NUM_HELD_OUT,
         tau_share=TAU_SHARE,
+        executor=pool,
     )
     if (job := trained.bundle.manifest.cost_model.job) is not None:
         scenario = scenario.replace_fit(replace(scenario.fit, tau=replace(scenario.fit.tau, tau=job.tau)))
@@ -185,8 +195,9 @@ def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, p
 def _run_live(scenario: Scenario, profile: Profile, bundle: Path, baseline: str, folder: RunFolder, progress: Progress) -> Summary:
     """Run the released bundle and a baseline through the stress episode, on a live site and then in the simulator."""
     usual_bytes_per_s = compute_median_rate(scenario.topology.uplink, profile.uplink, "uplink")
-    scenario = write_stress_episode(scenario, usual_bytes_per_s, FIRST_SEED, folder.path)
+    run = create_run(folder.path, scenario, seeds=[FIRST_SEED], learned=LEARNED, name=folder.live.name)
+    scenario = write_stress_episode(scenario, usual_bytes_per_s, FIRST_SEED, run.path)
     scenario = replace(scenario, evaluation=replace(scenario.evaluation, max_repeats=min(MAX_REPEATS, scenario.evaluation.max_repeats)))
+    run.save_scenario(scenario)
     with open_live_matchup(scenario, profile, [baseline], bundle) as matchup:
-        run = create_run(folder.path, scenario, seeds=[FIRST_SEED], learned=LEARNED, name=folder.live.name)
         return compare(matchup, run, progress)

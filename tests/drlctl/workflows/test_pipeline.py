@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from drlctl.envs.scenario import load_scenario
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import run_cli
 
@@ -107,5 +108,6 @@ def test_the_demo(scenario_path: Path, tmp_path: Path) -> None:
     assert live["policies"].keys() == live["sim_to_live"]["cost_simulated"].keys() == {"learned", *cheapest}
     assert live["policies"]["learned"]["decided_by"] == {"policy": 15}
     assert live["failures"] == []
+    assert load_scenario(f"{result['run']}/live/scenario.toml").workload.arrivals, "a replay needs no --allow"
     assert "LIVE, 1 episode" in Path(result["report"]).read_text(encoding="utf-8")
     assert (Path(result["bundle"]) / "manifest.json").is_file()
