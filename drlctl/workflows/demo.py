@@ -134,6 +134,7 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: st
         with steps.step("train", "train PPO from random weights in the simulator"):
             scenario, bundle = _train(scenario, profile, seed, folder, pool, steps.report)
             folder.save_scenario(scenario)
+        pool.shutdown(wait=False)  # a process with torch takes seconds to exit
     with steps.step("simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"):
         part = SimulatedPart(scenario=scenario, profile=profile, names=BASELINES, bundles={str(bundle): load_bundle(bundle)}, seeds=seeds)
         simulator, results = simulate_part(part, steps.report)
@@ -154,16 +155,17 @@ def _prepare(given: Scenario, model: str, pool: Executor) -> tuple[Scenario, Pro
     scenario, profile = ensure_pair(given, model)
     note(*scenario.topology.describe_emulation(), *describe_unmodelled(list_unmodelled(scenario)))
     builds = [pool.submit(ensure_model, each) for each in (scenario.model, scenario.job and scenario.fit.model) if each]
-    pool.submit(_import_training)
+    pool.submit(_warm_up)
     scenario = add_queue_factors(scenario, profile)
     for build in builds:
         build.result()
     return scenario, profile
 
 
-def _import_training() -> None:
+def _warm_up() -> None:
     """In a new installation, the first import compiles the libraries and lists the fonts, which takes seconds."""
     import_module("drlctl.agents.training.train")
+    import_module("drlctl.experiments.output.style")
 
 
 def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, pool: Executor, progress: Progress) -> tuple[Scenario, Path]:
