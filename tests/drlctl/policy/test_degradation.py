@@ -6,9 +6,12 @@ import itertools
 from collections import Counter
 from typing import Any
 
+import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from drlctl.envs.cost.degradation import DegradationMask
+from drlctl.envs.cost.latency import INPUT, Inputs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.policy.device_policy import PolicyLoader
 from drlctl.policy.generalist import build_all_decisions, make_general_policy
@@ -164,3 +167,16 @@ def test_a_response_names_the_exit_that_was_taken_and_inexact_reuse(exit: int, r
     manifest = replace(OWN, variants={"fp32": replace(FULL, exit_thresholds=(0.5,), exit_shares=(0.5, 0.5))})
     plan = HostedModel("tiny", manifest, "").plan(replace(EXACT, early_exit=True))
     assert name_losses(manifest, plan, Response(NO_PAYLOAD, exit, reused)) == losses
+
+
+@pytest.mark.parametrize(("spare_share", "is_kept"), [(0.9, False), (1.1, True)])
+def test_the_full_model_must_leave_time_for_half_of_the_requests_that_arrive_while_it_waits(spare_share: float, is_kept: bool) -> None:
+    """Four requests arrive during the wait, and each would occupy the link for 10 s.  So the reserve is 20 s."""
+    model = build_all_decisions(build_manifest_profile(LADDER), scenario_of([DEGRADE])).restrict([EXACT, INT8])
+    state = Inputs(1, np.float64)
+    state.rows[[INPUT["arrival_rate_per_s"], INPUT["waited_s"]], 0] = 4, 0
+    state.deadline_s = 11 + 20 * spare_share
+    wait_s = np.ones((2, 1))
+    link_s = np.array([[10.0], [1.0]])
+    kept = DegradationMask(model).drop_overloading(np.ones((2, 1), bool), state, wait_s + link_s, wait_s, link_s)
+    assert kept[:, 0].tolist() == [is_kept, True]

@@ -91,7 +91,7 @@ def test_each_command_refuses_tflite_with_the_way_forward(command: str, tmp_path
 
 @pytest.mark.parametrize("has_images", [True, False])
 def test_a_run_says_when_its_accuracy_is_only_agreement(has_images: bool, tmp_path: Path) -> None:
-    images = paint(tmp_path, blue="blue", red="red") if has_images else None
+    images = paint(tmp_path, blue="blue", red="red") if has_images else ""
     name = drlctl.add_model(write(tmp_path, IMAGES, order=EYE), unlabelled=images, variants=["fp32"])
     for model in (name, "digits-cnn"):
         scenario = load_scenario("calm").replace_model(model)
