@@ -178,7 +178,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         """Raise InvalidBundle unless the bundle was trained for the catalogue with this digest."""
         if digest != self.manifest.catalogue_digest:
             raise InvalidBundle(
-                f"the bundle was trained for catalogue {self.manifest.catalogue_digest[:12]}, got {digest[:12]}, "
+                f"the bundle was trained for the action set {self.manifest.catalogue_digest[:12]}, got {digest[:12]}, "
                 "because the model, its techniques or the objective differ; train a bundle for this scenario"
             )
 
@@ -331,7 +331,7 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
         )
     if hash_decisions(manifest.cost_model.decisions) != manifest.catalogue_digest:
         raise InvalidBundle(
-            f"{where}: the cost model does not match the catalogue digest {manifest.catalogue_digest[:12]}; train the bundle again"
+            f"{where}: the cost model does not match the action set's digest {manifest.catalogue_digest[:12]}; train the bundle again"
         )
 
 

@@ -42,7 +42,7 @@ def command(
     scenario: Annotated[
         list[str] | None,
         typer.Argument(
-            help="A shipped scenario, or the path of a .toml file; several with --simulated [default: the world that is kept with the"
+            help="A shipped scenario, or the path of a .toml file; several with --simulated [default: the scenario that is kept with the"
             " bundle, else congested]. With --site, the site's folder.",
             autocompletion=complete_scenario,
         ),
@@ -61,7 +61,9 @@ def command(
     ] = None,
     site: Annotated[
         bool,
-        typer.Option("--site", help="Evaluate a site's policy in its recorded world and on its machines; run it on the controller's host."),
+        typer.Option(
+            "--site", help="Evaluate a site's policy on its recorded traffic and on its machines; run it on the controller's host."
+        ),
     ] = False,
     simulated: Annotated[bool, typer.Option("--simulated", help="Only simulate, with hundreds of episodes.")] = False,
     episodes: Annotated[
@@ -104,7 +106,7 @@ def command(
     A model that stretches the default scenario runs live with three baselines on three short episodes, unless you choose others.
     With --simulated, all policies run in the same simulator: the compiled one if it can run them all, else the slower event-driven one.
 
-    With --site, the released policy or --bundle meets the heuristics in the site's recorded world.  Unless you give --simulated, it then
+    With --site, the released policy or --bundle meets the heuristics on the site's recorded traffic.  Unless you give --simulated, it then
     runs on the site's devices, as do the best heuristic, each tier alone, and each --policy.  Applications go on being served.
     """
     bundles = bundle or []

@@ -114,4 +114,4 @@ def find_rollout_end(order: Order, state: RolloutState, *, is_patient: bool, num
 def _list_news(order: Order, state: RolloutState) -> list[str]:
     view = state.view
     errors = [f"{node.name} cannot load it: {node.release.error}" for node in view.nodes if node.release.error]
-    return [view.news if view.candidate == order.number else f"release {order.number} is in use, and the nodes change over", *errors]
+    return [view.news if view.candidate == order.number else f"release {order.number} is in use, and is rolling out", *errors]

@@ -89,7 +89,7 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
         subject = _find_chooser(site.policy.chooser, names)
         site = site._replace(notices=[*site.notices, f"the site runs {subject}; {LEARNED} is the network that it replaces"])
     elif bundle is None and not site.policy.bundle.manifest.provenance.timesteps:
-        site = site._replace(notices=[*site.notices, f"{LEARNED} is the pretrained generalist, which the site runs"])
+        site = site._replace(notices=[*site.notices, f"{LEARNED} is the pretrained policy, which the site runs"])
     live_names = sorted({subject, *names, *(f"{tier}-only" for tier in TIERS)} - absent)
     all_names = sorted({*live_names, *(names or get_default_simulated_names(scenario))} - absent)
     find_heuristics(all_names, scenario, [LEARNED])  # only to raise for an unknown name

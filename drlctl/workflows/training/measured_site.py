@@ -275,7 +275,7 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
         if workload.arrivals and (link := trace_uplink([device])):
             lines.append(
                 f"{device.name}: {len(device.requests)} recorded requests, {1 / device.gaps_s.mean():.3g} a second;"
-                f" {fmean(one.ended.status == 'ok' for one in device.requests):.1%} in time;"
+                f" {fmean(one.ended.status == 'ok' for one in device.requests):.1%} on time;"
                 f" without a server for {link.outage_share:.1%} of the time"
             )
     lines.append(

@@ -93,7 +93,8 @@ def write_headline(summary: Summary) -> str:
         return f"{cheapest}."
     verdict = comparison.difference.verdict
     outcome = "has no clear result against" if comparison.difference.interval == TOO_FEW else VERDICTS[verdict]
-    headline = f"{comparison.policy} {outcome} the best baseline, {comparison.reference}: cost {comparison.difference.phrase}."
+    rival = "the simulator's best baseline" if comparison.chosen_before else "the best baseline"
+    headline = f"{comparison.policy} {outcome} {rival}, {comparison.reference}: cost {comparison.difference.phrase}."
     if verdict == "unclear" and comparison.alike_fraction is not None:
         return f"{headline} They take the same decision for {comparison.alike_fraction:.0%} of the requests."
     return headline

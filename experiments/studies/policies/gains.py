@@ -48,4 +48,4 @@ def _describe_saving(rival: PolicySummary) -> str:
 
 
 def _describe_service(policy: PolicySummary) -> str:
-    return f"{1 - policy.miss_fraction:.1%} in time and a median of {policy.latency_p50_s * 1e3:.1f} ms"
+    return f"{1 - policy.miss_fraction:.1%} on time and a median of {policy.latency_p50_s * 1e3:.1f} ms"

@@ -74,16 +74,16 @@ def report_goals(rows: Sequence[GoalRow]) -> list[Block]:
     if not rows:
         return []
     given = rows[0]
-    lines = ["Goals in long SIMULATED episodes, with the bundle or else the generalist:"]
+    lines = ["Goals in long SIMULATED episodes, with the bundle or else the pretrained policy:"]
     for name, counts in given.states.items():
         without = next(row for row in rows if (row.changed, row.factor) == (name, 0))
         states = ", ".join(f"{state} on {counts[state]}" for state in GOAL_STATES if counts[state])
         latency = f"{1e3 * (given.latency_s - without.latency_s):+z.0f} ms"
         in_time = f"{100 * (given.in_time - without.in_time):+z.2f} points"
-        effect = f"it changes the latency by {latency}, and the share in time by {in_time}"
+        effect = f"it changes the latency by {latency}, and the SLO attainment by {in_time}"
         lines.append(f"{name} is {states} of {sum(counts.values())} simulated devices; {effect}")
     grid = Grid(
-        header=("goals", "in time", "mean ms", *(f"meet {name}" for name in given.states)),
+        header=("goals", "on time", "mean ms", *(f"meet {name}" for name in given.states)),
         rows=tuple(_list_cells(row, given) for row in rows),
         name="goals",
     )

@@ -50,7 +50,7 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
     report = make_policies_report(summary, folder.load_scenario(), records, plots, live)
     if not summary.nodes:  # only the evaluation of a running site has these sentences about its nodes
         return report
-    # A site's report begins with the policy's gains.  It also shows the comparison in the simulator that was fitted to the site.
+    # A site's report has the policy's gains after its plots.  It also shows the comparison in the simulator that was fitted to the site.
     gains = describe_gains(summary)
     blocks: list[Block] = []
     if (path := RunFolder(folder.world).summary).exists():
@@ -62,8 +62,8 @@ def make_run_report(folder: RunFolder, summary: Summary, *, with_plots: bool) ->
             Text([write_headline(world)]),
             *report_goals(world.goals),
         ]
-    *results, files = report.sections
-    return Report(report.title, [Section("", [Text(gains, "headline")]), *results, Section("In the site's world", blocks), files])
+    opening, *results, files = report.sections
+    return Report(report.title, [opening, Section("", [Text(gains, "list")]), *results, Section("On the recorded traffic", blocks), files])
 
 
 def make_policies_report(

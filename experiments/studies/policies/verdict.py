@@ -13,6 +13,8 @@ COLUMN_TITLES = ("on time", "p50 ms", "p99 ms", "accuracy", "kB sent", "cost")
 def make_verdict_blocks(summary: Summary, live: Summary) -> list[Block]:
     """A table of the simulated comparison, one of the live run, and the conditions of both."""
     lines = describe_labels(summary)
+    if any(policy.cost_mean < 0 for policy in (*summary.policies.values(), *live.policies.values())):
+        lines.append("A cost can be negative, because the training job's progress is subtracted.")
     if live.sim_to_live is not None and (error := live.sim_to_live.cost_pct_error_by_policy.get(str(live.learned))) is not None:
         lines.append(f"The simulator's error in the agent's live cost: {error:+.0f}%.")
     if found := list_disturbances(live):

@@ -160,9 +160,9 @@ def make_node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Tec
     similar = CacheConfig(max_distance=SIMILAR_BITS)
     watching = FilterConfig(threshold=FILTER_LEVELS, max_age_s=FILTER_AGE_S)
     return (
-        make_technique("edge cache", "the edge's cache answers equal pictures", away, popular, "edge", cache=CacheConfig()),
-        make_technique("device cache", "the device's cache answers equal pictures", home, popular, "device", cache=CacheConfig()),
-        make_technique("similar cache", "the edge's cache answers similar pictures; SYNTHETIC noise", away, noisy, "edge", cache=similar),
+        make_technique("edge cache", "the edge's cache serves equal images", away, popular, "edge", cache=CacheConfig()),
+        make_technique("device cache", "the device's cache serves equal images", home, popular, "device", cache=CacheConfig()),
+        make_technique("similar cache", "the edge's cache serves similar images; SYNTHETIC noise", away, noisy, "edge", cache=similar),
         make_technique(
             "input filter", "the device skips frames of a still scene; SYNTHETIC noise", home, scenes, "device", filter=watching
         ),

@@ -43,7 +43,7 @@ def encode_frames(source: str, count: int) -> FramesBySize:
     if len(sizes) < MIN_FRAMES or len(set(sizes)) > 1:
         raise InvalidDataset(
             f"expected at least {MIN_FRAMES} frames of one size, got {len(sizes)} frames of {len(set(sizes))} sizes from"
-            f" {hide_password(source)}; give a video, or a folder with the pictures of one camera"
+            f" {hide_password(source)}; give a video, or a folder with the frames of one camera"
         )
     return frames
 

@@ -35,7 +35,7 @@ def analyse_frames(
     manifests = [load_manifest(folder) for folder in model_dirs]
     for manifest in manifests:
         if not manifest.is_detector:
-            raise InvalidInput(f"expected a detector of objects in pictures, got {manifest.model}; add one with `drlctl models add`")
+            raise InvalidInput(f"expected a detector of objects in images, got {manifest.model}; add one with `drlctl models add`")
         if manifest.classes != manifests[0].classes:
             raise InvalidInput(f"{manifest.model} has other classes than {manifests[0].model}; add both with the same --classes")
     num_frames = len(next(iter(frames.values())))

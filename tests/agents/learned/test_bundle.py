@@ -204,7 +204,7 @@ def test_deeply_nested_manifests_are_refused(path: Path) -> None:
     [
         ({"schema": 1}, "schema"),
         ({"feature_schema": "somethingelse"}, "features"),
-        ({"catalogue_digest": "0" * 64}, "catalogue"),
+        ({"catalogue_digest": "0" * 64}, "action set"),
         ({"weights_sha256": "0" * 64}, "corrupt"),
     ],
 )
@@ -286,5 +286,5 @@ def test_another_catalogue_is_refused(path: Path) -> None:
     """A bundle is refused for a catalogue on which it was not trained."""
     bundle = load_bundle(path)
     bundle.check_catalogue(bundle.manifest.catalogue_digest)
-    with pytest.raises(InvalidBundle, match="catalogue"):
+    with pytest.raises(InvalidBundle, match="action set"):
         bundle.check_catalogue("0" * 64)

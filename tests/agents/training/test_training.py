@@ -210,5 +210,5 @@ def test_a_finished_run_is_not_trained_again(run: Run) -> None:
 @pytest.mark.slow
 def test_resuming_for_another_catalogue_is_refused(run: Run) -> None:
     """A run folder cannot be resumed with other candidates."""
-    with pytest.raises(InvalidBundle, match="catalogue"):
+    with pytest.raises(InvalidBundle, match="action set"):
         _train(run.folder, run.algo, resume=True, decisions=cost_models()[1].decisions[::-1])

@@ -15,6 +15,8 @@ def draw_learning_curve(data: PlotData) -> Figure | None:
     axes = figure.subplots()
     rewards = [-point.learned_cost for point in data.curve]
     axes.plot([point.timesteps / 1e3 for point in data.curve], rewards, color=palette.LEARNED, linewidth=2.0, label="learned")
+    for best in [point for point in data.curve if point.is_best][-1:]:
+        axes.plot(best.timesteps / 1e3, -best.learned_cost, "o", color=palette.LEARNED, label="saved checkpoint")
     baseline = "queue-price-tuned" if data.scenario.queue_factors else "queue-price"
     axes.axhline(-data.curve[-1].rule_cost, color=choose_colour(data, baseline), linestyle=choose_dash(data, baseline), label=baseline)
     axes.set(xlabel="training steps, thousands", ylabel="reward per request")
