@@ -33,6 +33,8 @@ UV_VARIABLES = {
     "cert": "SSL_CERT_FILE",
 }
 """Setting of pip -> the environment variable that gives it to uv. Unlike an option, it hides a password from other users."""
+KEPT_UV_VARIABLES = {"UV_CACHE_DIR", "UV_NO_CACHE", "UV_LINK_MODE", "UV_HTTP_TIMEOUT"}
+"""The user's other settings of uv could name other sources than pip's."""
 IGNORED_SETTINGS = {"timeout", "default-timeout", "retries", "disable-pip-version-check", "progress-bar", "root-user-action"}
 """Settings of pip that change neither what is installed nor where it comes from."""
 
@@ -90,7 +92,7 @@ def read_pip_settings() -> dict[str, str]:
 
 def make_uv_environment(settings: dict[str, str]) -> dict[str, str] | None:
     """The environment in which uv uses the sources of these pip settings; None if there is one that only pip understands."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("UV_")}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("UV_") or name in KEPT_UV_VARIABLES}
     environment["UV_INDEX_STRATEGY"] = "unsafe-best-match"  # as in pip, all indexes have the same priority
     for name, value in settings.items():
         if name in UV_VARIABLES:

@@ -134,10 +134,12 @@ def test_uv_gets_the_indexes_of_pip_or_is_not_used(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("PIP_CONFIG_FILE", str(file))
     monkeypatch.setenv("PIP_CERT", "/b")
     monkeypatch.setenv("UV_DEFAULT_INDEX", "https://d")
+    monkeypatch.setenv("UV_CACHE_DIR", "/cache")
     settings = install.read_pip_settings()
     found = install.make_uv_environment({name: settings[name] for name in ("index-url", "find-links", "cert")})
     assert (found["UV_INDEX_URL"], found["UV_FIND_LINKS"], found["SSL_CERT_FILE"]) == ("https://b", "/x,/y", "/b")
     assert "UV_DEFAULT_INDEX" not in found
+    assert found["UV_CACHE_DIR"] == "/cache"
     assert install.make_uv_environment({"no-index": "1"}) is None
 
 

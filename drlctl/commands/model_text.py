@@ -44,14 +44,14 @@ def print_compressed(built: Built, wide: bool) -> None:
     _print_lossy_choices(built, wide)
 
 
-def print_added(built: Built, wide: bool, *, is_unlabelled: bool) -> None:
+def print_added(built: Built, wide: bool) -> None:
     """Print a network that was added, and the next command."""
     _print_heading(built)
     _print_description(built, wide)
-    _print_variants(built, wide, has_labels=not is_unlabelled)
+    _print_variants(built, wide)
     print_text()
     print_text("difference: the largest deviation of any output value from the original model, at any partition point")
-    _print_lossy_choices(built, wide, has_labels=not is_unlabelled)
+    _print_lossy_choices(built, wide)
     _print_remarks(built)
     print_text(f"to deploy it: drlctl init {built.name}, or drlctl release {built.name} if you have a site")
     if is_installed("train"):
@@ -82,13 +82,13 @@ def _print_remarks(built: Built) -> None:
         print_text(f"warning: {warning}")
 
 
-def _print_lossy_choices(built: Built, wide: bool, *, has_labels: bool = True) -> None:
+def _print_lossy_choices(built: Built, wide: bool) -> None:
     """Print the agreement and the latency of each lossy technique, and the settings that allow it."""
     if not built.lossy_choices:
         return
     full = built.variants[built.full_variant]
     full_ms = 1e3 * (sum(full.stage_reference_s) + full.head_reference_s[-1])
-    accuracies = {name: f"{each.accuracy[-1]:.1%}" for name, each in built.variants.items() if has_labels}
+    accuracies = {name: f"{each.accuracy[-1]:.1%}" for name, each in built.variants.items() if each.accuracy and not built.is_unlabelled}
     rows = [(built.full_variant, "exact", "-", accuracies.get(built.full_variant, "-"), f"{full_ms:.1f}", "0%")]
     points = {built.full_variant: (full_ms, 1.0)}
     for name, each in sorted(built.lossy_choices.items(), key=lambda item: -item[1].agreement):
@@ -139,9 +139,9 @@ def _print_heading(built: Built) -> None:
     print_text()
 
 
-def _print_variants(built: Built, wide: bool, *, has_labels: bool = True) -> None:
+def _print_variants(built: Built, wide: bool) -> None:
     """Print a table of the variants."""
-    rows = tuple(_format_variant_row(variant, report, has_labels=has_labels) for variant, report in built.variants.items())
+    rows = tuple(_format_variant_row(variant, report, has_labels=not built.is_unlabelled) for variant, report in built.variants.items())
     loaded = all(report.loaded_bytes is not None for report in built.variants.values())
     header = ("variant", "test accuracy", "difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else []))
     print_table(header, rows, wide=wide)
@@ -192,8 +192,8 @@ def print_entry(entry: Entry, wide: bool) -> None:
     _print_description(built, wide)
     _print_remarks(built)
     for name, variant in entry.manifest.variants.items():
-        _show_variant(name, variant, entry.manifest, wide, has_labels=spec is None or spec.has_labels)
-    _print_lossy_choices(built, wide, has_labels=spec is None or spec.has_labels)
+        _show_variant(name, variant, entry.manifest, wide)
+    _print_lossy_choices(built, wide)
 
 
 def _describe_training(spec: ModelSpec) -> str:
@@ -205,10 +205,10 @@ def _describe_training(spec: ModelSpec) -> str:
     return f"none; {measured} measured on {spec.dataset}"
 
 
-def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool, *, has_labels: bool) -> None:
+def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
     print_text()
     print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")
-    accuracy = variant.accuracy.get("test", ()) if has_labels else ()
+    accuracy = () if manifest.is_unlabelled else variant.accuracy.get("test", ())
     rows = []
     for number, specs in enumerate(variant.cuts):
         if number < len(variant.stage_reference_s):

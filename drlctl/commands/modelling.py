@@ -168,7 +168,7 @@ def add_command(
     if as_json:
         print_json(built)
     else:
-        model_text.print_added(built, wide, is_unlabelled=bool(unlabelled))
+        model_text.print_added(built, wide)
 
 
 def build_command(

@@ -134,6 +134,9 @@ def _profile_site(site: str, model: str, settings: list[str] | None, out: Path |
 
 def _print_variants(profile: Profile, wide: bool) -> None:
     """Print each variant's time on each tier that can run all of it."""
+    from drlctl.experiments.results.metrics import UNLABELLED
+    from drlctl.runtime.models.registry import is_unlabelled
+
     end = profile.num_stages
     places = {"device": (end, end), "edge": (0, end)}
     if profile.has_cloud:
@@ -146,7 +149,9 @@ def _print_variants(profile: Profile, wide: bool) -> None:
         ]
         rows.append((name, *times, f"{info.accuracy['test'][-1]:.1%}", f"{info.size_bytes / 1e6:.2f}" if info.size_bytes else "-"))
     print_table(("variant", *(f"{tier} ms" for tier in places), "accuracy", "MB on disk"), rows, wide=wide)
-    if not profile.has_errors:
+    if is_unlabelled(profile.model):
+        print_text(UNLABELLED)
+    elif not profile.has_errors:
         print_text("without labels, every prediction counts as correct")
 
 

@@ -24,6 +24,7 @@ from drlctl.experiments.results.columns import Results
 Place = Literal["policies", "techniques"]
 """Where a metric is shown: the table of policies, or the table of `techniques`."""
 EVERYWHERE: tuple[Place, ...] = get_args(Place)
+UNLABELLED = "The sample data have no labels, so accuracy means agreement with the full model."
 
 
 class Unit(msgspec.Struct, frozen=True, kw_only=True):
@@ -92,6 +93,8 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
     meaning: str = ""
     """An explanation for the legend; empty if the title is enough."""
     shown_in: tuple[Place, ...] = EVERYWHERE
+    tail: float = 1.0
+    """For a latency percentile, the share of the requests above it."""
 
     @property
     def title(self) -> str:
@@ -105,6 +108,8 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
         value = getattr(figures, self.key)
         if value is None:
             return ""
+        if figures.miss_fraction > self.tail:  # episodes drop late requests, whose latency would look like the SLO itself
+            return ">SLO"
         if self.unit is COUNT:
             return f"{value}/{figures.requests}"
         return self.unit.write(value)
@@ -148,6 +153,21 @@ def _make_count(column: str) -> Callable[[Results], float | None]:
     return _make_reducer(column, np.sum, int)
 
 
+def _make_percentile(percent: int, shown_in: tuple[Place, ...], meaning: str = "") -> Metric:
+    return Metric(
+        key=f"latency_p{percent}_s",
+        column=f"p{percent}",
+        name=f"p{percent} latency",
+        unit=MS,
+        compute=_make_reducer("latency_s", partial(np.percentile, q=percent)),
+        meaning=meaning,
+        shown_in=shown_in,
+        tail=(100 - percent) / 100,
+    )
+
+
+P50 = _make_percentile(50, EVERYWHERE, "median latency; >SLO: that percentile is a late or failed request")
+P99 = _make_percentile(99, ("policies",))
 METRICS: tuple[Metric, ...] = (
     Metric(key="requests", name="requests", compute=lambda results: len(results.get_known("cost")), better="neither", shown_in=()),
     Metric(key="cost_mean", column="cost", name="cost", unit=COST, compute=_make_mean("cost"), shown_in=("policies",)),
@@ -155,18 +175,9 @@ METRICS: tuple[Metric, ...] = (
         key="worst_device_cost", column="worst device", name="cost of the worst device", unit=COST, compute=find_worst_device_cost,
         meaning="the highest mean cost of one device in an episode, as a mean over the episodes", shown_in=("policies",),
     ),
-    Metric(
-        key="latency_p50_s", column="p50", name="median latency", unit=MS, compute=_make_reducer("latency_s", np.median),
-        meaning="median latency; in all percentiles, a failed request counts with at least its deadline",
-    ),
-    Metric(
-        key="latency_p95_s", column="p95", name="p95 latency", unit=MS, compute=_make_reducer("latency_s", partial(np.percentile, q=95)),
-        shown_in=("techniques",),
-    ),
-    Metric(
-        key="latency_p99_s", column="p99", name="p99 latency", unit=MS, compute=_make_reducer("latency_s", partial(np.percentile, q=99)),
-        shown_in=("policies",),
-    ),
+    P50,
+    _make_percentile(95, ("techniques",)),
+    P99,
     Metric(
         key="miss_fraction", column="missed", name="missed deadlines", unit=PERCENT, compute=_make_mean("miss"),
         meaning="SLO violations: requests that failed, or whose response reached the client late",

@@ -37,7 +37,7 @@ def write_report(folder: RunFolder, *, html: bool = True) -> tuple[object, Repor
 def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
     if (path := folder.path / EFFECTS_NAME).exists():
         effects = read_json(path, tuple[Effect, ...], WHAT)
-        return effects, make_technique_report(effects, folder.load_scenario())
+        return effects, make_technique_report(effects, folder.load_scenario(), is_unlabelled=folder.load_info().is_unlabelled)
     if (path := folder.path / VIDEO_NAME).exists():
         video = read_json(path, VideoRun, WHAT)
         return video, make_video_report(video)

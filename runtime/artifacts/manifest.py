@@ -206,6 +206,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Host on which the reference times were measured."""
     source_hash: str = ""
     """The content hash of the ONNX file whose outputs the full model gives (source.py); empty for other models."""
+    is_unlabelled: bool = False
+    """Whether the full model's predictions stand in for labels, so that each accuracy is only the agreement with it."""
 
     @functools.cached_property
     def version(self) -> str:

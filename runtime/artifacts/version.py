@@ -8,7 +8,7 @@ import hashlib
 import msgspec
 
 NOT_IN_VERSION = frozenset({
-    "format", "built_on", "dataset",
+    "format", "built_on", "dataset", "is_unlabelled",
     "stage_reference_s", "head_reference_s", "decode_s", "decode_s_per_byte",
     "accuracy", "exit_shares", "reconstruction_ssim",
     "size_bytes", "num_parameters", "flops",

@@ -82,9 +82,9 @@ def read_known_spec(name: str) -> ModelSpec | None:
 
 
 def is_unlabelled(name: str) -> bool:
-    """Whether a model is known to have sample data without labels.  Its accuracy is then the agreement with the full model."""
-    spec = read_known_spec(name)
-    return spec is not None and spec.dataset is not None and not spec.has_labels
+    """`Manifest.is_unlabelled` of one of the user's models; False if it is not built.  Raises UnknownModel like `find_folder`."""
+    folder = find_folder(name)
+    return folder is not None and load_manifest(folder).is_unlabelled
 
 
 def list_names() -> list[str]:

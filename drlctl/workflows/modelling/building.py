@@ -83,6 +83,7 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     """`inputs`, `outputs` and `settings` are empty for a network that drlctl has trained."""
     notes: tuple[str, ...]
     warnings: tuple[str, ...]
+    is_unlabelled: bool
 
 
 def build_model(target: str, options: ModelOptions, progress: Progress) -> Built:
@@ -208,6 +209,7 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         settings=describe(manifest),
         notes=manifest.notes,
         warnings=manifest.warnings,
+        is_unlabelled=manifest.is_unlabelled,
     )
 
 

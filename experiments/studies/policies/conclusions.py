@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from drlctl.envs.simulation.supported import describe_unmodelled
 from drlctl.experiments.results.difference import TOO_FEW
-from drlctl.experiments.results.metrics import COST
+from drlctl.experiments.results.metrics import COST, UNLABELLED
 from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.runtime.host.keep_awake import NOTICE
 from drlctl.runtime.host.steal import DISTURBING_STEAL, is_disturbed
@@ -95,6 +95,8 @@ def write_headline(summary: Summary) -> str:
     outcome = "has no clear result against" if comparison.difference.interval == TOO_FEW else VERDICTS[verdict]
     rival = "the simulator's best baseline" if comparison.chosen_before else "the best baseline"
     headline = f"{comparison.policy} {outcome} {rival}, {comparison.reference}: cost {comparison.difference.phrase}."
+    if (other := summary.hindsight) is not None and other.difference.verdict == "dearer":
+        return f"{headline} It loses to {other.reference}, the best in this run: cost {other.difference.phrase}."
     if verdict == "unclear" and comparison.alike_fraction is not None:
         return f"{headline} They take the same decision for {comparison.alike_fraction:.0%} of the requests."
     return headline
@@ -102,7 +104,7 @@ def write_headline(summary: Summary) -> str:
 
 def describe_labels(summary: Summary) -> list[str]:
     """A warning if the accuracy was measured without labels."""
-    return ["The sample data have no labels, so accuracy means agreement with the full model."] if summary.is_unlabelled else []
+    return [UNLABELLED] if summary.is_unlabelled else []
 
 
 def list_caveats(summary: Summary) -> list[str]:

@@ -71,6 +71,7 @@ def summarise(
     policies |= {name: _add_details(policies[name], results[name], group) for name, group in groups.items()}
     policies = dict(sorted(policies.items(), key=lambda item: item[1].cost_mean))
     best = _choose_best_heuristic(policies, learned, info.best_heuristic)
+    cheapest = _choose_best_heuristic(policies, learned, None)
     return Summary(
         run=info.name,
         scenario=scenario.name,
@@ -96,6 +97,7 @@ def summarise(
         reference=reference if reference in results else None,
         policies=policies,
         comparison=_compare_with_best(learned, best, best == info.best_heuristic, results, groups) if learned and best else None,
+        hindsight=_compare_with_best(learned, cheapest, False, results, groups) if learned and cheapest and cheapest != best else None,
         sim_to_live=gap,
         failures=tuple(failures),
     )

@@ -130,6 +130,8 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     policies: dict[str, PolicySummary]
     """Policy name -> its results, cheapest first."""
     comparison: HeadToHead | None
+    hindsight: HeadToHead | None = None
+    """The comparison with this run's cheapest heuristic, if another one was chosen beforehand."""
     sim_to_live: SimToLive | None
     failures: tuple[EpisodeFailure, ...]
     goals: tuple[GoalRow, ...] = ()

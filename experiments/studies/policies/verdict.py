@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from drlctl.experiments.output.report import Block, Grid, Text
-from drlctl.experiments.results.metrics import COST, KB, MS, PERCENT
+from drlctl.experiments.results.metrics import COST, KB, P50, P99, PERCENT
 from drlctl.experiments.studies.policies.conclusions import describe_labels, list_disturbances
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
@@ -31,11 +31,10 @@ def _make_grid(title: str, summary: Summary) -> Grid:
 
 
 def _format_figures(policy: PolicySummary) -> list[str]:
-    percentiles = ((0.5, policy.latency_p50_s), (0.01, policy.latency_p99_s or 0.0))
     return [
         PERCENT.write(1 - policy.miss_fraction),
-        # Episodes drop late requests, whose latency would therefore look like the SLO itself.
-        *(">SLO" if policy.miss_fraction > tail else MS.write(latency_s) for tail, latency_s in percentiles),
+        P50.format_cell(policy),
+        P99.format_cell(policy),
         "" if policy.accuracy is None else PERCENT.write(policy.accuracy),
         KB.write(policy.uplink_bytes_mean),
         COST.write(policy.cost_mean),

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Facts, Grid, Plot, Report, Section, Sheet, Text
-from drlctl.experiments.results.metrics import list_metrics, make_metrics_legend
+from drlctl.experiments.results.metrics import UNLABELLED, list_metrics, make_metrics_legend
 from drlctl.experiments.studies.techniques.effects import Effect
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ CAPTION = (
 LATENCY_CHANGE = ("latency change", "geometric mean of on/off over the same requests, with its 95 % interval")
 
 
-def make_technique_report(effects: Sequence[Effect], scenario: Scenario) -> Report:
+def make_technique_report(effects: Sequence[Effect], scenario: Scenario, *, is_unlabelled: bool = False) -> Report:
     """The report of these effects, which were measured on `scenario`."""
 
     def draw() -> Figure:
@@ -30,10 +30,11 @@ def make_technique_report(effects: Sequence[Effect], scenario: Scenario) -> Repo
 
     blocks = f"{len(scenario.evaluation.seeds)} blocks of {scenario.evaluation.num_requests}"
     info = f"{scenario.model} on {scenario.name}: each technique was off and on for the same live requests, in turns; {blocks}."
+    labels = [UNLABELLED] if is_unlabelled else []
     return Report(
         "Techniques, off and on",
         [
-            Section("", [Text([info, *scenario.topology.describe_emulation()], "soft")]),
+            Section("", [Text([info, *scenario.topology.describe_emulation(), *labels], "soft")]),
             Section("Changes", [Plot(name="techniques", title="On against off", caption=CAPTION, draw=draw)]),
             Section("Metrics", [make_effect_grid(effects), Sheet("techniques", effects)]),
             Section("What is switched on", [Facts([(effect.technique, effect.what) for effect in effects])]),

@@ -217,6 +217,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
         variants={},
         evidence=None if spec.is_shipped else {},
         dataset=spec.dataset or "",
+        is_unlabelled=spec.dataset is not None and not spec.has_labels,
         built_on=f"{platform.node()} ({platform.machine()})",
     )
 

@@ -126,6 +126,14 @@ def test_a_loss_is_called_one() -> None:
     assert "cost +19.0%" in headline
 
 
+def test_a_win_over_the_simulators_choice_hides_no_loss() -> None:
+    records = [*three_seeds("learned", DEARER), *three_seeds("greedy", [2 * cost for cost in NOISE]), *three_seeds("edge-only", NOISE)]
+    info = msgspec.structs.replace(INFO, learned="learned", best_heuristic="greedy")
+    headline = write_headline(summarise(info, toy_scenario(), tabulate_arms(records), records=records))
+    assert headline.startswith("learned beats the simulator's best baseline, greedy")
+    assert "It loses to edge-only, the best in this run: cost +19.0%" in headline
+
+
 def test_noise_is_not_called_a_win() -> None:
     """If the interval contains 0, the headline names no winner."""
     luck = np.random.default_rng(0).normal(size=40)

@@ -20,6 +20,7 @@ from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import find_techniques, name_choice
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.models import registry
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import layer_choice
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS
@@ -111,10 +112,18 @@ def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Pat
     evidence = engine.manifest.evidence["int8"]
     assert (evidence.num_changed, evidence.num_examples) == (0, 25), "the calibration has seen a sixth"
     assert evidence.saved_traffic == 0, "only a codec saves traffic"
-    print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
+    print_added(report(find_model(tmp_path)), wide=True)
     assert "--degrade" in capsys.readouterr().out
     assert list_choices(tmp_path, DEGRADE)
     assert not list_choices(tmp_path)
+
+
+def test_a_copied_folder_still_says_that_it_had_no_labels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)])
+    monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "other host"))
+    assert not registry.is_unlabelled(engine.manifest.model)
+    registry.add_folder(find_model(tmp_path))
+    assert registry.is_unlabelled(engine.manifest.model)
 
 
 def test_the_usual_class_does_not_hide_a_blind_variant(tmp_path: Path, break_int8: Callable[..., None]) -> None:
@@ -159,7 +168,7 @@ def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.C
     assert engine.manifest.evidence["int8"].num_examples == 0
     assert not list_choices(tmp_path)
     assert not list_choices(tmp_path, DEGRADE)
-    print_added(report(find_model(tmp_path)), wide=True, is_unlabelled=True)
+    print_added(report(find_model(tmp_path)), wide=True)
     printed = capsys.readouterr().out
     assert "does not use int8" in printed
     assert "100.0%" not in printed
