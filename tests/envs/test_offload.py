@@ -358,7 +358,7 @@ def test_an_action_outside_the_space_is_refused_and_changes_nothing(env: Offload
         OffloadVectorEnv(busy_scenario(), make_profile(), 1, decisions=env.cost_model.decisions).step(np.array([action]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "setting",
     [

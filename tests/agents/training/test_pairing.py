@@ -31,6 +31,7 @@ def test_a_group_stays_together_in_later_episodes(settings: tuple[str, ...]) -> 
     assert len(np.unique(rewards)) == 6
 
 
+@pytest.mark.long
 def test_what_a_group_has_in_common_is_no_advantage() -> None:
     agent = make_agent(scale_rewards(make_pairs(), 1.0), PPOConfig(n_steps=10), seed=0, start=None)
     agent.learn(40)

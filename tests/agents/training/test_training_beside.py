@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from concurrent.futures import Executor, ThreadPoolExecutor
 from pathlib import Path
 
 import msgspec
@@ -44,12 +45,14 @@ def scenario_and_profile() -> tuple[Scenario, Profile]:
     return with_job(scenario(), make_profile(scenario()), BESIDE)
 
 
-def run(out_dir: Path, algo: Algorithm = "ppo", *, timesteps: int = 512, resume: bool = False) -> TrainResult:
+def run(
+    out_dir: Path, algo: Algorithm = "ppo", *, timesteps: int = 512, resume: bool = False, executor: Executor | None = None
+) -> TrainResult:
     """A run with a few updates."""
     config = PPOConfig(n_steps=8, batch_size=64, n_epochs=2, learning_rate=0.02) if algo == "ppo" else DQNConfig(learning_starts=64)
     return train(
         *scenario_and_profile(), algo=algo, seed=1, out_dir=out_dir, timesteps=timesteps, num_envs=16, config=config,
-        decisions=cost_models()[1].decisions, num_evaluations=2, num_held_out=4, resume=resume,
+        decisions=cost_models()[1].decisions, num_evaluations=2, num_held_out=4, resume=resume, executor=executor,
     )  # fmt: skip
 
 
@@ -59,6 +62,15 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("run")
     run(folder)
     return folder
+
+
+@pytest.mark.long
+def test_an_executor_changes_no_result(folder: Path, tmp_path: Path) -> None:
+    with ThreadPoolExecutor(1) as executor:
+        bundle = run(tmp_path, executor=executor).bundle
+    expected = load_bundle(folder / BUNDLE_NAME)
+    assert bundle.manifest.scores == expected.manifest.scores
+    np.testing.assert_equal(bundle.arrays, expected.arrays)
 
 
 @pytest.mark.long

@@ -42,6 +42,7 @@ def test_acknowledgements_make_up_for_rare_heartbeats() -> None:
     assert costs[0] < 1.1 * costs[1]
 
 
+@pytest.mark.long
 def test_factors_far_from_the_start_are_found() -> None:
     """In `grocery-private`, the tuned rule is within 2 % of the best of a grid around the optimum."""
     scenario, profile = resolve("grocery-private", None)

@@ -293,6 +293,7 @@ def test_a_release_needs_a_policy_for_its_version_and_old_ones_are_removed(site:
     folder.check_files(folder.read(3))
 
 
+@pytest.mark.long
 def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: RunHere) -> None:
     def release(*arguments: str) -> str:
         """The models of the new release, and that of its policy; or else the error."""
@@ -368,6 +369,7 @@ def test_a_release_warns_of_another_signature_and_its_limits_outlast_its_failure
     assert read_site_scenario(site).workload.max_similarity == 1
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(site: Path, versions: tuple[Built, Built]) -> None:
     store = site.parent / "device"

@@ -91,6 +91,7 @@ def wait_for(device: Session, edge: NodeLoop, state: str) -> None:
     wait_until(lambda: (edge.address, state) in [(one.address, one.state) for one in device.status().edges], f"the state {state!r}")
 
 
+@pytest.mark.long
 @pytest.mark.live
 def test_a_service_moves_without_a_failed_request(site: Site, digits_model: Path) -> None:
     """The device has never heard of the new edge. Then back, and to an edge without the device's trust."""

@@ -188,7 +188,7 @@ def test_the_requests_for_another_model_are_no_drift_of_the_load() -> None:
 ANY, AMOUNT = st.sampled_from([0.0, 5e-324, 0.01, 1.7e308]), st.sampled_from([0.0, 5e-324, 0.01, 1e6])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=40)
 @given(ANY, ANY, AMOUNT, AMOUNT, st.sampled_from([0, 1, 2**64 - 1]), st.sampled_from(["ok", "deadline"]), st.booleans())
 def test_no_report_breaks_the_controller_or_its_page(

@@ -298,6 +298,7 @@ FAULTS = {
 """The change, its finding, and a seed that finds it.  The search begins there, and goes on if the stories change."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 def test_it_finds_faults(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     change, finding, first_seed = FAULTS[fault]

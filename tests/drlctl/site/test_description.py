@@ -373,6 +373,7 @@ def test_the_weights_of_a_trained_policy_stay_unless_the_owner_has_set_others(si
         assert words in line
 
 
+@pytest.mark.long
 def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
     tmp_path: Path, digits_model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,7 +41,7 @@ def test_other_users_of_the_edge_make_it_risky_although_its_last_report_was_empt
     assert shared.miss[0, in_cloud] == alone.miss[0, in_cloud]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["congested", "grocery"])
 def test_the_expected_misses_are_near_the_simulated_ones(name: str) -> None:
     """Hedging would save some of the requests whose decisions are late."""

@@ -68,7 +68,7 @@ def test_intervals_contain_the_truth(pool: dict[str, np.ndarray], num_seeds: int
     assert min(shares.values()) >= 0.93, shares
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_training_seeds_count() -> None:
     """With several training seeds, the interval contains the mean of all trainings, and without them it does not."""
     rng, hits, without = np.random.default_rng(0), 0, 0

@@ -231,7 +231,7 @@ def test_a_device_does_not_go_back_and_forth() -> None:
     assert network.processes[DEVICE].machine.node.counters["edge_changes"] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_request_is_answered_once_whatever_fails() -> None:
     """Random faults during a move. Afterwards the device uses an edge."""
     for seed in seeds(30):

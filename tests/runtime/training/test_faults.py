@@ -41,7 +41,8 @@ JOBS: dict[str, dict[str, Any]] = {
     "local": {"architecture": "local"},
 }
 VICTIM = "device-1"
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", JOBS)]
+KINDS = [kind if kind == "federated" else pytest.param(kind, marks=pytest.mark.long) for kind in JOBS]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("kind", KINDS)]
 
 
 def small_job(kind: str, **changes: Any) -> FitJob:

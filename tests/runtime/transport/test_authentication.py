@@ -112,7 +112,7 @@ def test_revocation_ends_connections(folders: dict[str, Path], router: Router) -
         assert not arrives(friend, router, SHORT_S)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_client_that_waits_is_let_in_when_its_key_is_allowed(folders: dict[str, Path], router: Router) -> None:
     """Nodes need no restart, neither before they were allowed nor after a revocation."""
     with connected(folders["stranger"], router.address) as client:

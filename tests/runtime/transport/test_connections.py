@@ -106,7 +106,7 @@ def test_a_forgotten_connection_is_replaced(context: Context) -> None:
         assert delivered(dealer, router, [b"after"])[1] == [b"after"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("impatient")
 def test_a_large_frame_on_a_slow_link_is_no_silence(context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
     """A long transfer does not count as a lost connection, in either direction."""

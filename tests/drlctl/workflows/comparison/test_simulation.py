@@ -52,6 +52,7 @@ def test_bundles_that_differ_in_their_seed_are_one_policy(tmp_path: Path) -> Non
     assert trainings(paths) == {"greedy": 1, str(paths[0]): 2, str(paths[2]): 1}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("needs_fallback", [False, True])
 def test_parts_on_a_cluster_give_the_same(needs_fallback: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Episodes that are simulated in several parts give the same table as all at once, also if one part needs the other simulator."""
@@ -113,6 +114,7 @@ class Own:
 """
 
 
+@pytest.mark.long
 def test_greedy_with_only_decide_equals_greedy(run_here: RunHere, tmp_path: Path) -> None:
     """The output names the simulator, and `drlctl report` reads the run."""
     (tmp_path / "own.py").write_text(OWN_GREEDY)

@@ -87,6 +87,7 @@ def test_a_scenario_without_a_job_has_no_profile_of_one(nodes: RunningNodes) -> 
     assert profile_job_live(load_scenario("calm"), nodes, lambda: nullcontext(nodes), WAN, lambda text, share: None) is None
 
 
+@pytest.mark.long
 def test_a_job_that_fails_after_its_start_is_reported_once(nodes: RunningNodes, caplog: pytest.LogCaptureFixture) -> None:
     resolved, start = build_model_job(JOB)
     with LiveJob(resolved, assign_roles(JOB, nodes.upstreams, nodes.addresses), start=start) as job:
@@ -96,7 +97,7 @@ def test_a_job_that_fails_after_its_start_is_reported_once(nodes: RunningNodes, 
     assert caplog.text.count("the training job beside the requests failed") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_comparison_skips_refused_and_failed_jobs(nodes: RunningNodes, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A comparison skips refused and failed jobs with the reason, and can be resumed after an interruption."""
     _, bad, wild, last = jobs = [msgspec.structs.replace(JOB, name=name, rounds=1) for name in ("first", "bad", "wild", "last")]
@@ -135,7 +136,7 @@ def test_a_job_ends_with_its_server(nodes: RunningNodes) -> None:
         run_job(nodes, JOB, kill_at_first_round)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_job_can_be_cancelled_while_nodes_load_it(nodes: RunningNodes) -> None:
     """A job can be cancelled while nodes load it."""
     job, start = build_model_job(JOB)
@@ -150,7 +151,7 @@ def test_a_job_can_be_cancelled_while_nodes_load_it(nodes: RunningNodes) -> None
         session.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("victim", ["edge", "device"])
 def test_a_job_ends_with_its_last_client(nodes: RunningNodes, victim: str) -> None:
     """If the last client or its edge is killed, the job ends without waiting for a timeout."""

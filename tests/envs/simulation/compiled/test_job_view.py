@@ -113,6 +113,7 @@ def test_the_environment_is_gymnasium_s() -> None:
     assert vector.action_masks().shape == (2, 40 + 3)
 
 
+@pytest.mark.long
 def test_single_and_compiled_environments_agree() -> None:
     """The single and the compiled environment give the same outcomes, losses and rewards."""
     sim, env, actions = make_sim(VectorSim), make_env(), np.random.default_rng(1).integers([40, 3], size=(120, 2))

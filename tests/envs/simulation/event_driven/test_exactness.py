@@ -264,6 +264,7 @@ def test_both_agree_on_the_prices_of_a_crowd() -> None:
     assert costs[0] == pytest.approx(costs[1], rel=0.03)
 
 
+@pytest.mark.long
 def test_both_agree_on_varied_episodes() -> None:
     compiled, by_nodes = mean_costs(*resolve("cellular", None), num_episodes=12, varied_share=1.0)
     assert compiled == pytest.approx(by_nodes, rel=0.02)

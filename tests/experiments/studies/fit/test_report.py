@@ -39,7 +39,7 @@ def page_of(folder: RunFolder) -> str:
     return folder.report.read_text(encoding="utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_both_techniques_are_beside_fedavg(tmp_path: Path) -> None:
     """The page has a figure for each, and says what is modelled."""
     folder = create_run(tmp_path, Scenario(name="calm"), command=["drlctl", "study", "fit"], seeds=(1,), name="compared")

@@ -104,6 +104,7 @@ def test_texts_with_a_mask(kind: str, tmp_path: Path) -> None:
     assert without.argmax() != examples.labels[0]
 
 
+@pytest.mark.long
 def test_labels_can_be_the_answers_of_the_network(tmp_path: Path) -> None:
     """Labels in the file are then ignored, and the file's names of classes are used."""
     data = texts() | {"labels": np.zeros(40, int), "classes": np.array(["sports", "arts", "science"])}
@@ -164,6 +165,7 @@ class Signs(nn.Module):
         return {"mean": plus.mean(1) + 0.0 if plus is not None else -minus.mean(1)}
 
 
+@pytest.mark.long
 def test_a_single_array_goes_to_the_argument_with_its_name(tmp_path: Path) -> None:
     """With another name, it is the first one."""
     ones = np.ones((1, 3), np.float32)

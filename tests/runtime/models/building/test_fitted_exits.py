@@ -46,6 +46,7 @@ class Patches(nn.Module):
         return logits
 
 
+@pytest.mark.long
 def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
     torch.manual_seed(0)
     network, train, test = PixelInput(Patches()).eval(), stripes(120, 1), stripes(60, 2)

@@ -34,7 +34,7 @@ def attack(own: np.ndarray, unseen: np.ndarray, crossing: list[np.ndarray], vict
     return nmse(unseen / 255, guesses, (own / 255).mean(axis=0))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_images_are_reconstructed_and_noise_is_not(pictures: tuple[np.ndarray, np.ndarray]) -> None:
     """The image itself is reconstructed well, and noise no better than by the mean image."""
     own, unseen = pictures

@@ -139,6 +139,7 @@ def test_any_poison_on_any_tier(model: Path, context: Context, cores: int, max_b
         assert sum(each.memory_info().rss for each in list_processes(nodes)) < before_bytes + 50e6
 
 
+@pytest.mark.long
 def test_innocent_requests_survive_in_a_batch_and_on_another_core(model: Path, context: Context) -> None:
     with run_device(model, context, make_topology(2, 4)) as (nodes, session):
         for kind in ("crash", "allocation", "kill", "garbage"):
@@ -157,6 +158,7 @@ def test_another_core_computes_beside_a_hung_job(model: Path, context: Context) 
         assert list_processes(nodes) == before
 
 
+@pytest.mark.long
 def test_a_hung_worker_is_replaced(model: Path, context: Context) -> None:
     with run_device(model, context, make_topology()) as (_, session):
         send(session, "hang")

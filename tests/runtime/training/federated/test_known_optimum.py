@@ -46,7 +46,7 @@ def train(aggregator_name: str, num_rounds: int, answer: Callable[[str, Vector, 
     return weights
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "num_rounds", "tolerance"), [("fedavg", 20, 1e-4), ("fedavgm", 200, 1e-3), ("fedadam", 1000, 0.05)])
 def test_weighted_aggregators_reach_the_optimum(name: str, num_rounds: int, tolerance: float) -> None:
     """With every server optimiser, equal numbers of local steps converge to the weighted mean of the centres."""
