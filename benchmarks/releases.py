@@ -202,7 +202,7 @@ class Load(threading.Thread):
         got, expected = answer.tensors["y"][0], self._versions[answer.version].expected[index]
         error = float(np.abs(got - expected).max() / np.abs(expected).max()) if got.shape == expected.shape else np.inf
         self.largest_error = max(self.largest_error, error)
-        counts.update(["in time", f"on {answer.computed_on}"])
+        counts.update(["on time" if answer.outcome.status == "ok" else "late", f"on {answer.computed_on}"])
         decision = answer.outcome.decision
         is_exact = decision is not None and (decision.variant, decision.codec) == ("fp32", "identity")
         counts["exact"] += is_exact
@@ -313,7 +313,7 @@ def main() -> None:
     print(f"the device that was killed: {dict(other.counts[''])}")
     total = sum(load.counts.values(), Counter[str]())
     print(f"wrong answers: {total['wrong'] + other.counts['']['wrong']} (largest error {max(load.largest_error, other.largest_error):.3f})")
-    print(f"in time: {total['in time']} of {total['sent']} ({total['in time'] / total['sent']:.3%}), the slowest in {load.slowest_s:.2f} s")
+    print(f"on time: {total['on time']} of {total['sent']} ({total['on time'] / total['sent']:.3%}), the slowest in {load.slowest_s:.2f} s")
     for failure in load.failures[:: 1 + len(load.failures) // 20]:
         print(f"  {failure}")
     print(f"releases of the nodes at the end: { ({name: node.release.present for name, node in status.nodes.items()}) }")
