@@ -88,7 +88,7 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
         return
     full = built.variants[built.full_variant]
     full_ms = 1e3 * (sum(full.stage_reference_s) + full.head_reference_s[-1])
-    accuracies = {name: f"{each.accuracy[-1]:.1%}" for name, each in built.variants.items() if each.accuracy and not built.is_unlabelled}
+    accuracies = {name: f"{each.accuracy[-1]:.1%}" for name, each in built.variants.items() if each.accuracy}
     rows = [(built.full_variant, "exact", "-", accuracies.get(built.full_variant, "-"), f"{full_ms:.1f}", "0%")]
     points = {built.full_variant: (full_ms, 1.0)}
     for name, each in sorted(built.lossy_choices.items(), key=lambda item: -item[1].agreement):
@@ -141,17 +141,17 @@ def _print_heading(built: Built) -> None:
 
 def _print_variants(built: Built, wide: bool) -> None:
     """Print a table of the variants."""
-    rows = tuple(_format_variant_row(variant, report, has_labels=not built.is_unlabelled) for variant, report in built.variants.items())
+    rows = tuple(_format_variant_row(variant, report) for variant, report in built.variants.items())
     loaded = all(report.loaded_bytes is not None for report in built.variants.values())
     header = ("variant", "test accuracy", "difference", "ms", "parameters", "MFLOPs", "on disk kB", *(["loaded MB"] if loaded else []))
     print_table(header, rows, wide=wide)
 
 
-def _format_variant_row(variant: str, report: VariantReport, *, has_labels: bool) -> tuple[str, ...]:
+def _format_variant_row(variant: str, report: VariantReport) -> tuple[str, ...]:
     whole_s = sum(report.stage_reference_s) + report.head_reference_s[-1]
     return (
         variant,
-        " ".join(f"{accuracy:.1%}" for accuracy in report.accuracy if has_labels) or "-",
+        " ".join(f"{accuracy:.1%}" for accuracy in report.accuracy) or "-",
         "-" if report.largest_difference is None else f"{report.largest_difference:.2g}",
         f"{whole_s * 1e3:.3f}",
         f"{report.num_parameters:,}",
@@ -192,7 +192,7 @@ def print_entry(entry: Entry, wide: bool) -> None:
     _print_description(built, wide)
     _print_remarks(built)
     for name, variant in entry.manifest.variants.items():
-        _show_variant(name, variant, entry.manifest, wide)
+        _show_variant(name, variant, built.variants[name].accuracy, entry.manifest, wide)
     _print_lossy_choices(built, wide)
 
 
@@ -205,10 +205,9 @@ def _describe_training(spec: ModelSpec) -> str:
     return f"none; {measured} measured on {spec.dataset}"
 
 
-def _show_variant(name: str, variant: VariantInfo, manifest: Manifest, wide: bool) -> None:
+def _show_variant(name: str, variant: VariantInfo, accuracy: tuple[float, ...], manifest: Manifest, wide: bool) -> None:
     print_text()
     print_text(f"variant {name}: {variant.size_bytes / 1e3:,.0f} kB")
-    accuracy = () if manifest.is_unlabelled else variant.accuracy.get("test", ())
     rows = []
     for number, specs in enumerate(variant.cuts):
         if number < len(variant.stage_reference_s):

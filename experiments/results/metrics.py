@@ -103,12 +103,16 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
             return f"{self.column} {self.unit.symbol}"
         return self.column
 
+    def is_beyond_slo(self, figures: Figures) -> bool:
+        """Whether this is a percentile among the missed requests.  Episodes drop them, so its value would look like the SLO itself."""
+        return figures.miss_fraction > self.tail
+
     def format_cell(self, figures: Figures) -> str:
         """The value as a table shows it; empty if it is not known.  Counts are out of all requests."""
         value = getattr(figures, self.key)
         if value is None:
             return ""
-        if figures.miss_fraction > self.tail:  # episodes drop late requests, whose latency would look like the SLO itself
+        if self.is_beyond_slo(figures):
             return ">SLO"
         if self.unit is COUNT:
             return f"{value}/{figures.requests}"

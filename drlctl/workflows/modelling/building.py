@@ -41,7 +41,8 @@ class Confidence(msgspec.Struct, frozen=True, kw_only=True):
     """Normalised entropy below which a request leaves, for every exit but the last."""
     shares: tuple[float, ...]
     """Share of the requests that leave at each exit."""
-    accuracy: float
+    accuracy: float | None
+    """None without labels."""
     saved_fraction: float
     """Mean reference time that is saved, as a share of the full network's; below 0 if the heads take longer than that."""
 
@@ -50,7 +51,7 @@ class VariantReport(msgspec.Struct, frozen=True, kw_only=True):
     """Accuracy, size and times of one variant."""
 
     accuracy: tuple[float, ...]
-    """Share of right answers of each exit, on the test split; empty without data."""
+    """Share of right answers of each exit, on the test split; empty without labels."""
     largest_difference: float | None
     """Largest difference from the untouched model's outputs, at any cut; None if they could not be compared."""
     num_parameters: int
@@ -83,7 +84,6 @@ class Built(msgspec.Struct, frozen=True, kw_only=True):
     """`inputs`, `outputs` and `settings` are empty for a network that drlctl has trained."""
     notes: tuple[str, ...]
     warnings: tuple[str, ...]
-    is_unlabelled: bool
 
 
 def build_model(target: str, options: ModelOptions, progress: Progress) -> Built:
@@ -209,14 +209,13 @@ def report(directory: Path, *, measure_memory: bool = False) -> Built:
         settings=describe(manifest),
         notes=manifest.notes,
         warnings=manifest.warnings,
-        is_unlabelled=manifest.is_unlabelled,
     )
 
 
 def _report_variant(directory: Path, manifest: Manifest, variant: str, measure_memory: bool) -> VariantReport:
     info = manifest.variants[variant]
     return VariantReport(
-        accuracy=info.accuracy.get("test", ()),
+        accuracy=() if manifest.is_unlabelled else info.accuracy.get("test", ()),
         largest_difference=info.largest_difference,
         num_parameters=info.num_parameters,
         flops=info.flops,
@@ -237,6 +236,6 @@ def _evaluate_exits(directory: Path, manifest: Manifest, variant: str) -> Confid
     return Confidence(
         thresholds=info.exit_thresholds,
         shares=tuple((np.bincount(taken, minlength=len(costs_s)) / len(taken)).tolist()),
-        accuracy=float(results.correct[taken, np.arange(len(taken))].mean()),
+        accuracy=None if manifest.is_unlabelled else float(results.correct[taken, np.arange(len(taken))].mean()),
         saved_fraction=float(1 - costs_s[taken].mean() / full_s),
     )

@@ -49,5 +49,5 @@ def _describe_saving(rival: PolicySummary) -> str:
 
 
 def _describe_service(policy: PolicySummary) -> str:
-    median = "beyond the SLO" if policy.miss_fraction > P50.tail else f"of {policy.latency_p50_s * 1e3:.1f} ms"
+    median = "beyond the SLO" if P50.is_beyond_slo(policy) else f"of {policy.latency_p50_s * 1e3:.1f} ms"
     return f"{1 - policy.miss_fraction:.1%} on time and a median {median}"

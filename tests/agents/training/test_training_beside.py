@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from concurrent.futures import Executor, ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import numpy as np
@@ -66,8 +67,10 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.long
 def test_an_executor_changes_no_result(folder: Path, tmp_path: Path) -> None:
-    with ThreadPoolExecutor(1) as executor:
+    with ThreadPoolExecutor(1) as pool:
+        executor = Mock(wraps=pool)
         bundle = run(tmp_path, executor=executor).bundle
+    executor.submit.assert_called_once()
     expected = load_bundle(folder / BUNDLE_NAME)
     assert bundle.manifest.scores == expected.manifest.scores
     np.testing.assert_equal(bundle.arrays, expected.arrays)

@@ -124,6 +124,7 @@ def test_a_copied_folder_still_says_that_it_had_no_labels(tmp_path: Path, monkey
     assert not registry.is_unlabelled(engine.manifest.model)
     registry.add_folder(find_model(tmp_path))
     assert registry.is_unlabelled(engine.manifest.model)
+    assert not any(variant.accuracy for variant in report(find_model(tmp_path)).variants.values())
 
 
 def test_the_usual_class_does_not_hide_a_blind_variant(tmp_path: Path, break_int8: Callable[..., None]) -> None:
