@@ -23,7 +23,7 @@ class Frugal:
     def decide(self, observation: Observation) -> Decision:
         """Called for each request."""
         predicted = self.predictor.predict_one(observation)  # arrays with one value per decision
-        suitable = predicted.allowed & self.is_full & (predicted.miss < 0.5)
+        suitable = predicted.allowed & self.is_full & (predicted.miss < 0.5)  # unmasked, and probably on time
         if suitable.any():
             return self.decisions[np.where(suitable, predicted.energy_joules, np.inf).argmin()]
         return self.decisions[np.where(predicted.allowed, predicted.latency_s, np.inf).argmin()]

@@ -104,6 +104,13 @@ def test_scenarios_are_valid(page: Path, tmp_path: Path) -> None:
         read_scenario(tmp_path / "part.toml")
 
 
+def test_the_heuristic_on_its_page_is_the_tested_example() -> None:
+    page = (ROOT / "docs" / "evaluate" / "write-a-heuristic.md").read_text(encoding="utf-8")
+    code = page.partition("Save it as `frugal.py`")[2].partition("```python\n")[2].partition("```")[0]
+    assert "class Frugal" in code
+    assert code in (ROOT / "examples" / "own_heuristic.py").read_text(encoding="utf-8")
+
+
 def test_code_names_pages_that_exist() -> None:
     """Docstrings and error messages refer readers to `docs/...`."""
     missing = {

@@ -86,13 +86,9 @@ def test_search_settings(tmp_path: Path) -> None:
 
 
 def test_own_heuristic() -> None:
-    """Greedy is clearly cheaper than a rule that minimises energy only.  The page shows the same class."""
+    """Greedy is clearly cheaper than a rule that minimises energy only."""
     line = run_example("own_heuristic").splitlines()[-1]
     assert line.startswith("frugal against greedy: +")
-    page = (ROOT / "docs" / "evaluate" / "write-a-heuristic.md").read_text(encoding="utf-8")
-    code = page.partition("Save it as `frugal.py`")[2].partition("```python\n")[2].partition("```")[0]
-    assert "class Frugal" in code
-    assert code in (ROOT / "examples" / "own_heuristic.py").read_text(encoding="utf-8")
 
 
 def test_cost_weights() -> None:
