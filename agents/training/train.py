@@ -38,7 +38,7 @@ from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.training.tau_ppo import TauPPO
 from drlctl.agents.tuning.goal_prices import fix_prices
-from drlctl.agents.tuning.held_out import HeldOut, apply_best_fixed_tau, evaluate_references
+from drlctl.agents.tuning.held_out import HeldOut, evaluate_fixed_taus, evaluate_references
 from drlctl.agents.tuning.tau_rules import TauTuner
 from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.request_env import RequestEnv
@@ -137,14 +137,16 @@ def train(
     num_envs = num_envs or scenario.training.num_envs or (128 if timesteps >= 150_000 else 64)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
     num_held_out = num_held_out or _count_held_out(scenario, timesteps // num_evaluations)
-    held_out = apply_best_fixed_tau(HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out))
+    held_out = HeldOut(fix_prices(scenario, profile, chosen), profile, chosen, num_held_out)
+    if tau_costs := evaluate_fixed_taus(held_out):
+        held_out = held_out.replace_first_tau(min(tau_costs, key=tau_costs.__getitem__))
     # Training adds the goals' prices to the objective.  The bundle keeps the original objective, because devices add their own prices.
     bundle_cost_model = replace(held_out.cost_model, objective=scenario.objective)
     scenario = held_out.scenario
     find_tau_rule: Callable[[], TauControl] = partial(_tune_tau_rule, scenario, profile, num_held_out)
     if executor is not None and scenario.job is not None:
         find_tau_rule = executor.submit(find_tau_rule).result
-    scores = evaluate_references(held_out)
+    scores = evaluate_references(held_out) | {f"queue-price, tau {tau}": cost for tau, cost in tau_costs.items()}
     env = OffloadVectorEnv(
         scenario,
         profile,

@@ -118,15 +118,7 @@ def is_clearly_less(costs: NDArray[np.float64], others: NDArray[np.float64]) -> 
     return len(savings) > 1 and bool(savings.mean() > 2 * savings.std(ddof=1) / np.sqrt(len(savings)))
 
 
-def apply_best_fixed_tau(held_out: HeldOut) -> HeldOut:
-    """The same episodes, with the initial tau that costs least as a fixed one with the queue price.  Unchanged without a training job."""
-    costs = _evaluate_fixed_taus(held_out)
-    if costs:
-        return held_out.replace_first_tau(min(costs, key=costs.__getitem__))
-    return held_out
-
-
-def _evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:
+def evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:
     """Tau -> mean cost of the queue price if all rounds have it; empty without a training job."""
     job = held_out.cost_model.job
     rule = QueuePrice(held_out.cost_model)
@@ -136,10 +128,8 @@ def _evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:
 def evaluate_references(held_out: HeldOut) -> dict[str, float]:
     """Mean cost per request on the held-out episodes.
 
-    The policies are greedy, the queue price and the generalist.  With a training job, they keep its initial tau, and the queue price is
-    also evaluated with every fixed tau.
+    The policies are greedy, the queue price and the generalist.  With a training job, they keep its initial tau.
     """
     model = held_out.cost_model
     policies: list[BatchPolicy] = [Greedy(model), QueuePrice(model), make_generalist(model)]
-    means = {policy.name: float(held_out.evaluate_policy(policy).mean()) for policy in policies}
-    return dict(sorted((means | {f"queue-price, tau {tau}": cost for tau, cost in _evaluate_fixed_taus(held_out).items()}).items()))
+    return {policy.name: float(held_out.evaluate_policy(policy).mean()) for policy in policies}

@@ -214,7 +214,10 @@ def test_a_wrong_exit_changes_answers_unless_its_threshold_keeps_requests_from_i
     body = "a = MatMul(x, first)  b = Tanh(a)  early = MatMul(b, wrong)  c = MatMul(b, second)  d = Tanh(c)  y = MatMul(d, last)"
     file = write(tmp_path, f"(float[1,3] x) => (float[1,3] early, float[1,3] y) {{ {body} }}", first=EYE, wrong=-EYE, second=EYE, last=EYE)
     sample = arrays(tmp_path, x=np.random.default_rng(0).standard_normal((150, 3), np.float32))
-    evidence = add(file, unlabelled=sample, has_exits=True, answer="class").manifest.evidence
+    add(file, unlabelled=sample, has_exits=True, answer="class")
+    built = report(find_model(tmp_path))
+    assert built.variants["fp32"].confidence.accuracy is None, "the sample has no labels"
+    evidence = built.lossy_choices
     assert evidence["exit 0"].num_changed == evidence["exit 0"].num_examples > 0
     assert evidence["exits 0-1"].num_changed == 0
 
