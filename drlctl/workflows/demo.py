@@ -7,13 +7,13 @@ Every process that it starts is stopped, also after an error.
 from __future__ import annotations
 
 import contextlib
+import gc
 import multiprocessing
 import signal
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor
-from importlib import import_module
 from pathlib import Path
 
 import msgspec
@@ -35,6 +35,7 @@ from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.experiments.studies.reports import write_report
 from drlctl.runtime.files import write_json
+from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress
@@ -54,6 +55,10 @@ TAU_SHARE = 0.3
 """Share of the steps that train the aggregation frequency.  A short training needs most of them for the requests."""
 BASELINES = ("queue-price-tuned", "neurosurgeon-extended", "edgent-extended", "random", "device-only")
 """The published methods get the agent's action set.  In their original form they may use only the full-precision model."""
+SLOW_IMPORTS = ("drlctl.agents.training.train", "numba", "scipy.stats", "matplotlib.backends.backend_pdf")
+"""Modules of later steps that take seconds to import.  They are imported while the worker is busy."""
+GC_THRESHOLD = 100_000
+"""Allocations between the worker's garbage collections.  With Python's default, they take 4 % of the simulator's compilation."""
 HEARTBEAT_S = 8.0
 MAX_REPEATS = 1
 """Live episodes that may be repeated because of steal time."""
@@ -123,8 +128,7 @@ def make_quick(scenario: Scenario) -> Scenario:
 def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: str | None, model: str = "") -> DemoResult:
     """Run all steps.  `quick`: train little, and run short episodes.  If a step raises, the run's folder keeps the results so far."""
     steps = Steps()
-    # Ctrl-C ends the second process without a traceback.
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), signal.signal, (signal.SIGINT, signal.SIG_DFL)) as pool:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), _set_up_worker) as pool:
         with steps.step("prepare", "build the models, compile the simulator and tune the best heuristic"):
             scenario, profile = _prepare(make_quick(scenario) if quick else scenario, model, pool)
         num_episodes = QUICK_EPISODES if quick else scenario.scale_episodes(NUM_EPISODES[choose_simulator(scenario, ())])
@@ -134,7 +138,7 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: st
         with steps.step("train", "train PPO from random weights in the simulator"):
             scenario, bundle = _train(scenario, profile, seed, folder, pool, steps.report)
             folder.save_scenario(scenario)
-        pool.shutdown(wait=False)  # a process with torch takes seconds to exit
+        pool.shutdown(wait=False)  # the worker exits during the next step
     with steps.step("simulate", f"compare it with the baselines on {num_episodes} new simulated episodes"):
         part = SimulatedPart(scenario=scenario, profile=profile, names=BASELINES, bundles={str(bundle): load_bundle(bundle)}, seeds=seeds)
         simulator, results = simulate_part(part, steps.report)
@@ -150,22 +154,22 @@ def run_demo(scenario: Scenario, root: Path, *, quick: bool, seed: int, name: st
     )
 
 
+def _set_up_worker() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C ends it without a traceback
+    gc.set_threshold(GC_THRESHOLD)
+
+
 def _prepare(given: Scenario, model: str, pool: Executor) -> tuple[Scenario, Profile]:
-    """The scenario with tuned queue factors, and its profile.  The pool builds the models meanwhile."""
+    """The scenario with tuned queue factors, and its profile.  The pool tunes them, so that only this process imports torch."""
     scenario, profile = ensure_pair(given, model)
     note(*scenario.topology.describe_emulation(), *describe_unmodelled(list_unmodelled(scenario)))
-    builds = [pool.submit(ensure_model, each) for each in (scenario.model, scenario.job and scenario.fit.model) if each]
-    pool.submit(_warm_up)
-    scenario = add_queue_factors(scenario, profile)
-    for build in builds:
-        build.result()
-    return scenario, profile
-
-
-def _warm_up() -> None:
-    """In a new installation, the first import compiles the libraries and lists the fonts, which takes seconds."""
-    import_module("drlctl.agents.training.train")
-    import_module("drlctl.experiments.output.style")
+    tuning = pool.submit(add_queue_factors, scenario, profile)
+    ensure_model(scenario.model)
+    if scenario.job is not None and scenario.fit.model:
+        ensure_model(scenario.fit.model)
+    for module in SLOW_IMPORTS:
+        import_for_good(module)
+    return tuning.result(), profile
 
 
 def _train(scenario: Scenario, profile: Profile, seed: int, folder: RunFolder, pool: Executor, progress: Progress) -> tuple[Scenario, Path]:
