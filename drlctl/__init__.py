@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from drlctl.runtime.messages import Decision, Observation, Outcome
     from drlctl.workflows.environments import make_live_devices, make_pettingzoo, make_sb3_vec
 
-__version__ = "0.3.0"
+__version__ = "0.4.0.dev0"
 
 __all__ = [
     "add_model", "up", "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
