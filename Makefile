@@ -17,7 +17,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test long quick pages soak providers servers mac arm lowest lock kept check bench docs clean install
+.PHONY: help demo test long quick pages soak providers servers mac arm lowest lock kept scorecard check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -79,6 +79,9 @@ lock: $(STAMP)  ## write constraints.txt for the ranges in pyproject.toml; ARGS=
 
 kept: $(STAMP)  ## write this version's messages, model folder, bundle and profile into tests/kept, for the tests of later versions
 	@$(BIN)/python -m tests.kept
+
+scorecard: $(STAMP)  ## rewrite tests/scorecard/scores.txt, and print how behaviour has changed
+	@$(BIN)/python -m tests.scorecard
 
 check: $(STAMP)  ## format, lint, types and the import rules
 	@echo "== ruff format"

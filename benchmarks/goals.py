@@ -3,7 +3,7 @@
     python -m benchmarks.goals TRACES [--table CSV]
 
 TRACES is a folder of trace files.  Each camera plays whole traces: of the best third, then of the middle one, then of the worst.
-The goals are 99 % in time, with half of the traffic or 70 % of the energy that the generalist uses without goals.
+The goals are 99 % in time, within a fixed budget of traffic or energy.
 `possible` counts the cameras on which any of these policies, or any of 12 sets of fixed weights, meets the goals.
 `best weights` is the set that does so on most cameras, chosen in hindsight.
 """
@@ -37,7 +37,12 @@ from drlctl.runtime.profiling.tables.config import load_tables
 from drlctl.runtime.transport.link_rates import TraceRate
 
 NUM_REQUESTS, NUM_DRIVES, FIRST_SEED = 5400, 96, 70_000
-SHARES = {"traffic_bytes": 0.5, "energy_joules": 0.7}
+BUDGETS = {
+    "congested": {"traffic_bytes": 1350, "energy_joules": 0.0494},
+    "grocery": {"traffic_bytes": 7900, "energy_joules": 0.248},
+    "yolo": {"traffic_bytes": 13_700, "energy_joules": 0.312},
+}
+"""Per request: half of the traffic and 70 % of the energy that version 0.3.0 used without goals."""
 OF_TABLE = (
     "workload.rate_per_s=4", "workload.burst_rate_per_s=10", "workload.calm_s=6", "workload.burst_s=2", "workload.deadline_s=0.4",
     "topology.uplink.emulated=true", "topology.wan.emulated=true",
@@ -104,7 +109,7 @@ def compare(name: str, world: Pair, budget: str) -> None:
         return run_goals(scenario, profile, policy, FIRST_SEED)
 
     today = run(replace(Goals(period_s=period_s), **{budget: 1e15}), make_generalist(build_catalogue_costs(short, profile)))
-    limit = SHARES[budget] * float(np.mean([view.value for (view,) in today.devices]))
+    limit = NUM_REQUESTS * BUDGETS[name][budget]
     goals = replace(Goals(in_time=0.99, period_s=period_s), **{budget: limit})
     assert isinstance(short.topology.uplink.rate, TraceRate)
     anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
@@ -131,11 +136,15 @@ def main() -> None:
     parser.add_argument("traces", type=Path)
     parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
     given = parser.parse_args()
+    worlds = load_worlds(given.table)
+    if unknown := worlds.keys() - BUDGETS.keys():
+        parser.error(f"{min(unknown)} has no budgets; add them to BUDGETS in benchmarks/goals.py")
+
     print("| world | budget | policy | in time | ms | most used | meet | possible | say violated |\n" + "|---" * 9 + "|")
     with tempfile.TemporaryDirectory() as folder:
-        for name, (scenario, profile) in load_worlds(given.table).items():
+        for name, (scenario, profile) in worlds.items():
             rate = write_drives(read_uplinks(given.traces), NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload), Path(folder, name))
-            for budget in SHARES:
+            for budget in BUDGETS[name]:
                 compare(name, on_uplink(Pair(override_settings(scenario, ["objective.error=20"]), profile), rate), budget)
 
 

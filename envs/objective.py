@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.messages import ANSWERED, Breakdown, Outcome
+from drlctl.runtime.messages import ANSWERED, Breakdown, Outcome, Status
 from drlctl.runtime.messages.common import NotNegative
 from drlctl.runtime.topology import require
 
@@ -65,7 +65,7 @@ class Quantities(Protocol[Value_co]):
     def error(self) -> Value_co:
         """1 if the prediction was wrong or the request failed; in the cost model's estimates, the probability of that.
 
-        An answer that the device sent in time but that reached the client late is a miss, and it may still be right.
+        A late response is a miss, and it may still be right.
         """
 
     @property
@@ -185,6 +185,12 @@ def _get_quantity(quantities: object, term: Term) -> Any:
 # ---------------------------------------------------------------- outcomes
 
 
+def is_miss(status: Status, latency_s: float, deadline_s: float) -> bool:
+    """Whether a request failed, or its response was late on the device or at the client."""
+    is_past_deadline = deadline_s > 0 and latency_s > deadline_s + ROUNDING_S
+    return status != "ok" or is_past_deadline
+
+
 class OutcomeQuantities:
     """Quantities of one request that has ended, live or simulated."""
 
@@ -201,8 +207,8 @@ class OutcomeQuantities:
     @property
     def miss(self) -> float:
         """1 if the request failed or its answer came after the deadline, else 0."""
-        late = self._outcome.latency_s > self._outcome.deadline_s + ROUNDING_S and self._outcome.deadline_s > 0
-        return float(self._outcome.status != "ok" or late)
+        outcome = self._outcome
+        return float(is_miss(outcome.status, outcome.latency_s, outcome.deadline_s))
 
     @property
     def error(self) -> float:

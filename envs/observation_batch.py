@@ -67,6 +67,7 @@ class RawState:
     `prices` is float64 [3, N], the prices that goals add to a miss, a byte and a joule, in multiples of a miss; None without goals.
     `input_scale` is float64 [N], the sizes of the inputs relative to the typical one; None if all are 1.
     `max_loss` is float64 [N], the values of `Observation.max_loss`; None if all accept a degraded response.
+    `pressure` is float64 [N], the values of `Observation.pressure`; None if all are 0.
     """
 
     __slots__ = (
@@ -78,6 +79,7 @@ class RawState:
         "matrix",
         "max_loss",
         "max_similarity",
+        "pressure",
         "prices",
         "tensor_bytes",
     )
@@ -131,6 +133,7 @@ class RawState:
         prices: FloatArray | None = None,
         input_scale: FloatArray | None = None,
         max_loss: FloatArray | None = None,
+        pressure: FloatArray | None = None,
     ) -> None:
         """Use a matrix [fields, N] with the rows RAW_FIELDS, without a copy."""
         self.matrix = matrix
@@ -142,6 +145,7 @@ class RawState:
         self.machines = machines
         self.prices = prices
         self.max_loss = max_loss
+        self.pressure = pressure
         self.input_scale = None if input_scale is None else input_scale.clip(1 / MAX_SCALE, MAX_SCALE)
 
     @classmethod
@@ -172,7 +176,8 @@ class RawState:
         prices = np.array(observation.prices).reshape(-1, 1) if any(observation.prices) else None
         scale = np.array([observation.input_scale]) if observation.input_scale != 1 else None
         max_loss = np.array([observation.max_loss], float) if observation.max_loss < LossLevel.DEGRADED else None
-        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices, scale, max_loss)
+        pressure = np.array([observation.pressure]) if observation.pressure else None
+        return cls(matrix, job, file_bytes, limit, tensor_bytes, contention, machines, prices, scale, max_loss, pressure)
 
     @classmethod
     def from_observations(cls, observations: list[Observation]) -> RawState:
@@ -194,6 +199,7 @@ class RawState:
         scales = np.array([observation.input_scale for observation in observations])
         max_loss = np.array([observation.max_loss for observation in observations], float)
         prices = np.array([observation.prices for observation in observations]).T
+        pressure = np.array([observation.pressure for observation in observations])
         return cls(
             matrix,
             job=np.concatenate(jobs, axis=1) if jobs else None,
@@ -205,6 +211,7 @@ class RawState:
             prices=prices if prices.any() else None,
             input_scale=scales if (scales != 1).any() else None,
             max_loss=max_loss if (max_loss < LossLevel.DEGRADED).any() else None,
+            pressure=pressure if pressure.any() else None,
         )
 
     def part(self, columns: slice | np.ndarray) -> RawState:

@@ -261,7 +261,10 @@ class Scenario(Config, kw_only=True):
             )
             for name, config in (("workload", self.workload), ("background", self.background))
         }
-        load["workload"] = replace(load["workload"], deadline_s=self.workload.deadline_s * factor)
+        limits_s = {"deadline_s": self.workload.deadline_s * factor}
+        if self.workload.soft_slo:
+            limits_s["timeout_s"] = self.workload.timeout_s * factor
+        load["workload"] = replace(load["workload"], **limits_s)
         weights = self.objective
         objective = replace(weights, latency_per_s=weights.latency_per_s / factor, energy_per_joule=weights.energy_per_joule / factor)
         return replace(self, topology=replace(topology, **slower), objective=objective, **load)

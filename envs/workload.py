@@ -41,10 +41,11 @@ class WorkloadConfig(Config, kw_only=True):
     burst_s: Positive = 1.0
     """Mean length of a burst."""
     deadline_s: Positive = 0.3
-    """Time limit of every request, from its arrival. It is hard in an episode. On a site it is the latency SLO: a later response is
-    delivered, and counts as a miss."""
+    """Time limit of every request, from its arrival. On a site, and with `soft_slo`, it is the
+    latency SLO: a later response is delivered, and counts as a miss. Otherwise it is hard."""
     timeout_s: Positive = 30.0
-    """On a site, the time after which a request without a deadline of its own fails. If `deadline_s` is longer, that applies."""
+    """On a site, and with `soft_slo`, the time after which a request without a deadline of its own
+    fails. If a site's `deadline_s` is longer, that applies."""
     max_similarity: Fraction = 1.0
     """Privacy limit: highest structural similarity (SSIM) of an image reconstructed from the data that leave the device. 0 keeps everything
     on the device, 1 is no limit. Partition points exceed every limit until a release or `drlctl profile --privacy` has measured them."""
@@ -59,6 +60,22 @@ class WorkloadConfig(Config, kw_only=True):
     Default: times are drawn."""
     arrivals_from_start: bool = False
     """Whether every episode begins at the first line of `arrivals`."""
+    soft_slo: bool = False
+    """Whether episodes deliver late responses until `timeout_s`, as a site always does."""
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.soft_slo:
+            require(
+                self.timeout_s > self.deadline_s,
+                f"workload.soft_slo needs a timeout beyond the SLO of {self.deadline_s:g} s,"
+                f" got {self.timeout_s:g} s; raise workload.timeout_s",
+            )
+
+    @property
+    def grace_s(self) -> float:
+        """Time from the deadline of an episode's request to its timeout."""
+        return self.timeout_s - self.deadline_s if self.soft_slo else 0.0
 
     def check_techniques(self, variants: Iterable[str]) -> None:
         """Raise InvalidConfig for a name in `allow_lossy` that is neither a technique of drlctl nor one of these variants."""

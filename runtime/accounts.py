@@ -188,7 +188,7 @@ def estimate_traffic(payload_bytes: float) -> float:
 
 
 def count_request(accounts: Accounts, is_missed: bool) -> None:
-    """Count a request that has ended."""
+    """Count a request that has met or missed its deadline."""
     if accounts.in_time:
         _add(accounts.requests, 1.0)
         _add(accounts.misses, 1.0 if is_missed else 0.0)
@@ -242,8 +242,11 @@ def view_goals(accounts: Accounts) -> list[GoalView]:
     """The state of each of the device's goals that has a price."""
     per_miss, per_byte, per_joule = map(float, compute_prices(accounts))
     views = []
-    if accounts.in_time:
-        share = max(0.0, round(float(1 - accounts.misses.total / max(1, accounts.requests.total)), 12))
+    if accounts.in_time and accounts.requests.total < 1:
+        target = float(accounts.in_time)
+        views.append(GoalView("in_time", "met", target, 1.0, per_miss, has_data=False))
+    elif accounts.in_time:
+        share = max(0.0, round(float(1 - accounts.misses.total / accounts.requests.total), 12))
         # A device that has used at most half of its allowed misses meets the goal, whatever its debt is.
         state = "met" if share >= (1 + accounts.in_time) / 2 else _judge(share < accounts.in_time, accounts.miss_debt / MOST_MISSES)
         views.append(GoalView("in_time", state, float(accounts.in_time), share, per_miss))

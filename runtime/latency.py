@@ -44,6 +44,12 @@ class Estimate:
     edge_load_s: float = 0.0
     cloud_load_s: float = 0.0
     """What it adds to the backlogs of edge and cloud."""
+    answer_s: float = 0.0
+    """The time for which its response occupies the downlink."""
+    link_s: float = 0.0
+    """The time for which it occupies the busier direction of the link."""
+    link_share: float = 0.0
+    """The share of the downlink's credits that it takes."""
     window_share: float = 0.0
     """The share of its last server's credits that it takes."""
 

@@ -20,7 +20,7 @@ from drlctl.runtime.config import Config
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS, RadioName
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
+from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.providers import CPU, append_cpu
@@ -68,9 +68,11 @@ class TierConfig(Config, kw_only=True):
     """ONNX Runtime's execution providers in the order in which they are tried, such as `["cuda", "openvino:GPU"]`. The CPU is the last.
     Default: the one that measures fastest for each variant, and the CPU on emulated tiers."""
     cores: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
-    """Concurrent requests on the node. Default: as many as the cores that it may use, and 1 on emulated tiers."""
-    threads: AtLeastOne = 4
-    """Maximum threads for a request that is alone on the node, which uses them while that measures faster. With 1 it needs less memory."""
+    """Maximum concurrent jobs on the node, which measures how many of them are useful.
+    Default: the cores that it may use, 32 for a backend, and 1 on emulated tiers."""
+    threads: AtLeastOne | None = None
+    """Maximum threads that the running requests share while cores are idle, if that measures faster.
+    With 1 the node needs less memory. Default: as many as `cores`."""
     max_waiting: AtLeastOne = 1024
     """Maximum queue length. Further work is rejected with `overload`.
 
@@ -84,7 +86,7 @@ class TierConfig(Config, kw_only=True):
     """Device only: frame filter, which repeats the last response for a frame that has not changed. Default: no filter."""
     tenancy: TenancyConfig = ONE_TENANT
     """Tenants that share the node."""
-    batching: BatchingConfig = NO_BATCHING
+    batching: BatchingConfig = DEFAULT_BATCHING
     """Dynamic batching."""
 
     def __post_init__(self) -> None:
@@ -109,7 +111,7 @@ class TierConfig(Config, kw_only=True):
         """The most threads for one request on a host with `host_cores` usable cores."""
         if self.emulated:
             return 1
-        return min(self.threads, self.choose_cores(host_cores), host_cores)
+        return min(self.threads or host_cores, self.choose_cores(host_cores), host_cores)
 
     def compute_slowdown(self, full_model_reference_s: float) -> float:
         """The effective slowdown, at least 1, for a model whose full fp32 form takes `full_model_reference_s` on the host."""
@@ -392,7 +394,7 @@ class Topology(Config, kw_only=True, dict=True):
 
     def strip_sharing(self) -> Topology:
         """A copy with one tenant and no batches on every tier."""
-        return self.change_tiers(tenancy=ONE_TENANT, batching=NO_BATCHING)
+        return self.change_tiers(tenancy=ONE_TENANT, batching=DEFAULT_BATCHING)
 
     def change_tiers(self, **changes: object) -> Topology:
         """A copy with these fields of `TierConfig` changed on every tier."""
@@ -414,7 +416,7 @@ class Topology(Config, kw_only=True, dict=True):
                 lines.append(f"{name}: EMULATED, slowed down so that the full fp32 model takes {tier.full_model_s * 1e3:g} ms")
             elif tier.slowdown > 1:
                 lines.append(f"{name}: EMULATED, {tier.slowdown:g} times slower than this host's reference")
-            if tier.batching.max_batch > 1 and tier.emulated:
+            if tier.batching.max_batch not in (None, 1) and tier.emulated:
                 lines.append(
                     f"{name}: time of batches MODELLED, {_describe_batch_model(tier.batching)} of a run's time paid once for all its rows"
                 )

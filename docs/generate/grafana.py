@@ -35,17 +35,18 @@ def _within(share: float, metric: str) -> str:
     return f"histogram_quantile({share}, sum by (le) ({_rate(f'{metric}_bucket')}))"
 
 
-def _of_devices(only: str = "") -> str:
-    """Ended requests of the devices, per second.  `only`: selects results."""
-    return _named(_rate(f"drlctl_node_requests_total{only}"), '{tier="device"}')
+def _of_devices() -> str:
+    """Ended requests of the devices, per second."""
+    return _named(_rate("drlctl_node_requests_total"), '{tier="device"}')
 
 
-NOT_OK = '{result!="ok"}'
+COUNTED = _rate("drlctl_device_slo_requests_total")
+MISSED = _rate('drlctl_device_slo_requests_total{result="missed"}')
 
 PANELS = (
     Panel("Processes down", "short", {"": 'count(up{job="drlctl"} == 0) or vector(0)'}, "stat"),
     Panel("Requests", "reqps", {"": f"sum({_of_devices()})"}, "stat"),
-    Panel("Missed", "percentunit", {"": f"sum({_of_devices(NOT_OK)}) / sum({_of_devices()})"}, "stat"),
+    Panel("Missed", "percentunit", {"": f"sum({MISSED}) / sum({COUNTED})"}, "stat"),
     Panel("p95 latency", "s", {"": _within(0.95, "drlctl_device_latency_seconds")}, "stat"),
     Panel("Requests by result", "reqps", {"{{result}}": f"sum by (result) ({_of_devices()})"}),
     Panel("Latency", "s", {f"{share:.0%} within": _within(share, "drlctl_device_latency_seconds") for share in (0.5, 0.95, 0.99)}),

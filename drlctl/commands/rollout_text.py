@@ -21,6 +21,8 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
     `order`: the instruction to bring a release into use, which the command has left for the controller.
     """
     from drlctl.operate.releasing import follow
+    from drlctl.operate.status import fetch_slo_warnings
+    from drlctl.site.local_nodes import format_controller_address
     from drlctl.site.members import has_members, read_members
 
     if has_members(site) and read_members(site).ahead:  # they know changes that the site has lost since its backup
@@ -47,6 +49,8 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
         print_text(f"release {end.release} runs on {num_running} of {view.num_nodes} connected nodes{late}")
         if end.num_gone:
             print_text(f"{end.num_gone} more had been connected, and did not come back; `drlctl status` names them")
+    if has_members(site):
+        note(*fetch_slo_warnings(format_controller_address(site), str(site / "keys")))
     raise typer.Exit(1 if end.result == "withdrawn" else 0)
 
 

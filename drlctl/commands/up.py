@@ -81,6 +81,7 @@ def command(
     from drlctl.monitoring.http_server import parse_host_port
     from drlctl.operate.local_site import find_free_port, launch_site
     from drlctl.operate.restarts import keep_running
+    from drlctl.operate.status import fetch_slo_warnings
     from drlctl.policy.model_policy import ModelPolicy
     from drlctl.runtime.files import get_log_dir
     from drlctl.runtime.host.logs import configure
@@ -114,6 +115,7 @@ def command(
         controls = stack.enter_context(playground.serve())
         nodes = stack.enter_context(launch_site(chosen, policies, chooser=policy, http=http, controls=controls, folder=folder, logs=logs))
         note(*chosen.topology.describe_emulation())
+        note(*fetch_slo_warnings(nodes.device_address, nodes.keys))
         if find_site_dir().absolute() != folder:
             note(f"other commands use the site that runs in {find_site_dir()}; for this one, set DRLCTL_SITE={folder}")
         stack.enter_context(attend_job(chosen, nodes, tau, folder, out))

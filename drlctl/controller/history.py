@@ -17,13 +17,14 @@ from drlctl.controller.decision_text import DecisionText, describe_reported
 from drlctl.controller.roster import ReportingDevice
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.messages import ANSWERED, DecisionOrigin, Drift, Ended, Tier
+from drlctl.runtime.messages import ANSWERED, DecisionOrigin, DeviceReport, Drift, Ended, Tier
 
 RECENT_S = 10.0
 STEP_S, SPAN_S = 2, 600
 """The figures have one point every STEP_S, and go back SPAN_S."""
 MAX_REQUESTS = 2000
 MAX_MISSED = 50
+MAX_REPORTS = 10_000
 MAX_EVENTS = 50
 MAX_ACTIONS = 6
 
@@ -54,6 +55,13 @@ class Request(NamedTuple):
     """None if there was no observation, or if the controller does not have the device's policy."""
 
 
+class Attainment(NamedTuple):
+    """Numbers of requests that have met and missed their SLO."""
+
+    num_on_time: int
+    num_missed: int
+
+
 class Point(msgspec.Struct, frozen=True, kw_only=True):
     """A point of the timeline: the site's state, and the requests that were reported in the time before it."""
 
@@ -68,7 +76,9 @@ class Point(msgspec.Struct, frozen=True, kw_only=True):
     actions: list[tuple[DecisionText, int]]
     """The most frequent decisions, each with its count."""
     num_requests: int
+    num_on_time: int
     num_missed: int
+    """Unlike `num_requests`, these two include overdue requests, and those in no report."""
     num_labelled: int
     """Answers to requests that came with a label."""
     num_wrong: int
@@ -136,6 +146,8 @@ class History:
         """Misses are rare, and are kept longer."""
         self.events = FairLog[Event](MAX_EVENTS)
         self.points: deque[Point] = deque(maxlen=SPAN_S // STEP_S)
+        self._attainments: deque[tuple[float, Attainment]] = deque(maxlen=MAX_REPORTS)
+        """The time of each recent report, and what it has added."""
 
     def add(self, device: str, ended: Ended, cost: float, origin: DecisionOrigin | None = None, basis: DecisionBasis | None = None) -> None:
         """A request has ended."""
@@ -144,6 +156,28 @@ class History:
         self.latest.append(request)
         if ended.status != "ok":
             self.missed.add(device, request)
+
+    def count_attainment(self, report: DeviceReport, before: DeviceReport | None) -> None:
+        """Add the requests that a device has counted since its report `before`."""
+        earlier_totals = None
+        if before is not None and before.condition.instance == report.condition.instance:
+            earlier_totals = before.slo_totals
+
+        if report.slo_totals and earlier_totals:
+            pairs = zip(report.slo_totals, earlier_totals, strict=True)
+            added = Attainment(*(max(0, now - earlier) for now, earlier in pairs))
+        else:  # the first report of a process, or a version without totals
+            num_on_time = sum(each.status == "ok" for each in report.ended)
+            added = Attainment(num_on_time, len(report.ended) - num_on_time)
+        self._attainments.append((self.clock(), added))
+
+    def sum_attainment(self, since_s: float) -> Attainment:
+        """The counts of all devices that were reported after this time."""
+        added = [each for at_s, each in self._attainments.copy() if at_s > since_s]
+        return Attainment(
+            num_on_time=sum(each.num_on_time for each in added),
+            num_missed=sum(each.num_missed for each in added),
+        )
 
     def note(self, text: str, device: str = "") -> None:
         """An event has happened.  `device`: the one that has caused it, if any."""
@@ -164,7 +198,9 @@ class History:
         now_s = self.clock()
         last_s = self.points[-1].at_s if self.points else 0
         if devices and now_s // STEP_S != last_s // STEP_S:
-            self.points.append(compute_point(now_s, [request for request in self.latest if request.at_s > last_s], devices, loaded))
+            requests = [request for request in self.latest if request.at_s > last_s]
+            attainment = self.sum_attainment(last_s)
+            self.points.append(compute_point(now_s, requests, attainment, devices, loaded))
 
     def find(self, number: str) -> Request | None:
         """The request with this decimal number, if it is still kept."""
@@ -173,7 +209,13 @@ class History:
         )
 
 
-def compute_point(at_s: float, requests: list[Request], devices: Collection[ReportingDevice], loaded: LoadedRelease) -> Point:
+def compute_point(
+    at_s: float,
+    requests: list[Request],
+    attainment: Attainment,
+    devices: Collection[ReportingDevice],
+    loaded: LoadedRelease,
+) -> Point:
     """Summarise some requests, and the last report of each device."""
     reports = [device.report for device in devices]
     ended = [request.ended for request in requests]
@@ -188,7 +230,8 @@ def compute_point(at_s: float, requests: list[Request], devices: Collection[Repo
         policies={model: policy.name for model, policy in loaded.policies.items()},
         actions=[(describe_reported(decision, loaded.policies), number) for decision, number in decisions],
         num_requests=len(ended),
-        num_missed=sum(each.status != "ok" for each in ended),
+        num_on_time=attainment.num_on_time,
+        num_missed=attainment.num_missed,
         num_labelled=sum(each.correct is not None for each in ended),
         num_wrong=sum(each.correct is False for each in ended),
         latencies_s=latencies_s and np.quantile(latencies_s, (0.5, 0.99)).tolist(),

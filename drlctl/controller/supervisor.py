@@ -221,6 +221,8 @@ class Supervisor:
         if sender.device_id not in self.devices and len(self.devices) >= MAX_DEVICES:
             self.limited_at_s["devices"] = at_s
             return
+        known = self.devices.get(sender.device_id)
+        self.history.count_attainment(report, known.report if known else None)
         device = self.devices[sender.device_id] = ReportingDevice(sender.bound_name or report.name, sender, report, at_s)
         node = NodeReport(name=device.name, tier="device", release=report.release, condition=report.condition)
         self._update_holdings(sender, node, at_s, IDLE_PERIOD_S if report.is_idle else 0.0)

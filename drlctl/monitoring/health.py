@@ -30,6 +30,8 @@ def judge_node(name: str, report: StatusReport | DeviceReport | NodeReport) -> I
         return
     if report.policy is not None and report.policy.failure:
         yield blame("fallback", name, f"decides with its fallback, because {report.policy.failure}; release another policy")
+    if report.infeasible_slo is not None:
+        yield Problem("goal", name, report.infeasible_slo.describe(name))
     for goal in report.goals:
         if goal.state != "met":
             yield Problem("goal", name, f"{goal.describe(name)}; see `drlctl evaluate --site`")

@@ -87,6 +87,18 @@ def _count_results(report: StatusReport) -> Samples:
         yield (result,), number + (counters.get("bad_input", 0) if result == "bad_input" else 0)
 
 
+def _count_slo_results(report: StatusReport) -> Samples:
+    if report.tier == "device":
+        yield ("on_time",), report.counters.get("slo_on_time", 0)
+        yield ("missed",), report.counters.get("slo_missed", 0)
+
+
+def _list_goal_ratios(report: StatusReport) -> Samples:
+    for goal in report.goals:
+        if goal.has_data:
+            yield (goal.name, goal.state), goal.value / goal.limit
+
+
 def _wrap_value(value: float) -> Samples:
     """A metric without labels."""
     return (((), value),)
@@ -202,11 +214,18 @@ NODE_METRICS = (
         ],
     ),
     NodeMetric(
+        "drlctl_device_slo_requests_total",
+        "counter",
+        "Device only: valid requests.  A miss counts as soon as its SLO or own deadline passes",
+        {"result": ("on_time", "missed")},
+        _count_slo_results,
+    ),
+    NodeMetric(
         "drlctl_device_goal_ratio",
         "gauge",
-        "Device only: the value of a goal in the last period, over its limit",
+        "Device only: the value of a goal in the last period, over its limit; missing without data",
         {"goal": GOAL_NAMES, "state": GOAL_STATES},
-        lambda report: [((goal.name, goal.state), goal.value / goal.limit) for goal in report.goals],
+        _list_goal_ratios,
     ),
     NodeMetric(
         "drlctl_device_goal_price",

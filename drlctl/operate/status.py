@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 
 import msgspec
 from msgspec.structs import replace
@@ -14,7 +15,7 @@ from drlctl.monitoring.route_map import build_route_map
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import TIERS, ControllerReport, LatencyCounts, Refused, StatusQuery, StatusReport
-from drlctl.runtime.messages.goals import GoalSummary, summarise_goals
+from drlctl.runtime.messages.goals import SLO_INFEASIBLE, GoalSummary, summarise_goals
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.route_map import RouteMap
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
@@ -107,6 +108,13 @@ class Questions:
                 return Silent(reason=f"{name} rejected the status request: {message.message}", is_refused=True)
             return Silent(reason="it is not a node")
         return None
+
+
+def fetch_slo_warnings(address: str, keys: str) -> list[str]:
+    """Ask a device or a controller whether the SLO is one that no machine can meet."""
+    with Context(keys) as context, closing(Questions(context, {address: address})) as questions:
+        problems = questions.ask().problems
+    return [f"warning: {text}" for text in problems if text.startswith(SLO_INFEASIBLE)]
 
 
 def build_status(processes: Mapping[str, ProcessReport]) -> SystemStatus:

@@ -198,13 +198,15 @@ def _describe_answers(devices: Sequence[StatusReport], since: str) -> list[str]:
     failed = Counter[str]()
     for device in devices:
         failed.update({name.removeprefix("failed_"): number for name, number in device.counters.items() if name.startswith("failed_")})
+        failed["unanswered"] += device.counters.get("unanswered", 0)
     numbers = [sum(column) for column in zip(*(device.latencies.numbers for device in devices if device.latencies), strict=True)]
     num_failed = failed.total()
     total = num_failed + sum(device.counters.get("results", 0) for device in devices)
-    missed = f"{num_failed} missed ({num_failed / max(1, total):.1%})"
+    missed = f"{num_failed} missed ({num_failed / total:.1%})" if total else "no data"
     lines = [f"{total} request{'s' if total != 1 else ''} {since}, {missed}"]
     if num_failed:
-        lines.append(f"missed: {', '.join(f'{number} {reason}' for reason, number in failed.most_common() if number)}")
+        reasons = [f"{number} {reason}" for reason, number in failed.most_common() if number > 0]
+        lines.append(f"missed: {', '.join(reasons)}")
     if any(numbers):
         lines.append(f"latency: p50 {_format_quantile(numbers, 0.5)}, p95 {_format_quantile(numbers, 0.95)}")
     return lines

@@ -34,6 +34,7 @@ LABORATORY_KEYS = (
     "workload.burst_s",
     "workload.arrivals_from_start",
     "workload.num_requests",
+    "workload.soft_slo",
     "workload.inputs*",
     "background*",
     "topology.num_*",

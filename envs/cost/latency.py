@@ -165,6 +165,7 @@ class Inputs:
             # The last two are also part of `_scaled`, because they multiply the square of a time or a size.
             for rows in (self._scaled, self._paces, self._squared, self["arrivals_pace"]):
                 np.multiply(rows, raw.input_scale, out=rows)
+        self.pressure = raw.pressure
         self.deadline_s = self._values[INPUT["deadline_s"]]
         self.waited_s = self._values[INPUT["waited_s"]]
         self.device_time = self._values[INPUT["device_time"]]

@@ -199,13 +199,14 @@ class LiveSystem:
     def wait(self, count: Callable[[int], None] | None = None) -> SystemStep:
         """Wait until a request needs a decision or the episode is over.  `count` gets the number of outcomes meanwhile.
 
-        Raises SystemFailure if no outcome arrives for the deadline plus ANSWER_S.
+        Raises SystemFailure if no outcome arrives for a request's timeout plus ANSWER_S.
         """
         with self._changed:
             episode = self._episode
             if episode is None:
                 raise SystemFailure("no episode runs; call reset first")
-            patience_s = self.scenario.workload.deadline_s + ANSWER_S
+            workload = self.scenario.workload
+            patience_s = workload.deadline_s + workload.grace_s + ANSWER_S
             last_s = time.perf_counter()
             seen = episode.num_events
             while True:
@@ -313,6 +314,7 @@ class LiveSystem:
                 request_id=episode.make_wire_id(due.number),
                 model=self.scenario.model,
                 deadline_s=self.scenario.workload.deadline_s,
+                grace_s=self.scenario.workload.grace_s,
                 decision=due.decision,
                 waited_s=max(0.0, time.perf_counter() - episode.get_arrival_s(due.number)),
                 stream=self.scenario.workload.inputs.stream,

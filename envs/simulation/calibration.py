@@ -93,6 +93,7 @@ def make_calibration_scenario(scenario: Scenario, profile: Profile | None = None
         rate_per_s=RATE_PER_S / pace,
         burst_rate_per_s=RATE_PER_S / pace,
         deadline_s=DEADLINE_S * pace,
+        soft_slo=False,
         max_similarity=1.0,
     )
     topology = scenario.topology.strip_reuse().strip_sharing()

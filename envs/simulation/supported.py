@@ -27,6 +27,8 @@ def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     features = [text for tier in TIERS for text in _list_tier_features(scenario, tier)]
     if scenario.goals.degrade and scenario.goals.max_degraded < 1:
         features.append("goals.max_degraded (the count of degraded responses)")
+    if scenario.workload.soft_slo:
+        features.append("workload.soft_slo (late responses)")
     if not has_numba():
         features.append("a missing package (numba, of the extra `site`)")
     return tuple(features)
@@ -84,7 +86,7 @@ def _list_tier_features(scenario: Scenario, tier: Tier) -> Iterator[str]:
         yield f"{tier}.filter (frames without a change)"
     if _differs_from_edf(config.tenancy):
         yield f"{tier}.tenancy (shares and quotas, or no admission control)"
-    if config.batching.max_batch > 1:
+    if config.batching.max_batch not in (None, 1):
         yield f"{tier}.batching (requests that run together)"
     if config.max_waiting < _count_most_waiting(scenario, tier):
         yield f"{tier}.max_waiting (requests refused because {config.max_waiting} are waiting)"

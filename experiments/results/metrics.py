@@ -104,7 +104,7 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
         return self.column
 
     def is_beyond_slo(self, figures: Figures) -> bool:
-        """Whether this is a percentile among the missed requests.  Episodes drop them, so its value would look like the SLO itself."""
+        """Whether this percentile is among the misses, where dropped requests distort it."""
         return figures.miss_fraction > self.tail
 
     def format_cell(self, figures: Figures) -> str:

@@ -12,9 +12,10 @@ from typing import Literal, Self
 
 import msgspec
 
+from drlctl.envs.objective import is_miss
 from drlctl.envs.system import JobReport
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.messages import Breakdown, DecidedBy, Decision, Reused, Status, Tier
+from drlctl.runtime.messages import ANSWERED, Breakdown, DecidedBy, Decision, Reused, Status, Tier
 
 logger = logging.getLogger(__name__)
 
@@ -91,13 +92,13 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def failed(self) -> bool:
-        """Whether the request failed."""
-        return self.status != "ok"
+        """Whether the request got no response, not even a late one."""
+        return self.status not in ANSWERED
 
     @property
     def missed(self) -> bool:
         """Whether there was no response by the deadline."""
-        return self.failed or self.latency_s > self.deadline_s > 0
+        return is_miss(self.status, self.latency_s, self.deadline_s)
 
 
 def group_by_policy(records: Iterable[Record]) -> dict[str, list[Record]]:

@@ -20,7 +20,7 @@ from drlctl.experiments.results.records import Record, SystemKind
 from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
 from drlctl.experiments.running.sim_to_live import Replayer, replay_episode
 from drlctl.runtime.errors import InvalidDecision, SystemFailure
-from drlctl.runtime.messages import Decision, Observation, Outcome
+from drlctl.runtime.messages import ANSWERED, Decision, Observation, Outcome
 from drlctl.runtime.placement import describe_placement
 
 Forecast = Callable[[Observation, Decision], float | None]
@@ -77,6 +77,9 @@ class Annotator:
         terms = compute_cost_terms(self._scenario.objective, outcome)
         if episode.job is not None:  # spread over the requests, so that their costs sum to minus the episode's rewards
             terms[TRAINING_TERM] = price_job(self._scenario.objective, JobProgress(episode.job.loss_drop)) / len(requests.arrival_s)
+        simulated_latency_s = None
+        if simulated is not None and simulated.status in ANSWERED:
+            simulated_latency_s = simulated.latency_s
         exit_ends = self._sources.exit_ends
         return build_record(
             outcome,
@@ -96,7 +99,7 @@ class Annotator:
             decision_s=self._get_decision_s(outcome, choice),
             thinking_s=choice.decision_s if choice is not None else None,
             predicted_latency_s=self._forecast(choice, decision) if outcome.reused == "no" else None,
-            simulated_latency_s=simulated.latency_s if simulated is not None and simulated.status == "ok" else None,
+            simulated_latency_s=simulated_latency_s,
             simulated_status=simulated.status if simulated is not None else None,
             job=episode.job,
         )

@@ -17,12 +17,10 @@ runtime/node/workers/worker_process.py calls `check`.
 from __future__ import annotations
 
 import logging
-import math
 import time
 import weakref
 from collections import deque
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -35,7 +33,7 @@ from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.backend_client import BackendConnection, BackendError
 from drlctl.runtime.inference.deviation import TOLERANCE, measure_deviation
-from drlctl.runtime.inference.providers import BACKEND, BackendConfig
+from drlctl.runtime.inference.providers import BACKEND, MAX_BACKEND_WORKERS, BackendConfig
 from drlctl.runtime.inference.sessions import Feed, ProviderSession
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
@@ -45,10 +43,6 @@ CHECK_LIMIT_S = 3.0
 """The time limit of a request during a check is the model's reference time plus this."""
 LATE_FACTOR, STALL_S = 4.0, 0.25
 """An answer is late after `LATE_FACTOR` times the longest recent duration, plus `STALL_S` for a pause of the host."""
-MAX_WORKERS, LEAST_GAIN = 32, 1.2
-"""The node doubles its simultaneous requests, up to `MAX_WORKERS`, while that raises the throughput by the factor `LEAST_GAIN`."""
-MEASURING_S, MEASURING_PERIOD_S = 0.5, 600.0
-"""How long the node tries each number of simultaneous requests, and the time after which an idle node measures again."""
 PROBATION_CHECKS = 300
 """Clean checks that end a quarantine. They take 10 minutes or more, and find one wrong replica among 100 with a probability over 99.9 %."""
 REPLY_BYTES, BYTES_PER_VALUE = 1 << 20, 64
@@ -57,13 +51,6 @@ ROUNDING = 1e-6
 """The relative error of a few operations in float32."""
 BAD_REQUEST = (400, 413, 415, 422, 500)
 """Servers refuse an input or its encoding with these statuses."""
-
-
-class Concurrency(NamedTuple):
-    """The useful number of simultaneous requests, and the factor by which each is then slower than alone."""
-
-    num_workers: int = 1
-    slowdown: float = 1.0
 
 
 class _Probe(NamedTuple):
@@ -83,15 +70,13 @@ class BackendSession:
         self._url = config.find_url(manifest.model)
         self._idle: deque[BackendConnection] = deque()
         weakref.finalize(self, _close_all, self._idle)
-        self._durations_s: deque[float] = deque(maxlen=2 * MAX_WORKERS)
+        self._durations_s: deque[float] = deque(maxlen=2 * MAX_BACKEND_WORKERS)
         self._check_limit_s = CHECK_LIMIT_S + manifest.full_reference_s
-        self._measured_at_s = -math.inf
         self._is_binary = False
         """Whether tensors go to the server as raw bytes, and not as JSON."""
         self._probe: _Probe | None = None
         self._latest: Feed | None = dict(zip(local.input_names, example, strict=True))
         """The input of the latest request, at first `example`. None if no request has come since the last check."""
-        self.concurrency = Concurrency()
         self.fallback = f"the server at {self._url} waits for a request whose answer can be compared"
         """Why the server is not in use; empty while it is."""
         self._mark = Path(config.quarantine_dir, f"quarantine-{manifest.version}")
@@ -149,15 +134,11 @@ class BackendSession:
                     with suppress(OSError):
                         self._mark.unlink()
                 raise BackendError(f"it gave wrong results, and must pass {PROBATION_CHECKS} checks; to skip them, delete {self._mark}")
-            # Measuring loads the server. So one that is in use is measured only if no request with useful outputs has come.
-            if was_unused or (latest is None and time.monotonic() - self._measured_at_s > MEASURING_PERIOD_S):
-                self.concurrency = self._measure_concurrency(self._probe)
-                self._measured_at_s = time.monotonic()
         except BackendError as exc:
             self._fall_back(exc)
             return
         if was_unused and not self._checks_left:
-            log_state("a backend computes the model", {"url": self._url, "at_a_time": self.concurrency.num_workers})
+            log_state("a backend computes the model", {"url": self._url})
             self.fallback = ""
 
     def _compute_reference(self, feed: Feed | None) -> _Probe | None:
@@ -275,30 +256,6 @@ class BackendSession:
         if outputs.keys() >= set(names):
             return [outputs[name] for name in names]
         return list(outputs.values())  # the server has other names, so their order must do
-
-    def _measure_concurrency(self, probe: _Probe) -> Concurrency:
-        best = Concurrency()
-        alone_s = self._time_requests(probe, 1)
-        with suppress(BackendError):  # the server may limit its clients
-            while best.num_workers < MAX_WORKERS:
-                slowdown = self._time_requests(probe, 2 * best.num_workers) / alone_s
-                if 2 * best.slowdown / slowdown < LEAST_GAIN:  # the throughput with twice the workers, over the present one
-                    break
-                best = Concurrency(2 * best.num_workers, max(1.0, slowdown))
-        return best
-
-    def _time_requests(self, probe: _Probe, num_workers: int) -> float:
-        """The median seconds of a request, without each worker's first, which may open a connection."""
-
-        def repeat(_: int) -> float:
-            ended_at_s: list[float] = []
-            while len(ended_at_s) < 4 or ended_at_s[-1] - ended_at_s[0] < MEASURING_S:
-                self._verify(probe)
-                ended_at_s.append(time.perf_counter())
-            return float(np.median(np.diff(ended_at_s)))
-
-        with ThreadPoolExecutor(num_workers) as pool:
-            return sum(pool.map(repeat, range(num_workers))) / num_workers
 
 
 def _count_values(tensors: Iterable[np.ndarray]) -> int:

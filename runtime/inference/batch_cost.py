@@ -1,49 +1,81 @@
-"""Measures how much this host gains from computing several requests as one batch.
+"""Measures how much a host gains from computing several requests as one batch.
 
-A batch of n requests takes about f + (1 - f) * n times as long as one request (batching.py).  The fixed fraction f is the share of the time
-that a batch pays only once: 0 means no gain, and 1 that further requests are free.  A node finds f for each variant of a model that it
-loads, so that its queue can predict the duration of a batch.
+A batch of n requests takes about f + (1 - f) * n times as long as one request (batching.py). The
+fixed fraction f is 0 if batches gain nothing, and 1 if further requests are free.
 """
 
 from __future__ import annotations
 
-import time
+from collections.abc import Callable
 from functools import partial
 from timeit import timeit
+from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.runtime.inference.batching import BatchingConfig, fit_fixed_fraction
+from drlctl.runtime.errors import OutOfMemory
+from drlctl.runtime.inference.batching import fit_fixed_fraction
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
 
-ROUNDS = 5
-LONG_S = 2.0
-"""Time after which no further round begins, once two rounds are complete."""
+MAX_BATCH = 32
+"""The largest batch that a node chooses by itself. At f = 0.9, twice as many would add only 12 %."""
+MIN_GAIN = 1.1
+"""The batch size doubles while that raises the throughput by this factor."""
+MIN_FIXED_FRACTION = 0.25
+"""A smaller fraction is within the noise of a busy host, and not worth the longer latency."""
+MIN_RUNS, MAX_RUNS, MEASURING_S = 2, 7, 0.1
+"""The runs for each size, and the time after which no further one begins. The fastest run counts,
+because the first one allocates memory, and other processes interrupt some."""
 
 
-def find_fixed_fractions(engine: Engine, batching: BatchingConfig) -> dict[str, float]:
-    """Variant -> `fixed_fraction`, as configured or measured on the whole model; empty if the node forms no batches."""
-    variants = engine.manifest.variants
-    if batching.max_batch == 1:
-        return {}
-    if batching.fixed_fraction is not None:
-        return dict.fromkeys(variants, batching.fixed_fraction)
-    measured = {variant: measure_fixed_fraction(engine, variant, batching.max_batch) for variant in engine.variants}
-    return dict.fromkeys(variants, measured[engine.manifest.full_variant]) | measured
+class BatchCost(NamedTuple):
+    """The useful batch size, and the fixed fraction up to it."""
+
+    max_batch: int = 1
+    fixed_fraction: float = 0.0
 
 
-def measure_fixed_fraction(engine: Engine, variant: str, max_batch: int) -> float:
-    """Measure batches of 1, 2, 4 ... `max_batch` random inputs through the whole model, and fit the fixed fraction.
+def measure_batches(time_batch_s: Callable[[int], float], max_batch: int | None = None) -> BatchCost:
+    """Time batches of 1, 2, 4 ... requests: up to `max_batch`, or by default for as long as it pays."""
+    times_s = {1: _time_fastest_s(time_batch_s, 1)}
+    size = 1
+    while size < (max_batch or MAX_BATCH):
+        larger = min(2 * size, max_batch or MAX_BATCH)
+        try:
+            times_s[larger] = _time_fastest_s(time_batch_s, larger)
+        except OutOfMemory:
+            break
+        gain = (times_s[size] / size) / (times_s[larger] / larger)
+        size = larger
+        if max_batch is None and gain < MIN_GAIN:
+            break
 
-    Each round measures all sizes. The shortest time of each size counts, because other processes did not interrupt it.
-    """
-    sizes = sorted({min(1 << power, max_batch) for power in range(max_batch.bit_length() + 1)})
-    rng = np.random.default_rng(0)
-    rows = [make_random_inputs(engine.manifest.variants[variant], 0, rng) for _ in range(max_batch)]
-    run_whole = partial(engine.run_batch, variant, *engine.manifest.whole_segment)
-    rounds = list[list[float]]()
-    began_s = time.perf_counter()
-    while len(rounds) < 2 or (len(rounds) < ROUNDS and time.perf_counter() - began_s < LONG_S):
-        rounds.append([timeit(partial(run_whole, rows[:size]), number=1) for size in sizes])
-    fastest_s = np.array(rounds[1:]).min(axis=0)  # the first round creates the session and warms it up
-    return fit_fixed_fraction(np.interp(np.arange(1, max_batch + 1), sizes, fastest_s).tolist())
+    if size == 1:
+        return BatchCost()
+    if size > 2:  # a slow start must not pass for a gain
+        times_s[1] = min(times_s[1], _time_fastest_s(time_batch_s, 1))
+    every_s = np.interp(np.arange(1, size + 1), list(times_s), list(times_s.values()))
+    fraction = fit_fixed_fraction(every_s.tolist())
+    if max_batch is None and fraction < MIN_FIXED_FRACTION:
+        return BatchCost()
+    return BatchCost(size, fraction)
+
+
+def measure_engine_batches(engine: Engine, variant: str, max_batch: int | None) -> BatchCost:
+    """`measure_batches` with random inputs through a whole variant. Raises like `Engine.run`."""
+    whole = (variant, *engine.manifest.whole_segment)
+    if max_batch == 1 or engine.uses_backend or not engine.manifest.any_batch(*whole):
+        return BatchCost()
+    row = make_random_inputs(engine.manifest.variants[variant], 0, np.random.default_rng(0))
+
+    def time_batch_s(size: int) -> float:
+        return timeit(partial(engine.run_batch, *whole, [row] * size), number=1)
+
+    return measure_batches(time_batch_s, max_batch)
+
+
+def _time_fastest_s(time_batch_s: Callable[[int], float], size: int) -> float:
+    runs_s = [time_batch_s(size) for _ in range(MIN_RUNS)]
+    while len(runs_s) < MAX_RUNS and sum(runs_s) < MEASURING_S:
+        runs_s.append(time_batch_s(size))
+    return min(runs_s)

@@ -9,23 +9,22 @@ batching: Crankshaw et al., Clipper, NSDI 2017, section 4.3.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
 import numpy as np
 
-from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages.common import Fraction, NotNegative
 
 
 class BatchingConfig(Config, kw_only=True):
-    """How a node forms batches. By default it forms none."""
+    """How a node forms batches of the requests that wait."""
 
-    max_batch: Annotated[int, msgspec.Meta(ge=1, le=1024)] = 1
-    """Maximum batch size. 1 disables batching."""
+    max_batch: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
+    """Maximum batch size. 1 disables batching. Default: measured for each model, and 1 on emulated or simulated tiers."""
     max_hold_s: NotNegative = 0.0
     """Time that an idle worker waits for more requests before it starts a batch."""
     max_stretch_s: NotNegative = 0.0
@@ -37,11 +36,7 @@ class BatchingConfig(Config, kw_only=True):
     """Share of a request's time that a batch pays only once. Default: measured when the node starts."""
 
 
-NO_BATCHING = BatchingConfig()
-
-
-BatchSeconds = Callable[[Segment, int], float]
-"""Expected seconds for a batch of n jobs that need this segment. Must not decrease with n."""
+DEFAULT_BATCHING = BatchingConfig()
 
 
 def estimate_batch_s(alone_s: float, fixed_fraction: float, num_rows: int) -> float:

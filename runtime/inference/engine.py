@@ -9,7 +9,7 @@ threads share them. A session takes time to load, and has a copy of all weights 
 chain of their stages' sessions (`VariantInfo.list_sessions`).
 
 A session has a fixed number of threads, and one with several is slower while the other cores are busy. So an engine computes with one
-thread, and may have a twin with several for requests that are alone. Measured with MobileNetV2 on two cores: two threads need 0.6 of
+thread, and may have a twin with several, which concurrent runs share. Measured with MobileNetV2 on two cores: two threads need 0.6 of
 the time for one request, and achieve 0.75 of the throughput.
 """
 
@@ -44,7 +44,7 @@ from drlctl.runtime.artifacts.manifest import (
 from drlctl.runtime.artifacts.tensor_types import to_message
 from drlctl.runtime.errors import InvalidTensor, MissingFile, OutOfMemory, UnknownModel, describe_unknown_name
 from drlctl.runtime.host.limits import return_free_memory
-from drlctl.runtime.inference.backend import BackendSession, Concurrency
+from drlctl.runtime.inference.backend import BackendSession
 from drlctl.runtime.inference.batching import stack, unstack
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, append_cpu
@@ -62,6 +62,9 @@ NO_MEMORY = re.compile("Available memory of|Failed to allocate|bad_alloc|out of 
 """ONNX Runtime reports a failed allocation only in the text of an error."""
 THREADED_FROM_S = 3e-3
 """Variants with a shorter reference time always have one thread, because waking others would take much of the gain."""
+USUAL_THREADS = 4
+"""A session gets more threads only if it has THREADED_FROM_S of work for each. Every session has a pool
+of its own, so a model with many segments would otherwise start thousands on a large host."""
 
 
 class _Weights(NamedTuple):
@@ -128,11 +131,14 @@ class Engine:
         return {variant: tuple(sorted(names)) for variant, names in used.items()}
 
     @property
-    def concurrency(self) -> Concurrency | None:
-        """The concurrency of the backend; None while no backend is in use."""
-        if self.backend is not None and not self.backend.fallback:
-            return self.backend.concurrency
-        return None
+    def uses_backend(self) -> bool:
+        """Whether a backend computes the full model now."""
+        return self.backend is not None and not self.backend.fallback
+
+    def is_on_cpu(self, variant: str) -> bool:
+        """Whether this host's CPU is the first choice for a variant."""
+        is_remote = variant == self.manifest.full_variant and self.uses_backend
+        return not is_remote and self._providers.get(variant, (CPU,))[0] == CPU
 
     @property
     def fallback(self) -> str:
@@ -287,7 +293,16 @@ class Engine:
             weights = {key: values[key] for key in segment.weights}
         example = partial(_make_trial_inputs, self.manifest, variant, start)
         is_exact = "int8" not in variant and "fp16" not in variant
-        return Graph(f"{name}/{Path(segment.path).stem}", data, weights, example, self.num_threads, optimised, is_exact, kept)
+        num_threads = self._choose_threads(variant, segment)
+        return Graph(f"{name}/{Path(segment.path).stem}", data, weights, example, num_threads, optimised, is_exact, kept)
+
+    def _choose_threads(self, variant: str, file: SegmentFile) -> int:
+        if self.num_threads <= USUAL_THREADS:
+            return self.num_threads
+        files = self._get_info(variant).segments
+        segments = [each for each in self.manifest.list_segments() if files.get(name_segment(*each)) == file]
+        reference_s = max((self.manifest.sum_reference_s(variant, *each) for each in segments), default=0.0)
+        return min(self.num_threads, max(USUAL_THREADS, int(reference_s / THREADED_FROM_S)))
 
     def _read_weights(self, variant: str, info: VariantInfo) -> _Weights:
         """The weights of a variant, read and verified once for all its sessions."""

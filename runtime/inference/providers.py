@@ -16,6 +16,8 @@ from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 CPU = "cpu"
 BACKEND = "backend"
 MODELS_PATH = "/v2/models/"
+MAX_BACKEND_WORKERS = 32
+"""The most concurrent requests of a node to a backend, unless its tier sets `cores`."""
 
 
 class BackendConfig(msgspec.Struct, frozen=True, kw_only=True):

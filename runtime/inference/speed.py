@@ -79,19 +79,19 @@ def measure_speed(engine: Engine) -> Speed:
         speedup=min(single[full] / alone[full], MAX_SLOWDOWN),
         stage_percents=tuple(percents.items()),
     )
-    if (concurrency := engine.concurrency) is None:  # no backend is in use
+    if not engine.uses_backend:
         return speed
     # A backend computes only the whole model, and the node itself any part of it.  `parts_factor` says how much slower parts are.
     # If parts seemed faster than a backend that is still warming up, no request would ever correct its speed.
     parts_factor = limit_slowdown(max(1.0, in_stages.get(full, 0.0) / alone[full]))
-    return replace(speed, speedup=concurrency.slowdown, parts_factor=parts_factor)
+    return replace(speed, parts_factor=parts_factor)
 
 
 def check_speed(engine: Engine, measured: Speed) -> Speed:
     """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
     slowdown = _measure_slowdown(engine, engine.manifest.full_variant, most_runs=0)  # no runs after the first
-    # `measured.slowdown` is that of the best number of threads, and `speedup` converts it to one thread.  A backend needs no conversion.
-    return slow_down(measured, slowdown / (measured.slowdown * (1.0 if engine.concurrency else measured.speedup)))
+    # `measured.slowdown` is that of the best number of threads, and `speedup` converts it to one thread.
+    return slow_down(measured, slowdown / (measured.slowdown * measured.speedup))
 
 
 def slow_down(speed: Speed, factor: float) -> Speed:

@@ -13,7 +13,7 @@ import msgspec
 
 from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, NotNegative, Software, Status, Tagged, Tier
 from drlctl.runtime.messages.feedback import Drift
-from drlctl.runtime.messages.goals import GoalSummary, GoalViews
+from drlctl.runtime.messages.goals import GoalSummary, GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.health import Condition, Problem
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.requests import Receipt
@@ -180,6 +180,7 @@ class StatusReport(Tagged, kw_only=True):
     condition: Condition = Condition()
     timeout_s: NotNegative = 0.0
     """Of a device: the timeout that goes with `deadline_s`."""
+    infeasible_slo: InfeasibleSlo | None = None
 
 
 class ControllerReport(Tagged, kw_only=True):

@@ -12,7 +12,7 @@ from typing import Annotated, Literal, get_args
 import msgspec
 
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status, Tagged
-from drlctl.runtime.messages.goals import GoalViews
+from drlctl.runtime.messages.goals import GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
@@ -134,6 +134,9 @@ class DeviceReport(Tagged, kw_only=True):
     rate_per_s: Amount = 0.0
     """The recent arrival rate, including requests that reports leave out."""
     num_in_flight: Count = 0
+    slo_totals: tuple[Count, Count] | None = None
+    """The requests on time and the misses since the device's start, also those in no report."""
+    infeasible_slo: InfeasibleSlo | None = None
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

@@ -14,7 +14,7 @@ from typing import Annotated, Literal, get_args
 import msgspec
 
 from drlctl.runtime.config import Config
-from drlctl.runtime.messages.common import Count, Fraction, NotNegative, Positive
+from drlctl.runtime.messages.common import Count, Fraction, Name, NotNegative, Positive
 
 GoalState = Literal["met", "at risk", "violated"]
 GOAL_STATES: tuple[GoalState, ...] = get_args(GoalState)
@@ -23,6 +23,7 @@ GOAL_NAMES: tuple[GoalName, ...] = get_args(GoalName)
 GOAL_TITLES = {"in_time": "SLO", "max_degraded": "degradation limit", "traffic_bytes": "traffic budget", "energy_joules": "energy budget"}
 MAX_NOTE_CHARS = 200
 MAX_AUDIT_VIEWS = 8
+SLO_INFEASIBLE = "SLO infeasible"
 
 
 class Goals(Config, kw_only=True):
@@ -90,9 +91,13 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
     """The goal's price in deadline misses: the extra weight of a miss, or the cost of a byte or a joule."""
     note: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARS)] = ""
     audits: Annotated[tuple[AuditView, ...], msgspec.Meta(max_length=MAX_AUDIT_VIEWS)] = ()
+    has_data: bool = True
+    """False for an SLO without requests. Its state is then `met`, which older versions can read."""
 
     def describe(self, device: str) -> str:
         """A sentence with the goal's state and figures on this device."""
+        if not self.has_data:
+            return f"SLO has no data on {device}: no requests yet (target {100 * self.limit:g}%)"
         if self.name == "in_time":
             text = f"{self.value:.2%} of requests were on time (target {100 * self.limit:g}%)"
         elif self.name == "max_degraded":
@@ -104,12 +109,30 @@ class GoalView(msgspec.Struct, frozen=True, array_like=True):
         return f"{GOAL_TITLES[self.name]} {self.state} on {device}: {details}"
 
     @property
-    def severity(self) -> tuple[int, float]:
+    def severity(self) -> tuple[bool, int, float]:
         """A key by which the worst device comes last."""
-        return GOAL_STATES.index(self.state), -self.value if self.name == "in_time" else self.value
+        badness = -self.value if self.name == "in_time" else self.value
+        return self.has_data, GOAL_STATES.index(self.state), badness
 
 
 GoalViews = Annotated[tuple[GoalView, ...], msgspec.Meta(max_length=len(GOAL_NAMES))]
+
+
+class InfeasibleSlo(msgspec.Struct, frozen=True):
+    """A model for which none of a device's machines can meet the SLO."""
+
+    model: Name
+    slo_s: NotNegative
+    least_s: NotNegative
+    """The estimated latency on the fastest machine, when that is idle."""
+
+    def describe(self, device: str) -> str:
+        """A sentence with the figures and the remedies."""
+        return (
+            f"{SLO_INFEASIBLE} on {device}: {self.model} needs {self.least_s * 1e3:.1f} ms or more"
+            f" on the fastest machine, but the SLO is {self.slo_s * 1e3:g} ms; raise it with"
+            " `drlctl release --slo`, serve cheaper variants (`--degrade`), or add a faster server"
+        )
 
 
 class GoalSummary(msgspec.Struct, frozen=True):
@@ -119,11 +142,13 @@ class GoalSummary(msgspec.Struct, frozen=True):
     worst: GoalView
     """The goal's state on `device`, which is the worst device."""
     num_devices: dict[GoalState, Count]
+    """Devices without data are in no state."""
 
     def describe(self) -> str:
         """A sentence with the state of the worst device."""
         num_more = self.num_devices.get(self.worst.state, 1) - 1
-        return self.worst.describe(f"{self.device} and {num_more} more" if num_more else self.device)
+        devices = f"{self.device} and {num_more} more" if num_more > 0 else self.device
+        return self.worst.describe(devices)
 
 
 def summarise_goals(devices: dict[str, GoalViews]) -> tuple[GoalSummary, ...]:
@@ -132,6 +157,7 @@ def summarise_goals(devices: dict[str, GoalViews]) -> tuple[GoalSummary, ...]:
     for name in GOAL_NAMES:
         found = [(device, view) for device, views in devices.items() for view in views if view.name == name]
         if found:
-            counts = {state: sum(view.state == state for _, view in found) for state in GOAL_STATES}
+            states = [view.state for _, view in found if view.has_data]
+            counts = {state: states.count(state) for state in GOAL_STATES}
             summaries.append(GoalSummary(*max(found, key=lambda pair: pair[1].severity), counts))
     return tuple(summaries)

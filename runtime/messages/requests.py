@@ -25,6 +25,7 @@ from drlctl.runtime.messages.common import (
     WantsObjects,
     check_not_negative,
 )
+from drlctl.runtime.messages.telemetry import CapacityReport
 
 MAX_LABEL_CHARS = 1000
 
@@ -175,6 +176,11 @@ class Work(Tagged, kw_only=True, omit_defaults=True):
     """Whether requests with earlier deadlines may not overtake it. Urgent audits and emulated background load set it."""
     deadline_s: NotNegative = 0.0
     """The time that the request had at first, which tells urgent requests from patient ones; 0 if it is unknown."""
+    member: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
+    """From an edge to its cloud: the device that the edge has authenticated, for a fair share there too."""
+    due_at_s: Finite | None = None
+    """The end of the budget on the receiver's clock, which the sender knows from receipts.
+    It replaces `budget_s`, because it stays right however long this message takes."""
 
 
 class Ack(Tagged, kw_only=True):
@@ -194,6 +200,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
     """As in NodeTelemetry, like the two fields before it."""
     arrivals: tuple[tuple[int, NotNegative], ...] = ()
     """For each Work since the last receipt: the sender's local id of it, and how long ago it arrived."""
+    capacities: dict[Version, CapacityReport] = {}
 
 
 class Span(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -44,6 +44,10 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     """(variant, slowdown of each stage in percent of the variant's).  They are whole numbers, so that heartbeats stay small."""
     parts_factor: Slowdown = 1.0
     """Extra slowdown of partial segments of the full model, because a backend computes only the whole model."""
+    max_batch: AtLeastOne = 1
+    """The largest batch that is worth forming (runtime/inference/batch_cost.py)."""
+    fixed_fraction: Fraction = 0.0
+    """The share of the full model's time that a batch pays only once."""
 
     @property
     def slowdown(self) -> float:
@@ -69,6 +73,19 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
             percents = (100,) * num_stages
         slowdown = self.get_slowdown(variant)
         return [slowdown * percent / 100 for percent in percents]
+
+
+class CapacityReport(msgspec.Struct, frozen=True, array_like=True):
+    """A server's measured capacity for one version of a model (runtime/protocol/queue/capacity.py)."""
+
+    pace: NotNegative
+    """Recent duration of a lone request, relative to its reference time; 0 if unknown."""
+    busy_factor: Slowdown
+    """How many times as long a request is computed at full load."""
+    num_slots: AtLeastOne
+    """The requests that are then computed at the same time, by all workers and in their batches."""
+    pressure: Fraction = 0.0
+    """Rises with each request that the server sheds, whoever has sent it, and then fades."""
 
 
 class TenantBacklog(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,6 +129,14 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     batch_gain: Slowdown = 1.0
     """Factor by which full batches raise its throughput."""
     max_batch: AtLeastOne = 1
+    capacities: dict[Version, CapacityReport] = {}
+    """Empty from a machine with fixed times. `pace`, `cores` and the batch fields describe the first model."""
+
+    def get_capacity(self, version: str) -> CapacityReport:
+        """The node's capacity for a version of a model."""
+        if version in self.capacities:
+            return self.capacities[version]
+        return CapacityReport(self.pace, self.max_batch / self.batch_gain, self.cores * self.max_batch)
 
     def get_slowdown(self, version: str) -> float | None:
         """The slowdown of the full model in this version; None if it has not been measured."""
@@ -287,3 +312,5 @@ class Observation(Tagged, kw_only=True):
     """Time since the request's arrival."""
     max_loss: LossLevel = LossLevel.DEGRADED
     """0 if the caller demands an exact response, 1 while `goals.max_degraded` is used up, and otherwise 2."""
+    pressure: Fraction = 0.0
+    """On a site that may degrade: the highest `CapacityReport.pressure` of the route's servers."""

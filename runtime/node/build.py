@@ -11,6 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.inference.providers import MAX_BACKEND_WORKERS
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.ledger import Ledger
@@ -47,7 +48,7 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
 
     models: HostedModels
     fixed_fractions: dict[str, dict[str, float]] = {}
-    """Share of a run's time that a batch takes only once, by model and variant, if the node batches (runtime/inference/batch_cost.py)."""
+    """Share of a run's time that a batch takes only once, by model and variant. A live node measures it instead."""
     release: HeldRelease | None = None
     """The release with which the node starts; None: it has only `models`."""
     fallback: Fallback | None = None
@@ -128,6 +129,7 @@ def _build_identity(config: NodeConfig, equipment: Equipment) -> Identity:
         has_emulated_link=bool(config.above or config.finds_edges) and is_emulated,
         has_fixed_times=tier.emulated or slowdown > 1 or equipment.is_profiled,
         cores=config.machine.choose_cores(equipment.host_cores),
+        backend_workers=config.machine.cores or MAX_BACKEND_WORKERS,
         max_waiting=tier.max_waiting,
         max_input_bytes=min(tier.max_input_bytes, INPUT_SHARE * equipment.free_bytes),
         tenancy=tier.tenancy,

@@ -53,7 +53,6 @@ def build_equipment(config: NodeConfig, provision: Provision, fallback: Fallback
         release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to, first.limits, first.error[:MAX_ERROR_CHARS])
     return Equipment(
         models=models,
-        fixed_fractions={one.key: one.fixed_fractions for one in released or provision.models},
         release=release,
         fallback=fallback,
         trusts=make_edge_trust(config),

@@ -16,7 +16,7 @@ from drlctl.runtime.protocol.identity import CLOUD, EDGE, Identity
 from drlctl.runtime.protocol.peers import link_estimate
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.table import Peer
-from drlctl.runtime.protocol.queue.estimates import PayloadSizes
+from drlctl.runtime.protocol.queue.estimates import PayloadSizes, estimate_work
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
 from drlctl.runtime.protocol.request import Attempt
 from drlctl.runtime.transport.frames import BytesOf
@@ -32,8 +32,19 @@ class WorkAhead(msgspec.Struct):
     cloud_s: float = 0.0
 
 
+class ServerWork(msgspec.Struct, frozen=True):
+    """An attempt's compute time on one server."""
+
+    expected_s: float = 0.0
+    least_s: float = 0.0
+    busy_s: float = 0.0
+    """Its time at full load, beside other jobs and in a batch."""
+    load_s: float = 0.0
+    """What it adds to the backlog."""
+
+
 NOTHING_AHEAD = WorkAhead()
-NO_WORK = (0.0, 0.0, 0.0)
+NO_WORK = ServerWork()
 LARGE_ANSWER_BYTES = 1 << 20
 """A larger response would block a slow downlink for too long to be simply tried."""
 DOWNLINK_FACTOR = 2.0
@@ -66,9 +77,10 @@ class Estimator:
         ready_s = estimate.local_s = estimate.least_s = 0.0
         if plan.has_stages[self._tier]:
             scheduler = self._scheduler
-            job_s = scheduler.estimate_s(request, plan)
-            estimate.local_s = scheduler.pace.estimate(at_s) * job_s
-            estimate.least_s = scheduler.pace.estimate_least(at_s) * job_s
+            pace = scheduler.capacities.find(request.hosted).pace
+            job_s = scheduler.estimate_work_s(request, plan)
+            estimate.local_s = pace.estimate(at_s) * job_s
+            estimate.least_s = pace.estimate_least(at_s) * job_s
             ready_s = scheduler.estimate_wait_s(request, at_s) + ahead.device_s + estimate.local_s
         estimate.expected_at_s = at_s + ready_s
         if peer is None or plan.top == self._tier:
@@ -83,8 +95,10 @@ class Estimator:
         if has_wan and up.links:
             wan_delays_s = 2 * up.links[0].delay_s
             wan_s = wan_delays_s + estimate.wan_bytes / max(up.links[0].rate_bytes_per_s, FLOOR_BYTES_PER_S)
-        edge_s, least_edge_s, estimate.edge_load_s = self._estimate_server(attempt, up, EDGE) if plan.reference_s[EDGE] else NO_WORK
-        cloud_s, least_cloud_s, estimate.cloud_load_s = self._estimate_server(attempt, up, CLOUD) if plan.reference_s[CLOUD] else NO_WORK
+        edge = self._estimate_server(attempt, up, EDGE) if plan.reference_s[EDGE] else NO_WORK
+        cloud = self._estimate_server(attempt, up, CLOUD) if plan.reference_s[CLOUD] else NO_WORK
+        estimate.edge_load_s = edge.load_s
+        estimate.cloud_load_s = cloud.load_s
         load = peer.expect_load(request, at_s)
         answer_bytes = self.sizes.estimate_answer_bytes(request)
         uplink = assume_downlink(up.view_link(at_s), answer_bytes)
@@ -93,32 +107,41 @@ class Estimator:
         sending_s = estimate.uplink_bytes / link.rate_bytes_per_s
         link_backlog_s = (uplink.outstanding_bytes + ahead.uplink_bytes) / link.rate_bytes_per_s
         arrives_s = estimate_done_s(ready_s, link_backlog_s, sending_s) + 2 * link.delay_s
-        at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead.edge_s, edge_s) + wan_s
+        at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead.edge_s, edge.expected_s) + wan_s
         estimate.arrives_at_s = at_s + arrives_s
-        estimate.expected_at_s = at_s + estimate_done_s(at_cloud_s, load.cloud_s + ahead.cloud_s, cloud_s) + answer_s
+        computed_s = estimate_done_s(at_cloud_s, load.cloud_s + ahead.cloud_s, cloud.expected_s)
+        estimate.expected_at_s = at_s + estimate_done_s(computed_s, load.downlink_s, answer_s)
+        estimate.answer_s = answer_s
+        estimate.link_s = max(sending_s, answer_s)
 
-        estimate.upstream_s = least_edge_s + wan_delays_s + least_cloud_s
+        estimate.upstream_s = edge.least_s + wan_delays_s + cloud.least_s
         estimate.remainder_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, at_s) + 2 * link.delay_s + estimate.upstream_s
         estimate.least_s += estimate.remainder_s
 
+        return_s = answer_s + link_estimate.estimate_extra_delay_s(link)
         if plan.top == EDGE:
-            last_server = estimate.edge_load_s, edge_s, arrives_s + answer_s, max(0.0, load.edge_s - load.own_edge_s)
+            last_server = edge.load_s, edge.busy_s, arrives_s + return_s, max(0.0, load.edge_s - load.own_edge_s)
         else:
-            last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + answer_s, max(0.0, load.cloud_s - load.own_cloud_s)
+            last_server = cloud.load_s, cloud.busy_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
         estimate.window_share = compute_window_share(*last_server, up.num_others)
-        if (server := up.servers.get(TIERS[plan.top])) is not None:
-            estimate.window_share *= server.batch_gain / server.max_batch  # enough credits to fill its batches
+        estimate.link_share = compute_window_share(answer_s, return_s, computed_s, 0.0, 0)
         return estimate
 
-    def _estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> tuple[float, float, float]:
-        """An attempt's expected and least compute time on an upstream tier, and what it adds to the backlog there."""
+    def _estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> ServerWork:
         server = up.servers.get(TIERS[tier])
         if server is None:
             return NO_WORK
         request = attempt.request
-        reference_s = attempt.plan.reference_s[tier] * request.scale * server.time_factor
-        recent_s = reference_s * self._slowdowns.get(server.tier, 1.0) * server.pace
-        work_s = recent_s or reference_s * (server.get_slowdown(request.hosted.version) or 1.0)
+        capacity = server.get_capacity(request.hosted.version)
+        speed = server.speeds.get(request.hosted.version)
+        if speed is not None and server.capacities:
+            work_s = sum(estimate_work(request, attempt.plan, tier, speed))
+        else:
+            work_s = attempt.plan.reference_s[tier] * request.scale * server.time_factor
+
+        recent_s = work_s * self._slowdowns.get(server.tier, 1.0) * capacity.pace
+        expected_s = recent_s or work_s * (speed.slowdown if speed else 1.0)
         # A request with an SLO need not gamble on a stale measurement, because it is also computed if it is late.
-        least_s = work_s if request.due_at_s < request.expires_at_s else recent_s
-        return work_s, least_s, work_s / (server.cores * server.batch_gain)
+        least_s = expected_s if request.due_at_s < request.expires_at_s else recent_s
+        busy_s = expected_s * capacity.busy_factor
+        return ServerWork(expected_s, least_s, busy_s, busy_s / capacity.num_slots)

@@ -58,7 +58,7 @@ class NodeMachine:
         self.clients = Clients()
         self.counters: Counter[str] = Counter()
         self.is_stopping = False
-        self.pipeline = Pipeline(identity, peers, downstream.bytes_of, self.counters, self.out)
+        self.pipeline = Pipeline(identity, models, peers, downstream.bytes_of, self.counters, self.out)
         self.scheduler = self.pipeline.scheduler
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
@@ -134,7 +134,9 @@ class NodeMachine:
                 load = self.down.measure_others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
                 share = self.down.compute_others_share(event.peer, event.at_s)
                 pong = self.make_pong(message.sequence, event.at_s, load, share, self.down.count_others(event.peer, event.at_s))
-                self.out.append(self.down.send_control(event.peer, replace(pong, receipt=self.make_receipt(event.peer, event.at_s))))
+                self.out.append(
+                    self.down.send_control(event.peer, replace(pong, receipt=self.make_receipt(event.peer, event.member, event.at_s)))
+                )
             case messages.Leaving():
                 # While this node stops, the message confirms that it may. Otherwise the sender has left for another node.
                 (self.down.release if self.is_stopping else self.down.forget)(event.peer)
@@ -220,15 +222,10 @@ class NodeMachine:
 
     def _on_tick(self, tick: events.Tick) -> None:
         self.memory_bytes = tick.memory_bytes or self.memory_bytes
-        self._providers = self._providers if tick.providers is None else tick.providers
         if tick.condition is not None:
             self.update_condition(tick.condition, tick.at_s)
-        if tick.num_workers and tick.num_workers != self._own_speeds.cores:
-            self._own_speeds = replace(self._own_speeds, cores=tick.num_workers)
-            self.scheduler.queue.num_workers = tick.num_workers
-        if tick.speeds is not None and tick.speeds != self._own_speeds.speeds:
-            self._own_speeds = replace(self._own_speeds, speeds=tick.speeds)
-            self.scheduler.assume(tick.speeds.values())
+        if tick.speeds is not None or tick.providers is not None:
+            self._follow_workers(tick)
         # Only one Tick every second or two has the memory, so it also triggers the slow chores.
         for extension in self._extensions:
             if tick.at_s >= extension.next_tick_at_s or (tick.memory_bytes and events.Tick in extension.handles):
@@ -243,10 +240,18 @@ class NodeMachine:
         if tick.memory_bytes:
             self.out += self._notes.check(self.counters, tick.at_s)
 
+    def _follow_workers(self, tick: events.Tick) -> None:
+        speeds = self._own_speeds.speeds if tick.speeds is None else tick.speeds
+        self._providers = self._providers if tick.providers is None else tick.providers
+        capacities = self.scheduler.capacities
+        capacities.follow(speeds, self._providers)
+        self._own_speeds = replace(self._own_speeds, speeds=speeds, cores=capacities.find_first().parallelism)
+
     # ------------------------------------------------------------ reports
 
     def update_condition(self, of_process: Condition, at_s: float) -> None:
         """Add the faults of requests and peers to those that the process knows."""
+        self._recent_faults.follow_slo(self.limits.deadline_s, self.counters)
         faults = of_process.faults | self._recent_faults.find(self.counters, self.limits.goals.in_time, at_s)
         if self.identity.tier == "edge" and self.peers.up is not None and not self.peers.up.takes_work:
             faults["link"] = UNREACHED.format("cloud")
@@ -264,6 +269,7 @@ class NodeMachine:
 
     def make_own_telemetry(self, at_s: float) -> messages.NodeTelemetry:
         """The node's report about itself."""
+        capacity = self.scheduler.capacities.find_first()
         return messages.NodeTelemetry(
             tier=self.identity.tier,
             backlog_s=self.scheduler.queue.backlog_s(at_s),
@@ -271,23 +277,33 @@ class NodeMachine:
             memory_bytes=self.memory_bytes,
             num_overruns=self.counters.get("overruns", 0),
             tenants=self.scheduler.queue.list_backlogs() if len(self.identity.tenancy.tenants) > 1 else (),
-            pace=self.scheduler.pace.estimate_least(at_s),
+            pace=capacity.pace.estimate_least(at_s),
             versions=self.models.versions,
             other_versions=self.models.other_versions,
-            cores=self._own_speeds.cores,
+            cores=capacity.parallelism,
             speeds=self._own_speeds.speeds,
             mean_jobs=compute_mean_jobs(self.down.jobs, at_s),
-            batch_gain=self.scheduler.batch_gain,
-            max_batch=self.identity.batching.max_batch,
+            batch_gain=capacity.batch_gain,
+            max_batch=capacity.max_batch,
+            capacities=self.scheduler.capacities.report(at_s),
             time_factor=self.identity.time_factor,
         )
 
-    def make_receipt(self, peer: bytes, at_s: float) -> Receipt | None:
-        """The receipt for the next message to a downstream node; None for a client."""
+    def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:
+        """The receipt for the next message to a downstream node, with the backlog that it would meet; None for a client."""
         if (arrivals := self.down.take_arrivals(peer, at_s)) is None:
             return None
         queue = self.scheduler.queue
-        return Receipt(at_s, queue.backlog_s(at_s), queue.num_waiting, self.scheduler.pace.estimate_least(at_s), arrivals)
+        capacities = self.scheduler.capacities
+        return Receipt(
+            at_s=at_s,
+            # A cloud's receipt goes to an edge, which passes it on to all its devices.
+            backlog_s=queue.backlog_s(at_s, member if self.identity.tier == "edge" else None),
+            num_waiting=queue.num_waiting,
+            pace=capacities.find_first().pace.estimate_least(at_s),
+            arrivals=arrivals,
+            capacities=capacities.report(at_s),
+        )
 
     @property
     def speeds(self) -> tuple[messages.NodeTelemetry, ...]:

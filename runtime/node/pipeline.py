@@ -21,7 +21,7 @@ from drlctl.runtime.node.estimator import Estimator
 from drlctl.runtime.node.plugins import Hooks
 from drlctl.runtime.protocol.admission import ROUNDING_S, refuse_if_late
 from drlctl.runtime.protocol.events import Computed, Inspect, Inspected, Instruction, Received, Send
-from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, Identity, describe_other_version
+from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, HostedModels, Identity, describe_other_version
 from drlctl.runtime.protocol.peers import link_estimate
 from drlctl.runtime.protocol.peers.table import Peer, Peers
 from drlctl.runtime.protocol.queue.scheduler import Scheduler
@@ -37,8 +37,10 @@ TOO_LATE = Refusal(reason="wait", message="the request was queued for too long t
 class Pipeline:
     """Carries attempts through the node's queue and to its peers."""
 
-    def __init__(self, identity: Identity, peers: Peers, bytes_of: BytesOf, counters: Counter[str], out: list[Instruction]) -> None:
-        self.scheduler = Scheduler(identity, out)
+    def __init__(
+        self, identity: Identity, models: HostedModels, peers: Peers, bytes_of: BytesOf, counters: Counter[str], out: list[Instruction]
+    ) -> None:
+        self.scheduler = Scheduler(identity, models, out)
         self.estimator = Estimator(identity, self.scheduler, bytes_of)
         self.hooks = Hooks()
         self.on_send: Callable[[Attempt, Send], None] | None = None
@@ -80,6 +82,17 @@ class Pipeline:
             if (each.is_late or each.due_at_s <= new.arrived_at_s) and self.usage.get_usage(each.tenant) is used:
                 return each
         return None
+
+    def find_greedy(self, new: Request) -> Request | None:
+        """The newest request of the member that holds the most memory, if it should give a new one room."""
+        used = self.usage.get_usage(new.tenant)
+        rivals = [each for each in self.requests.values() if self.usage.get_usage(each.tenant) is used]
+        held_bytes = Counter[str]()
+        for each in (*rivals, new):
+            held_bytes[each.member] += each.input_bytes
+
+        victim = max(reversed(rivals), key=lambda each: held_bytes[each.member], default=new)
+        return victim if held_bytes[victim.member] > held_bytes[new.member] else None
 
     def accept(self, request: Request) -> bool:
         """Take a request, which from now on ends by its timeout. Returns whether it must wait for an Inspected event."""
@@ -190,7 +203,7 @@ class Pipeline:
             if (attempt := attempts.get(row.request_id)) is None:
                 self._counters["late_computations"] += 1
                 continue
-            attempt.started_at_s = row.started_at_s
+            attempt.started_at_s = min(row.started_at_s + attempt.inner_wait_s, row.finished_at_s - row.codec_s)
             attempt.computed_at_s = row.finished_at_s
             attempt.codec_s = row.codec_s
             attempt.batch = row.batch
@@ -248,7 +261,8 @@ class Pipeline:
         if attempt is None:
             self._counters["late_results"] += isinstance(reply, Result)
         elif isinstance(reply, Failure):
-            if reply.status in ("peer_lost", "internal"):
+            is_server_error = reply.status == "internal" and not attempt.request.has_failed_on_device
+            if is_server_error or reply.status == "peer_lost":
                 peer.breakers.note_failure(TIERS[attempt.plan.top], event.at_s, is_lost=reply.status == "peer_lost")
             self.end(attempt, Failed("internal" if reply.status in ANSWERED else reply.status, reply.message), event.at_s)
         else:
@@ -266,6 +280,8 @@ class Pipeline:
     def refuse(self, attempt: Attempt, why: Refusal, at_s: float) -> None:
         """End an attempt that admission control refuses."""
         self._counters[f"refused_{why.reason}"] += 1
+        if why.reason == "wait" and not attempt.request.is_late:
+            self.scheduler.capacities.count_shed(at_s)
         self.end(attempt, Failed(why.status, f"{self._identity.tier}: {why.message}"), at_s)
 
     def end(self, attempt: Attempt, end: Response | Failed, at_s: float) -> None:
@@ -279,7 +295,7 @@ class Pipeline:
         if attempt.state in ("queued", "computing"):
             self.scheduler.cancel(attempt, at_s)
         if not attempt.answered_at_s and (peer := self._release(attempt)) is not None and attempt.state == "upstream":
-            self._out.append(peer.abandon(attempt.request.request_id, at_s))
+            self._out.append(peer.abandon(attempt, at_s))
         attempt.state = "ended"
 
     def _release(self, attempt: Attempt) -> Peer | None:

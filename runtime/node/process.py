@@ -180,6 +180,7 @@ class NodeLoop:
             """A device's accounts for its goals, and its audit results. The state machine changes them, and this loop saves them."""
             self.machine = build_machine(config, replace(equipment, ledger=self._ledger))
             self._start_saver(stack)
+            self._allowed_keys = context.keyring
             self._permissions = Permissions(config.tier, context.keyring)
             self._sockets = stack.enter_context(closing(NodeSockets(context, config.listen, self._permissions, config.topology.silence_s)))
             self._start_computing()
@@ -251,10 +252,9 @@ class NodeLoop:
         return condition
 
     def _read_engines(self) -> None:
-        """Read the engines' providers, fallbacks and useful number of workers. Like the speeds, they rarely change without a job."""
+        """Read the engines' providers and fallbacks. Like the speeds, they rarely change without a job."""
         self._engines_at_s = self._speeds_at_s
         self._providers = self.list_providers()
-        self._num_workers = self._count_workers()
         self._fallbacks = [f"for {name}, {text}" for name, engine in self._in_use.items() if (text := engine.fallback)]
         unknown = self._config.backend.urls.keys() - {"", *self._in_use}
         self._fallbacks += [f"--backend names {name}, which is no model of the site" for name in unknown]
@@ -272,11 +272,13 @@ class NodeLoop:
         for event in ends:
             self._handle(event)
 
-    def _count_workers(self) -> int:
-        """The number of workers: as set by the site, else the most that any model can use on its backend or on this host's cores."""
-        cores = self.machine.node.identity.cores
-        useful = [engine.num_workers or cores for engine in self._in_use.values()]
-        return self._config.machine.cores or max(useful, default=cores)
+    def _drop_revoked(self, at_s: float) -> None:
+        """Tell a server which of the members whose requests it has have lost their key."""
+        if self._allowed_keys is None or isinstance(self.machine, DeviceMachine):
+            return
+        for member in self.machine.list_members():
+            if not self._allowed_keys.has_name(member):
+                self._handle(events.Revoked(member=member, at_s=at_s))
 
     def stop(self) -> None:
         """End `run` when the accepted requests are answered; the second call ends it at once. Signal handlers and threads may call it."""
@@ -325,6 +327,13 @@ class NodeLoop:
             del self._replies[request_id]
             if reply.cancelled():
                 self._take_from_front(Cancel(request_id=request_id), NO_PAYLOAD)
+
+    def make_room(self) -> bool:
+        """End a request of the frontend that has waited too long. Returns whether there was one."""
+        requests = self.machine.node.pipeline.requests
+        num_before = len(requests)
+        self._step(events.FrontendFull(peer=self._front_peer, at_s=time.perf_counter()))
+        return len(requests) < num_before
 
     async def try_image(self, file: Payload, framing: tuple[int, Frame] | None) -> None:
         """Let the worker process read an image's header, or with `framing` decode it. Raises InvalidPicture if that fails or crashes it."""
@@ -458,6 +467,7 @@ class NodeLoop:
             self._read_engines()
         condition = self._read_condition()  # first, so that it confirms no membership that is yet to be followed
         self._follow_membership(at_s)
+        self._drop_revoked(at_s)
         self._releases.tick(at_s)
         if self._browser is not None:
             self._browser.has_edge = len(self.machine.node.collect_telemetry(at_s)) > 1  # the first report is the node's own
@@ -468,7 +478,6 @@ class NodeLoop:
                 providers=self._providers,
                 traffic_bytes=self._sockets.count_traffic(self._config.controller if self._config.has_free_reports else ""),
                 condition=condition,
-                num_workers=self._num_workers,
             )
         )
         if self._health is not None and not self._workers.fault:
@@ -510,9 +519,9 @@ class NodeLoop:
             case events.Run() | events.RunBatch() | events.Inspect():
                 self._workers.submit(instruction)
             case events.CancelRun(worker=worker):
-                scheduler = self.machine.node.scheduler
-                if job := scheduler.running.get(worker):
-                    self._workers.cancel(worker, scheduler.pace.usual * job.expected_s)
+                if job := self.machine.node.scheduler.pool.busy.get(worker):
+                    waiting_s = job.capacity.serial_fraction * job.competing_s
+                    self._workers.cancel(worker, job.capacity.pace.usual * job.work_s + waiting_s)
             case events.LoadRelease() | events.KeepRelease() | events.DropModel():
                 self._releases.submit(instruction)
             case events.KeepLimits():  # here, because the loader's thread may be in a long download

@@ -6,13 +6,15 @@ telemetry. Work carries the version too, because a node may have restarted since
 
 from __future__ import annotations
 
+from typing import cast
+
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Cancel, Failure, Result, Span, StatusQuery, StatusReport, Work, make_local_id
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import is_encoded
 from drlctl.runtime.protocol.clients import NUM_NUMBERS
-from drlctl.runtime.protocol.events import Event, Inspected, Instruction, Received, Send
+from drlctl.runtime.protocol.events import Event, Inspected, Instruction, Received, Revoked, Send
 from drlctl.runtime.protocol.identity import Plan, describe_other_version
 from drlctl.runtime.protocol.request import LONGEST_S, Attempt, Failed, Request, Response
 from drlctl.runtime.transport.codecs.payload import Payload
@@ -24,6 +26,8 @@ class ServerRequest(Request, kw_only=True):
 
     work: Work
     plan: Plan
+    key_name: str
+    """The name of the sender's key. On a cloud, `member` also names the device behind that edge."""
 
 
 class ServerMachine:
@@ -32,6 +36,7 @@ class ServerMachine:
     def __init__(self, node: NodeMachine, *, has_controller: bool = False) -> None:
         self.node = node
         self._has_controller = has_controller
+        self._requests = cast(dict[int, ServerRequest], node.pipeline.requests)
 
     def handle(self, event: Event) -> list[Instruction]:
         """Process one event, and return the instructions that follow from it. An error ends only that event."""
@@ -66,6 +71,10 @@ class ServerMachine:
                     node.pipeline.finish(request, None, event.at_s)
             case Received(source="down", message=StatusQuery(request_id=request_id)):
                 node.out.append(Send(target="down", peer=event.peer, message=self.status(request_id, event.at_s)))
+            case Revoked():
+                for removed in [each for each in self._requests.values() if each.key_name == event.member]:
+                    node.counters["cancelled"] += 1
+                    node.pipeline.finish(removed, None, event.at_s)
             case Inspected():
                 if (request := node.pipeline.record_inspection(event)) is not None:
                     self._begin(request, event.at_s)
@@ -76,6 +85,10 @@ class ServerMachine:
     def next_tick_at_s(self) -> float:
         """When a Tick is due."""
         return self.node.next_tick_at_s
+
+    def list_members(self) -> set[str]:
+        """The names of the keys with which the unfinished requests were sent."""
+        return {each.key_name for each in self._requests.values() if each.key_name}
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status. `request_id`: the id of the status query."""
@@ -93,27 +106,28 @@ class ServerMachine:
             return
         request = self._build(request_id, event, work)
         if isinstance(request, Failed):
-            self._send_failure(request_id, event.peer, work, request, at_s)
+            self._send_failure(request_id, event.peer, event.member, work, request, at_s)
             return
         while (no_room := node.pipeline.explain_no_room(work.tenant, request.input_bytes)) is not None:
             node.counters["refused_memory"] += 1
-            if work.is_late or (late := node.pipeline.find_late(request)) is None:
-                self._send_failure(request_id, event.peer, work, Failed("overload", no_room), at_s)
+            victim = node.pipeline.find_late(request) or node.pipeline.find_greedy(request)
+            if work.is_late or victim is None:
+                self._send_failure(request_id, event.peer, event.member, work, Failed("overload", no_room), at_s)
                 return
-            self._reply(late, Failed("overload", no_room), at_s)
+            self._reply(victim, Failed("overload", no_room), at_s)
         if not work.is_late:
-            scheduler = node.scheduler
-            work_s = (
-                scheduler.pace.estimate(at_s)
-                * node.identity.slowdown
-                * request.scale
-                * request.plan.reference_s[TIERS.index(node.identity.tier)]
-            )
-            node.down.count_work(
-                event.peer, work_s / (scheduler.queue.num_workers * scheduler.batch_gain), scheduler.queue.backlog_s(at_s), at_s
-            )
+            self._count_load(request, at_s)
         if not node.pipeline.accept(request):
             self._begin(request, at_s)
+
+    def _count_load(self, request: ServerRequest, at_s: float) -> None:
+        """Count what a request adds to the backlog, which the other senders are told."""
+        node = self.node
+        capacity = node.scheduler.capacities.find(request.hosted)
+        reference_s = request.scale * request.plan.reference_s[TIERS.index(node.identity.tier)]
+        alone_s = capacity.pace.estimate(at_s) * node.identity.slowdown * reference_s
+        load_s = alone_s * capacity.contention / (capacity.num_workers * capacity.batch_gain)
+        node.down.count_work(request.sender, load_s, node.scheduler.queue.backlog_s(at_s), at_s)
 
     def _build(self, request_id: int, event: Received, work: Work) -> ServerRequest | Failed:
         node = self.node
@@ -134,6 +148,8 @@ class ServerMachine:
         except InvalidInput as exc:
             node.counters["bad_input"] += 1
             return Failed("bad_input", str(exc))
+        budget_s = work.budget_s if work.due_at_s is None else work.due_at_s - event.at_s
+        is_forwarded = node.identity.tier == "cloud" and work.member
         return ServerRequest(
             request_id=request_id,
             hosted=hosted,
@@ -146,10 +162,12 @@ class ServerMachine:
             fresh=work.fresh,
             wants_objects=work.wants_objects,
             sender=event.peer,
+            key_name=event.member,
+            member=f"{event.member}/{work.member}" if is_forwarded else event.member,
             arrived_at_s=event.at_s,
             deadline_s=work.deadline_s,
-            due_at_s=event.at_s + min(work.budget_s, LONGEST_S),
-            expires_at_s=event.at_s + min(work.budget_s + work.grace_s, LONGEST_S),
+            due_at_s=event.at_s + min(budget_s, LONGEST_S),
+            expires_at_s=event.at_s + min(budget_s + work.grace_s, LONGEST_S),
             is_late=work.is_late,
             keeps_place=work.keeps_place,
             work=work,
@@ -189,7 +207,7 @@ class ServerMachine:
         node.pipeline.finish(request, computed, at_s)
         if isinstance(end, Failed):
             node.counters[f"failed_{end.status}"] += 1
-            self._send_failure(request.request_id, request.sender, work, end, at_s)
+            self._send_failure(request.request_id, request.sender, request.member, work, end, at_s)
             return
         node.counters["results"] += 1
         result = Result(
@@ -200,18 +218,18 @@ class ServerMachine:
             spans=_list_spans(computed or Attempt(request, request.plan), at_s),
             reused=end.reused,
             reused_at=end.reused_at,
-            receipt=node.make_receipt(request.sender, at_s),
+            receipt=node.make_receipt(request.sender, request.member, at_s),
         )
         node.out.append(node.down.send_payload(request.sender, request.request_id, result, end.outputs))
 
-    def _send_failure(self, request_id: int, peer: bytes, work: Work, failed: Failed, at_s: float) -> None:
+    def _send_failure(self, request_id: int, peer: bytes, member: str, work: Work, failed: Failed, at_s: float) -> None:
         failure = Failure(
             request_id=work.request_id,
             client=work.client,
             attempt=work.attempt,
             status=failed.status,
             message=failed.message,
-            receipt=self.node.make_receipt(peer, at_s),
+            receipt=self.node.make_receipt(peer, member, at_s),
         )
         self.node.out.append(self.node.down.send_control(peer, failure, request_id))
 

@@ -159,9 +159,18 @@ class NodeSockets:
         except MalformedMessage as exc:
             log.debug("malformed message from %s: %s", source, exc)
             return Rejected(at_s=at_s)
-        refusal = self._permissions.find_refusal(source, message, self.router.sender if source == "down" else None)
+        sender = self.router.sender if source == "down" else None
+        refusal = self._permissions.find_refusal(source, message, sender)
         if not refusal:
-            return Received(source=source, message=message, payload=payload, num_bytes=sum(map(len, frames)), at_s=at_s, peer=peer)
+            return Received(
+                source=source,
+                message=message,
+                payload=payload,
+                num_bytes=sum(map(len, frames)),
+                at_s=at_s,
+                peer=peer,
+                member=sender.name if sender else "",
+            )
         request_id = getattr(message, "request_id", None)
         if source == "down" and request_id is not None:
             self.router.send(peer, to_frames(Refused(request_id=request_id, message=refusal)))

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.host.threads import map_in_threads
-from drlctl.runtime.inference.batch_cost import measure_fixed_fraction
+from drlctl.runtime.inference.batch_cost import measure_engine_batches
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.quality import stack_summaries
@@ -40,7 +40,9 @@ def complete_reference(reference: Profile, model_dir: Path, frame_filter: Filter
     engine = Engine(model_dir)
     variants = {
         name: replace(
-            info, leakage=measure_leakage(engine, model_dir, name), batch_fixed_fraction=measure_fixed_fraction(engine, name, LARGEST_BATCH)
+            info,
+            leakage=measure_leakage(engine, model_dir, name),
+            batch_fixed_fraction=measure_engine_batches(engine, name, LARGEST_BATCH).fixed_fraction,
         )
         for name, info in reference.variants.items()
     }

@@ -93,6 +93,12 @@ class Pace:
                 self.deviation += SMOOTHING * (abs(change) - self.deviation)
             self._measured_at_s = at_s
 
+    def confirm(self, error: float, at_s: float) -> None:
+        """Keep the estimate after a computation whose relative error is due to other jobs."""
+        self._value = self._latest = self.estimate(at_s)
+        self.deviation += SMOOTHING * (abs(error) - self.deviation)
+        self._measured_at_s = at_s
+
     @property
     def last(self) -> float:
         """The smoothed pace, however old its measurement is."""
@@ -104,15 +110,15 @@ class Pace:
             return self._value
         return self.usual
 
-    def follow_overrun(self, running_s: float, expected_s: float) -> float:
-        """The pace of a running computation that already takes far longer than expected; 0 for any other computation.
+    def estimate_overrun(self, running_s: float, expected_s: float) -> float:
+        """How many times as long as expected a running computation will take.
 
-        Such a computation is assumed to need half as long again.
+        One that already takes far longer is assumed to need half as long again.
         """
-        is_overrun = not self._is_fixed and expected_s > 0 and running_s > 2 * self._value * expected_s + STALL_S
+        is_overrun = not self._is_fixed and expected_s > 0 and running_s > 2 * expected_s + STALL_S
         if is_overrun:
             return 1.5 * running_s / expected_s
-        return 0.0
+        return 1.0
 
     def estimate_least(self, at_s: float) -> float:
         """An optimistic estimate of the pace, on which refusals may be based; 0 if the pace is unknown."""

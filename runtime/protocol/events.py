@@ -42,6 +42,22 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     at_s: float
     peer: bytes = b""
     """Name of the node below or client that sent it; address of the peer or controller."""
+    member: str = ""
+    """From below: the name of the key that has authenticated the connection; empty without keys."""
+
+
+class Revoked(msgspec.Struct, frozen=True, kw_only=True):
+    """A member that has sent requests to this server is no longer part of the site."""
+
+    member: str
+    at_s: float
+
+
+class FrontendFull(msgspec.Struct, frozen=True, kw_only=True):
+    """A device's frontend has no connection left for a new request, unless an old one gives way."""
+
+    peer: bytes
+    at_s: float
 
 
 class Rejected(msgspec.Struct, frozen=True, kw_only=True):
@@ -157,8 +173,6 @@ class ModelCopied(msgspec.Struct, frozen=True, kw_only=True):
     key: str
     """Name of the model in jobs and engines (`HostedModel.key`)."""
     manifest: Manifest
-    fixed_fractions: dict[str, float] = {}
-    """Variant -> share of a run's time that a batch takes only once."""
 
 
 class ReleaseLoaded(msgspec.Struct, frozen=True, kw_only=True):
@@ -200,12 +214,12 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
     """Total bytes that the process has exchanged with the nodes above and the controller; 0: not read again."""
     condition: Condition | None = None
     """The node's health, as far as the process knows it; None: not read again."""
-    num_workers: int = 0
-    """Requests to compute at the same time; 0: as before."""
 
 
 Event = (
     Received
+    | Revoked
+    | FrontendFull
     | Rejected
     | NotUnderstood
     | Computed
@@ -265,7 +279,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     worker: int = 0
     """Index of the worker that computes it."""
     is_alone: bool = True
-    """False if other jobs need the node's other cores. It then has one thread."""
+    """Whether it has several cores to itself. Otherwise it computes with one thread."""
     wants_objects: WantsObjects = False
     """Whether to return a detector's objects in place of its output tensors."""
     has_waited: bool = False

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance, find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel
-from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
+from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import MAX_NAME_CHARS, TIERS, Decision, Tier
 from drlctl.runtime.messages.common import LossLevel
@@ -38,13 +38,15 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     has_fixed_times: bool = False
     """Whether computations take the expected time, because the tier is emulated or simulated."""
     cores: int = 1
-    """Number of workers at the start, each of which computes one job at a time."""
+    """The most workers, each of which computes one job at a time."""
+    backend_workers: int = 1
+    """The same for a model that a backend computes."""
     max_waiting: int
     max_input_bytes: float = math.inf
     tenancy: TenancyConfig = ONE_TENANT
-    batching: BatchingConfig = NO_BATCHING
+    batching: BatchingConfig = DEFAULT_BATCHING
     fixed_fractions: dict[str, dict[str, float]] = {}
-    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once; needed for batches. Releases add entries."""
+    """`HostedModel.key` -> variant -> share of a run's time that a batch takes only once, from a simulator's profile."""
     slowdowns_above: tuple[float, ...] = ()
     """Slowdowns of the usual machines of the tiers above, nearest first."""
     instance: str = ""

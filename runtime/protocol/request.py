@@ -11,7 +11,7 @@ from drlctl.runtime.latency import Estimate
 from drlctl.runtime.messages import Span, Status, Tier
 from drlctl.runtime.messages.common import Reused, WantsObjects
 from drlctl.runtime.protocol.events import Inspected
-from drlctl.runtime.protocol.identity import HostedModel, Plan
+from drlctl.runtime.protocol.identity import DEVICE, HostedModel, Plan
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 PATIENT_FACTOR = 2.0
@@ -60,6 +60,8 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
 
     sender: bytes
     """The client or node that gets the response; empty if the node itself has made the request."""
+    member: str = ""
+    """On a server: the name of the key with which its sender has authenticated; empty without keys."""
 
     arrived_at_s: float
     deadline_s: float = 0.0
@@ -83,7 +85,12 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     def overtakes(self, other: Request) -> bool:
         """Whether it is so much more urgent than another request of its tenant that it need not wait for that one."""
         is_urgent = 0 < PATIENT_FACTOR * self.deadline_s < other.deadline_s and not self.is_late
-        return is_urgent and self.tenant == other.tenant and not other.keeps_place
+        return is_urgent and self.tenant == other.tenant and self.member == other.member and not other.keeps_place
+
+    @property
+    def has_failed_on_device(self) -> bool:
+        """Whether the device has failed to compute it. If a server fails too, the input is to blame."""
+        return any(attempt.has_failed_on_device for attempt in self.attempts)
 
     @property
     def has_typical_input(self) -> bool:
@@ -108,6 +115,8 @@ class Attempt(msgspec.Struct, eq=False):
     computed_at_s: float = 0.0
     codec_s: float = 0.0
     """Part of the computation that was spent on decoding and encoding."""
+    inner_wait_s: float = 0.0
+    """The time for which its worker waited inside an accelerator or a backend. It counts as queueing."""
     batch: int = 0
     """Size of the batch that it was computed in here; 0 if nothing was computed."""
     num_preempted: int = 0
@@ -125,3 +134,8 @@ class Attempt(msgspec.Struct, eq=False):
     answered_at_s: float = 0.0
     returned_bytes: int = 0
     upstream_spans: tuple[Span, ...] = ()
+
+    @property
+    def has_failed_on_device(self) -> bool:
+        """Whether the device has tried to compute all of it, and failed. A refusal does not count."""
+        return isinstance(self.end, Failed) and self.computed_at_s > 0 and self.plan.top == DEVICE

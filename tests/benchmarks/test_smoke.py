@@ -51,6 +51,7 @@ RUN_ELSEWHERE = {
     "many_devices": "drlctl/controller/test_many_devices.py",
     "onnx_operators": "conformance/test_onnx_operators.py",
     "replay": "benchmarks/test_replay.py",
+    "sites": "benchmarks/test_sites.py",
     "train_generalist": "agents/heuristics/test_generalist.py",
 }
 ONLY_STARTED = (
@@ -187,7 +188,9 @@ def test_plain_ppo(run: Run) -> None:
 
 def test_goals(run: Run, tiny_worlds: object, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.agents.tuning.goal_prices.NUM_REQUESTS", 20)
-    assert "| best weights |" in run("goals .", load_worlds=tiny_worlds, NUM_REQUESTS=20, NUM_DRIVES=2, SHARES={"energy_joules": 0.7})
+    budgets = {"tiny": {"energy_joules": 0.05}}
+    table = run("goals .", load_worlds=tiny_worlds, NUM_REQUESTS=20, NUM_DRIVES=2, BUDGETS=budgets)
+    assert "| best weights |" in table
 
 
 def test_int8_accuracy(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

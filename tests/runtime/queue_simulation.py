@@ -5,12 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
 from drlctl.runtime.artifacts.segments import Segment
-from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, RefusalReason
+from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
+from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, ONE_TENANT, Refusal, RefusalReason, TenancyConfig
 from drlctl.runtime.protocol.events import Run
+from drlctl.runtime.protocol.queue.capacity import Capacity
+from drlctl.runtime.protocol.queue.fair_queue import Waiting
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.transport.codecs.payload import Payload
 
@@ -24,6 +28,56 @@ def run(request_id: int) -> Run:
     )
 
 
+class OneModelQueue(TenantQueue):
+    """The queue for one model at pace 1. A batch pays 40 % of a job's time only once."""
+
+    def __init__(
+        self,
+        max_waiting: int,
+        tenancy: TenancyConfig = ONE_TENANT,
+        batching: BatchingConfig = DEFAULT_BATCHING,
+        num_workers: int = 1,
+    ) -> None:
+        super().__init__(max_waiting, tenancy, batching, num_workers)
+        self.capacity = Capacity(num_workers)
+        self.capacity.max_batch = batching.max_batch or 1
+        self._first_tenant = tenancy.tenants[0].name
+
+    def offer_job(
+        self,
+        job: Run,
+        work_s: float,
+        expires_at_s: float,
+        *,
+        at_s: float,
+        tenant: str = "",
+        remainder_s: float = 0.0,
+        **fields: Any,
+    ) -> Refusal | None:
+        item = Waiting(
+            job=job,
+            capacity=self.capacity,
+            work_s=work_s,
+            fixed_s=0.4 * work_s if fields.get("key") else 0.0,
+            tenant=tenant or self._first_tenant,
+            offered_at_s=at_s,
+            expires_at_s=expires_at_s,
+            due_at_s=expires_at_s - remainder_s,
+            **fields,
+        )
+        return self.offer(item)
+
+    def start(self, at_s: float) -> tuple[list[Run], list[Run]]:
+        """The jobs that start, and those that were dropped since the last call."""
+        started = self.start_next(at_s)
+        dropped = self.dropped.copy()
+        self.dropped.clear()
+        return started, dropped
+
+    def finished(self) -> None:
+        self.pool.finish(0, 0.0)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Arrival:
     """A job and its arrival time."""
@@ -31,6 +85,7 @@ class Arrival:
     at_s: float
     seconds: float
     tenant: str = DEFAULT_TENANT
+    member: str = ""
     left_s: float = math.inf
     """Time from arrival to expiry."""
     remainder_s: float = 0.0
@@ -61,7 +116,7 @@ class Fate:
 
 
 def simulate(
-    queue: TenantQueue,
+    queue: OneModelQueue,
     arrivals: Iterable[Arrival],
     batch_s: Callable[[Sequence[Arrival]], float] = lambda rows: sum(row.seconds for row in rows),
 ) -> list[Fate]:
@@ -78,7 +133,7 @@ def simulate(
         elif at_s == arrives_at_s:
             _offer(queue, coming, fates[coming])
             coming += 1
-        jobs, expired = queue.start_next(at_s)
+        jobs, expired = queue.start(at_s)
         for job in expired:
             fates[job.request_id].expired_at_s = at_s
         if jobs:
@@ -89,9 +144,9 @@ def simulate(
     return fates
 
 
-def _offer(queue: TenantQueue, request_id: int, fate: Fate) -> None:
+def _offer(queue: OneModelQueue, request_id: int, fate: Fate) -> None:
     arrival = fate.arrival
-    refusal = queue.offer(
+    refusal = queue.offer_job(
         run(request_id),
         arrival.seconds,
         arrival.at_s + arrival.left_s,
@@ -99,6 +154,7 @@ def _offer(queue: TenantQueue, request_id: int, fate: Fate) -> None:
         tenant=arrival.tenant,
         remainder_s=arrival.remainder_s,
         key=arrival.key,
+        member=arrival.member,
     )
     fate.refused = refusal.reason if refusal is not None else None
 

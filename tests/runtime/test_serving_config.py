@@ -9,11 +9,11 @@ import pytest
 
 from drlctl.runtime.config import decode_config
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.batch_cost import find_fixed_fractions
-from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig
+from drlctl.runtime.inference.batch_cost import measure_engine_batches
+from drlctl.runtime.inference.batching import DEFAULT_BATCHING
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import ONE_TENANT
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.topology import Topology
 
 GOOD = """
 [edge]
@@ -41,7 +41,7 @@ def topology(text: str) -> Topology:
 def test_default_is_one_tenant_and_no_batches() -> None:
     """By default, there is one tenant and no batching."""
     for tier in (Topology().device, Topology().edge, Topology().cloud):
-        assert (tier.tenancy, tier.batching) == (ONE_TENANT, NO_BATCHING)
+        assert (tier.tenancy, tier.batching) == (ONE_TENANT, DEFAULT_BATCHING)
     assert Topology().describe_emulation() == []
 
 
@@ -72,11 +72,6 @@ def test_mistakes_name_the_key(old: str, new: str, words: str) -> None:
     assert "edge" in str(raised.value)
 
 
-def test_cost_of_batches_is_as_configured_or_measured(digits_model: Path) -> None:
-    """The fixed fraction is measured only if batching is on and the configuration has none."""
-    engine = Engine(digits_model)
-    assert find_fixed_fractions(engine, NO_BATCHING) == {}
-    assert find_fixed_fractions(engine, BatchingConfig(max_batch=4, fixed_fraction=0.3)) == dict.fromkeys(engine.manifest.variants, 0.3)
-    measured = find_fixed_fractions(engine, TierConfig(batching=BatchingConfig(max_batch=4)).batching)
-    assert measured.keys() == engine.manifest.variants.keys()
-    assert all(0 <= share <= 1 for share in measured.values())
+@pytest.mark.parametrize("max_batch", [1, 6])
+def test_batches_are_measured_up_to_the_configured_size(digits_model: Path, max_batch: int) -> None:
+    assert measure_engine_batches(Engine(digits_model), "fp32", max_batch).max_batch == max_batch

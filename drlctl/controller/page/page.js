@@ -302,12 +302,13 @@ function drawTimeline({ points: all, recent, devices }) {
 
   drawAccuracy(axis, snapshot);
 
-  const onTime = (point) => (point.num_requests ? 1 - point.num_missed / point.num_requests : null);
-  figure("attainment", recent.num_requests && percent(onTime(recent)), recent.num_requests && `${recent.num_missed} of ${recent.num_requests} late or failed`);
-  // In overload, late requests give way to new ones. They count as misses only when they end.
+  const counted = (point) => point.num_on_time + point.num_missed;
+  const onTime = (point) => (counted(point) ? point.num_on_time / counted(point) : null);
+  const misses = `${recent.num_missed} of ${counted(recent)} late or failed`;
+  if (counted(recent)) figure("attainment", percent(onTime(recent)), misses);
+  else figure("attainment", null, "no data");
   const numInFlight = devices.reduce((sum, device) => sum + device.num_in_flight, 0);
-  const isBacklog = numInFlight > 10 + 2 * recent.rate_per_s * recent.slo_s;
-  find("#attainment .figure").append(small(html("span", isBacklog ? "bad" : "", `${numInFlight} in flight, not yet counted`)));
+  find("#attainment .figure").append(small(`${numInFlight} in flight`));
   chart("attainment", [onTime], percent, linear(1), { ...axis, labels: [`${span / 60} min ago`, "now"] });
 }
 

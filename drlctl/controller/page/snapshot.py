@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.controller.decision_text import DecisionText, describe_reported
-from drlctl.controller.history import Event, Point, Request, compute_point
+from drlctl.controller.history import RECENT_S, Event, Point, Request, compute_point
 from drlctl.controller.page.training import JobCurves
 from drlctl.controller.roster import ReportingDevice
 from drlctl.controller.summary import map_routes
@@ -79,6 +79,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
     history = supervisor.history
     policies = supervisor.loaded.policies
     recent, recent_s = history.list_recent()
+    attainment = history.sum_attainment(history.clock() - RECENT_S)
     by_device = defaultdict(list)
     for request in recent:
         by_device[request.device].append(request)
@@ -96,7 +97,7 @@ def take_snapshot(supervisor: Supervisor) -> Snapshot:
         num_devices=len(devices),
         num_faulty=len({problem.machine for problem in problems} & supervisor.drift.keys()),  # `drift` has an entry for every device
         routes=map_routes(supervisor, recent),
-        recent=compute_point(history.clock(), recent, devices, supervisor.loaded),
+        recent=compute_point(history.clock(), recent, attainment, devices, supervisor.loaded),
         deciders=Counter(map(describe_decider, recent)).most_common(),
         points=list(history.points),
         latest=[make_row(request, policies) for request in history.requests.list_entries()[::-1][:SHOWN_REQUESTS]],

@@ -103,7 +103,7 @@ class InferenceApi:
             if match is None or match["action"] != "infer" or request.method != "POST" or (device := self.device) is None:
                 return self._describe(request.method, path, match)
             await self._receive(request, body)
-            if self._num_unanswered >= MAX_UNANSWERED:
+            if self._num_unanswered >= MAX_UNANSWERED and not device.make_room():
                 raise _Refusal(503, f"{MAX_UNANSWERED} requests are in flight")
             self._num_unanswered += 1
             try:
@@ -113,7 +113,7 @@ class InferenceApi:
         except (_Refusal, DrlctlError) as exc:
             status = exc.status if isinstance(exc, _Refusal) else next(status for kind, status in _STATUSES if isinstance(exc, kind))
             if device and not isinstance(exc, RequestFailed):  # the device has not seen this failure, but its health must
-                device.counters["failed_bad_input" if status < 500 else "failed_overload"] += 1
+                device.count_refusal("bad_input" if status < 500 else "overload")
             return make_api_error(status, str(exc))
         finally:
             self._held_bytes -= len(body)

@@ -16,10 +16,11 @@ class LocalDevice:
     def __init__(self, node: NodeLoop) -> None:
         assert isinstance(node.machine, DeviceMachine), "only devices serve the API"
         self.submit = node.submit
+        self.make_room = node.make_room
         self.try_image = node.try_image
         self.throttle = node.throttle
         self._node = node.machine.node
-        self.counters = self._node.counters
+        self.count_refusal = node.machine.slo.count_frontend_refusal
         self._assigner = node.machine.assigner
 
     @property

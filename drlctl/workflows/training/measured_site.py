@@ -236,7 +236,14 @@ def _probe(site: Path, name: str, described: Pair, model_dir: Path) -> Timeline:
     record = partial(Recorded, device=name, speeds=speeds, memory_bytes={node.tier: node.memory_bytes for node in nodes})
     slowest_s = reference.host_full_model_s * max(one.speed.slowdown for one in speeds.values())
     rate_per_s = 1 / (0.1 + 2 * slowest_s)
-    light = replace(scenario.workload, num_requests=NUM_PROBES, rate_per_s=rate_per_s, burst_rate_per_s=rate_per_s, deadline_s=60.0)
+    light = replace(
+        scenario.workload,
+        num_requests=NUM_PROBES,
+        rate_per_s=rate_per_s,
+        burst_rate_per_s=rate_per_s,
+        deadline_s=60.0,
+        soft_slo=False,
+    )
     allowed = list_allowed_decisions(reference, scenario)
     # The list has the whole model on device, edge and cloud.  `speeds` has only the tiers that the device reaches.
     decisions = [decision for decision in reference.list_tier_decisions(reference.full_variant)[: len(speeds)] if decision in allowed]

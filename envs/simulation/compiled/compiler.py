@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import inspect
 import logging
@@ -31,7 +32,7 @@ from drlctl.envs.simulation.compiled import (
 from drlctl.runtime import accounts, latency, routes
 from drlctl.runtime.energy import radio
 from drlctl.runtime.protocol import admission
-from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import congestion, contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.reports import trends
 from drlctl.runtime.transport import rate_filter, tcp_model
 
@@ -40,7 +41,7 @@ log = logging.getLogger(__name__)
 MODULES = (
     *(loop, device, servers, observation, routing, dispatcher, failover, pipeline, estimator),
     *(local_steps, hops, workers, events, attempts, state),
-    *(accounts, admission, contention, heartbeat, latency, link_estimate, radio, rate_filter, routes, tcp_model, trends),
+    *(accounts, admission, congestion, contention, heartbeat, latency, link_estimate, radio, rate_filter, routes, tcp_model, trends),
 )
 """Compiled code may call the functions of these modules. Those that it calls must allocate nothing, and take no keyword-only arguments."""
 OPTIONS: dict[str, Any] = {"_nrt": False, "error_model": "numpy"}
@@ -81,16 +82,24 @@ def compile_loop() -> CompiledLoop:
 
 
 def _compile(function: FunctionType, digest: str) -> Any:
-    """Compile a function with `digest` in its cached name, because numba itself notices only changes of the function's own file."""
+    """Compile a function, or load it if the cache has it under `digest`.
+
+    numba's own key is the text of the function's file and its line number. That misses changes in
+    other files and includes prose, so numba sees a fixed location while it opens the cache.
+    """
     import numba
 
-    named = FunctionType(function.__code__, function.__globals__)
+    anchor = Path(__file__).with_name("cache_anchor.py")
+    anchored_code = function.__code__.replace(co_filename=str(anchor), co_firstlineno=1)
+    named = FunctionType(anchored_code, function.__globals__)
     named.__qualname__ = f"{function.__name__}_{digest}"
     try:
         compiled = numba.njit(cache=True, **OPTIONS)(named)
     except RuntimeError as exc:
         log.debug("each process compiles the simulator, because numba has no folder for it: %s", exc)
-        return numba.njit(**OPTIONS)(named)
+        return numba.njit(**OPTIONS)(function)
+    named.__code__ = function.__code__  # so that compilation errors show the real location
+
     if function is loop.advance_all and not any(Path(compiled.stats.cache_path).glob(f"*{named.__qualname__}*")):
         log.warning("compiling the simulator, which takes one or two minutes and happens once")
     return compiled
@@ -98,9 +107,22 @@ def _compile(function: FunctionType, digest: str) -> Any:
 
 def _hash_sources() -> str:
     """A short hash of the compiler, of the code of MODULES, and of the numbers that they import."""
-    digest = hashlib.sha256(Path(__file__).read_bytes())
-    digest.update(Path(__file__).with_name("helper_pipeline.py").read_bytes())
+    digest = hashlib.sha256(dump_code(Path(__file__)))
+    digest.update(dump_code(Path(__file__).with_name("helper_pipeline.py")))
     for module in MODULES:
-        digest.update(Path(inspect.getfile(module)).read_bytes())
+        digest.update(dump_code(Path(inspect.getfile(module))))
         digest.update(repr([(name, value) for name, value in vars(module).items() if isinstance(value, int | float)]).encode())
     return digest.hexdigest()[:12]
+
+
+def dump_code(path: Path) -> bytes:
+    """The syntax tree of a Python file, without its docstrings, comments and layout."""
+    tree = ast.parse(path.read_bytes())
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef):
+            node.body = [statement for statement in node.body if not _is_docstring(statement)]
+    return ast.dump(tree).encode()
+
+
+def _is_docstring(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)

@@ -26,9 +26,10 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.runtime import accounts
-from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.latency import STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.node.device.dispatcher import LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
 from drlctl.runtime.protocol.admission import fits_queue
+from drlctl.runtime.protocol.peers import congestion, link_estimate
 
 # ---------------------------------------------------------------- one request
 
@@ -52,7 +53,7 @@ def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -
         pipeline.end(world, attempt, LOSS)
     elif attempt.estimate.least_s > request.due_at_s - world.env.now_s:
         pipeline.end(world, attempt, REFUSAL)
-    elif not world.devices[request.node].num_queued and _may_start(world, attempt):
+    elif not world.devices[request.node].num_queued and not _is_stale(world, attempt) and _may_start(world, attempt):
         start(world, attempt)
     else:
         estimator.update(world, attempt, sum_waiting(world, request, attempt.hop))
@@ -140,7 +141,9 @@ def _choose_hedge_at_s(world: World, request: SimulatedRequest, attempt: Simulat
     if attempts.get_top(world, attempt) == DEVICE:
         return math.inf
     backup_s = failover.estimate_backup_s(world, request)
-    is_doubtful = world.hops[attempt.hop].heartbeat.is_unconfirmed
+    hop = world.hops[attempt.hop]
+    is_contended = hop.estimate.congestion.window < math.inf and hop.above.num_others > 0
+    is_doubtful = hop.heartbeat.is_unconfirmed or is_contended
     return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, world.env.now_s)
 
 
@@ -181,9 +184,11 @@ def _pick(world: World, node: int) -> tuple[int, int]:
             option = world.attempts[place]
             if place == request.first_attempt and _is_unreachable(world, option):
                 return request.place, place  # it fails at once, so that the request can go elsewhere
-            if _may_start(world, option):
+            if _may_start(world, option) and not _is_stale(world, option):
                 estimator.update(world, option, NOTHING_AHEAD)
-                if is_safe(option.estimate.expected_at_s - now_s, request.due_at_s - now_s, world.env.constants.deadline_s):
+                expected_at_s = option.estimate.expected_at_s
+                has_reserve = expected_at_s + _estimate_reserve_s(world, option) <= request.due_at_s
+                if has_reserve and is_safe(expected_at_s - now_s, request.due_at_s - now_s, world.env.constants.deadline_s):
                     return request.place, place
                 if option.estimate.expected_at_s <= request.due_at_s or _may_try_anyway(world, option):
                     risky_request = request.place
@@ -194,6 +199,20 @@ def _pick(world: World, node: int) -> tuple[int, int]:
 
 def _is_unreachable(world: World, attempt: SimulatedAttempt) -> bool:
     return attempts.get_top(world, attempt) > DEVICE and not world.hops[attempt.hop].heartbeat.is_reachable
+
+
+def _estimate_reserve_s(world: World, attempt: SimulatedAttempt) -> float:
+    if attempts.get_top(world, attempt) == DEVICE:
+        return 0.0
+    return congestion.estimate_reserve_s(world.hops[attempt.hop].estimate.congestion)
+
+
+def _is_stale(world: World, attempt: SimulatedAttempt) -> bool:
+    hop = world.hops[attempt.hop]
+    if attempts.get_top(world, attempt) == DEVICE or not hop.above.num_others:
+        return False
+    left_s = attempt.due_at_s - world.env.now_s
+    return congestion.is_stale(hop.estimate.congestion, left_s, world.env.constants.deadline_s)
 
 
 def _may_try_anyway(world: World, attempt: SimulatedAttempt) -> bool:
@@ -286,24 +305,40 @@ def _has_idle_worker(world: World, node: int) -> bool:
 
 def _has_open_window(world: World, index: int, tier: int) -> bool:
     hop = world.hops[index]
-    if not hop.heartbeat.is_reachable or hop.first_attempt == NONE:
-        return hop.heartbeat.is_reachable
-    share = local_s = 0.0
+    if not hop.heartbeat.is_reachable:
+        return False
+    if hop.estimate.congestion.window < math.inf and not _fits_congested_link(world, hop):
+        return False
+    if hop.first_attempt == NONE:
+        return True
+    share = link_share = local_s = 0.0
     place = hop.first_attempt
     while place != NONE:
         attempt = world.attempts[place]
         place = attempt.following
+        link_share += attempt.estimate.link_share
         local_s = max(local_s, attempt.estimate.local_s)
         if attempts.get_top(world, attempt) == tier:
             share += attempt.estimate.window_share
-    if share >= 1:
+    if share >= 1 or link_share >= 1:
         return False
     outstanding_bytes, overdue_s = hops.expect_queue(world, index)
     wait_s = outstanding_bytes / hop.estimate.rate_bytes_per_s - local_s
-    if wait_s > LEAD_S:
+    lead_s = link_estimate.compute_lead_s(hop.estimate)
+    if wait_s > lead_s:
         device = world.devices[hop.lower]
-        device.link_free_at_s = min(device.link_free_at_s, world.env.now_s + wait_s - LEAD_S / 2)
-    return wait_s <= LEAD_S and overdue_s < STALL_S
+        device.link_free_at_s = min(device.link_free_at_s, world.env.now_s + wait_s - lead_s / 2)
+    return wait_s <= lead_s and overdue_s < STALL_S
+
+
+def _fits_congested_link(world: World, hop: Hop) -> bool:
+    state = hop.estimate.congestion
+    if hop.above.num_others and world.env.now_s < state.paused_until_s:
+        device = world.devices[hop.lower]
+        device.link_free_at_s = min(device.link_free_at_s, state.paused_until_s)
+        return False
+    num_in_flight = max(hops.count_attempts(world, hop), world.hops[hop.owner].num_transfers)
+    return congestion.fits_window(state, num_in_flight, hop.above.num_others)
 
 
 def _may_return(hop: Hop, at_s: float) -> bool:

@@ -26,6 +26,7 @@ class HopLoad(NamedTuple):
     num_on_edge: int
     num_in_cloud: int
     wan_bytes: int
+    downlink_s: float
 
 
 def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
@@ -56,21 +57,24 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     estimate.upstream_s = edge_s + wan_delays_s + cloud_s
     estimate.remainder_s = link_estimate.estimate_sending_s(link, estimate.uplink_bytes, now_s) + 2 * link.delay_s + estimate.upstream_s
     estimate.least_s += estimate.remainder_s
+    answer_s = estimate.answer_s = link_estimate.get_recent_answer_s(link, now_s)
     if attempt.tier > DEVICE:
         return
 
     load = expect_load(world, hop)
-    answer_s = link_estimate.get_recent_answer_s(link, now_s)
     wan_s = wan_delays_s + estimate.wan_bytes / max(hop.above.wan_bytes_per_s, FLOOR_BYTES_PER_S)
     link_backlog_s = (hops.expect_queue(world, attempt.hop)[0] + ahead_bytes) / link.rate_bytes_per_s
     arrives_s = estimate_done_s(ready_s, link_backlog_s, estimate.uplink_bytes / link.rate_bytes_per_s) + 2 * link.delay_s
     at_cloud_s = estimate_done_s(arrives_s, load.edge_s + ahead_edge_s, edge_s) + wan_s
     estimate.arrives_at_s = now_s + arrives_s
-    estimate.expected_at_s = now_s + estimate_done_s(at_cloud_s, load.cloud_s + ahead_cloud_s, cloud_s) + answer_s
+    computed_s = estimate_done_s(at_cloud_s, load.cloud_s + ahead_cloud_s, cloud_s)
+    estimate.expected_at_s = now_s + estimate_done_s(computed_s, load.downlink_s, answer_s)
+    return_s = answer_s + link_estimate.estimate_extra_delay_s(link)
+    estimate.link_share = compute_window_share(answer_s, return_s, computed_s, 0.0, 0)
     if demand.top == EDGE:
-        last_server = estimate.edge_load_s, edge_s, arrives_s + answer_s, max(0.0, load.edge_s - load.own_edge_s)
+        last_server = estimate.edge_load_s, edge_s, arrives_s + return_s, max(0.0, load.edge_s - load.own_edge_s)
     else:
-        last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + answer_s, max(0.0, load.cloud_s - load.own_cloud_s)
+        last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
     estimate.window_share = compute_window_share(*last_server, hop.above.num_others)
 
 
@@ -99,11 +103,13 @@ def expect_load(world: World, hop: Hop) -> HopLoad:
     elif hop.above.reaches_cloud:
         cloud_at_s = hop.pong_at_s - hop.above.cloud_age_s
         cloud_free_at_s = contention.expect_free_at_s(hop.above.cloud.backlog_s, cloud_at_s, 0.0, now_s)
+    downlink_free_at_s = hop.estimate.answered_at_s
     place = hop.first_attempt
     while place != NONE:
         attempt = world.attempts[place]
         place = attempt.following
         estimate = attempt.estimate
+        downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.answer_s
         there_at_s = min(estimate.arrives_at_s, now_s)
         if world.demands[attempt.path].has_stages[EDGE]:
             num_on_edge += 1
@@ -118,7 +124,8 @@ def expect_load(world: World, hop: Hop) -> HopLoad:
                 cloud_free_at_s = max(cloud_free_at_s, there_at_s) + estimate.cloud_load_s
     edge_s = max(0.0, edge_free_at_s - now_s)
     cloud_s = max(0.0, cloud_free_at_s - now_s)
-    return HopLoad(edge_s, cloud_s, own_edge_s, own_cloud_s, num_on_edge, num_in_cloud, wan_bytes)
+    downlink_s = max(0.0, downlink_free_at_s - now_s)
+    return HopLoad(edge_s, cloud_s, own_edge_s, own_cloud_s, num_on_edge, num_in_cloud, wan_bytes, downlink_s)
 
 
 def estimate_bytes(world: World, attempt: SimulatedAttempt, link: int) -> int:

@@ -76,9 +76,9 @@ def _choose_server_path(world: World, request: SimulatedRequest, index: int) -> 
         attempt = world.attempts[place]
         place = attempt.sibling
         if attempt.hop == index and attempts.get_top(world, attempt) > DEVICE:
-            if attempt.state == WAITING or attempt.end == REFUSAL:
+            if attempt.state == WAITING or (attempt.end == REFUSAL and attempts.get_top(world, attempt) == EDGE):
                 return NONE
-            if attempt.end == LOSS and attempt.has_reply:  # the edge has lost its cloud
+            if attempt.end == REFUSAL or (attempt.end == LOSS and attempt.has_reply):  # the cloud is full or lost
                 has_cloud = False
     if not (world.env.constants.hedge or hop.heartbeat.is_reachable):
         return NONE

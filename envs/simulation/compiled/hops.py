@@ -63,27 +63,26 @@ def queue_payload(world: World, direction: Direction, num_bytes: int, request: i
 # ---------------------------------------------------------------- up
 
 
-def add_transfer(world: World, index: int, number: int, num_bytes: int, due_at_s: float, reply_at_s: float) -> None:
+def add_transfer(world: World, index: int, number: int, num_bytes: int, reply_at_s: float) -> NumberedTransfer:
     """Add the transfer of a payload that is sent up now."""
     owner = world.hops[world.hops[index].owner]
     transfer = world.transfers[owner.owner][owner.num_transfers]
     transfer.num_bytes = num_bytes
     transfer.sent_at_s = world.env.now_s
-    transfer.due_at_s = due_at_s
+    transfer.num_in_flight = 0
     transfer.reply_at_s = reply_at_s
     transfer.number = number
     transfer.hop = index
     owner.num_transfers += 1
     world.env.most_transfers = max(world.env.most_transfers, owner.num_transfers)
+    return transfer
 
 
 def expect_ack(world: World, index: int, num_bytes: int) -> int:
     """Add the transfer of a probe or an update, which is acknowledged at once. Returns its number, which the acknowledgement repeats."""
-    now_s = world.env.now_s
     hop = world.hops[index]
     hop.num_sent += 1
-    due_at_s = now_s + link_estimate.estimate_until_ack_s(hop.estimate, get_transfers(world, index), num_bytes, now_s)
-    add_transfer(world, index, NONE - hop.num_sent, num_bytes, due_at_s, 0.0)
+    add_transfer(world, index, NONE - hop.num_sent, num_bytes, 0.0)
     return NONE - hop.num_sent
 
 
@@ -162,7 +161,7 @@ def tick(world: World, index: int) -> int:
     ping.time_s = now_s
     ping.was_alone = not world.hops[hop.owner].num_transfers
     charge_traffic(world, index, accounts.HEARTBEAT_BYTES)
-    if ping.was_alone and heartbeat.take_probe(beat, hop.estimate, now_s):
+    if ping.was_alone and heartbeat.take_probe(beat, hop.estimate, hop.above.num_others, now_s):
         send_probe(world, index)
         return 2
     return 1
@@ -197,6 +196,24 @@ def _remove_transfer(world: World, index: int, place: int) -> None:
     world.hops[owner].num_transfers -= 1
     for later in range(place, world.hops[owner].num_transfers):
         transfers[later] = transfers[later + 1]
+
+
+def count_attempts(world: World, hop: Hop) -> int:
+    """The number of attempts that hold a credit of a hop."""
+    number = 0
+    place = hop.first_attempt
+    while place != NONE:
+        number += 1
+        place = world.attempts[place].following
+    return number
+
+
+def retest(world: World, node: int) -> None:
+    """A request has missed its deadline, so the estimates of the unused links are in doubt."""
+    for index in list_node_hops(world, node):
+        hop = world.hops[index]
+        if hop.first_attempt == NONE and not world.hops[hop.owner].num_transfers:
+            heartbeat.retest(hop.heartbeat, hop.estimate, world.env.now_s)
 
 
 def has_server(hop: Hop, tier: int) -> bool:

@@ -28,7 +28,7 @@ from drlctl.envs.simulation.compiled.state import (
     World,
 )
 from drlctl.runtime.protocol.admission import ROUNDING_S
-from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import congestion, contention, heartbeat, link_estimate
 
 
 def start(world: World, attempt: SimulatedAttempt) -> None:
@@ -84,13 +84,17 @@ def send(world: World, attempt: SimulatedAttempt) -> None:
         return
     request = world.requests[attempt.request]
     hops.forget_transfer(world, attempt.hop, request.arrival)  # of an earlier attempt
-    hops.add_transfer(world, attempt.hop, request.arrival, num_bytes, now_s + round_trip_s, attempt.estimate.expected_at_s)
+    estimate = attempt.estimate
+    transfer = hops.add_transfer(world, attempt.hop, request.arrival, num_bytes, estimate.expected_at_s)
     work = hops.send_up(world, attempt.hop, WORK, request.place, num_bytes)
     work.attempt = attempt.place
-    work.time_s = link_estimate.compute_budget_s(link, left_s - round_trip_s, now_s)
+    slack_s = left_s - round_trip_s - estimate.upstream_s
+    work.time_s = link_estimate.convert_deadline_s(link, attempt.due_at_s, estimate.answer_s, slack_s)
     _bind(world, attempt, UPSTREAM)
     if attempt.tier == DEVICE:
         constants = world.env.constants
+        transfer.budget_s = constants.deadline_s - estimate.local_s - estimate.upstream_s
+        transfer.num_in_flight = hops.count_attempts(world, hop)
         request.uplink_bytes += num_bytes
         request.joules += constants.sending_joules_per_byte * num_bytes + constants.sending_watts * sending_s
         request.joules += hops.transmit(world.env, world.devices[attempt.node], sending_s)
@@ -103,6 +107,7 @@ def on_reply(world: World, attempt: SimulatedAttempt, kind: int) -> None:
     if attempt.acknowledged_at_s == math.inf:  # a failure has overtaken the response with its acknowledgement
         hops.forget_transfer(world, attempt.hop, world.requests[attempt.request].arrival)
     attempt.has_reply = True
+    _note_end(world, attempt, kind == RESULT)
     if kind == RESULT and attempt.tier == DEVICE:
         estimator.record_sizes(world, attempt)
     end(world, attempt, kind)
@@ -147,9 +152,17 @@ def cancel(world: World, attempt: SimulatedAttempt) -> None:
     if attempt.state == LOCAL:
         workers.cancel_job(world, attempt)
     else:
+        _note_end(world, attempt, has_response=False)
         heartbeat.hurry(world.hops[attempt.hop].heartbeat, world.env.now_s)
         hops.send_control(world, attempt.hop, CANCEL, attempt.request).attempt = attempt.place
     _unbind(world, attempt)
+
+
+def _note_end(world: World, attempt: SimulatedAttempt, has_response: bool) -> None:
+    late_s = world.env.now_s - attempt.estimate.expected_at_s
+    if has_response or late_s > 0:
+        state = world.hops[attempt.hop].estimate.congestion
+        congestion.add_error(state, min(late_s, world.env.constants.deadline_s))
 
 
 def _bind(world: World, attempt: SimulatedAttempt, state: int) -> None:

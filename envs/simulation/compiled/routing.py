@@ -76,10 +76,10 @@ def describe_load(world: World, index: int, request: SimulatedRequest) -> tuple[
             if attempt.state == LOCAL:
                 unsent_bytes += attempt.estimate.uplink_bytes
     if hop.leads_to_cloud:
-        seen = estimator.HopLoad(load.cloud_s + cloud_s, 0.0, 0.0, 0.0, load.num_in_cloud, 0, 0)
+        seen = estimator.HopLoad(load.cloud_s + cloud_s, 0.0, 0.0, 0.0, load.num_in_cloud, 0, 0, 0.0)
     else:
         seen = estimator.HopLoad(
-            load.edge_s + edge_s, load.cloud_s + cloud_s, 0.0, 0.0, load.num_on_edge, load.num_in_cloud, load.wan_bytes
+            load.edge_s + edge_s, load.cloud_s + cloud_s, 0.0, 0.0, load.num_on_edge, load.num_in_cloud, load.wan_bytes, 0.0
         )
     outstanding_bytes, overdue_s = hops.expect_queue(world, index)
     return seen, outstanding_bytes + unsent_bytes, overdue_s

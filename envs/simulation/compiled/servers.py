@@ -25,8 +25,8 @@ def on_work(world: World, event: ScheduledEvent) -> None:
     attempt = attempts.allocate(world, world.requests[event.request], hop.upper, sender.path, server.first_hop)
     attempt.downstream = sender.place
     sender.upstream = attempt.place
-    attempt.due_at_s = event.at_s + event.time_s  # for work, `time_s` is its time budget
-    server.expires_at_s = min(server.expires_at_s, attempt.due_at_s)
+    attempt.due_at_s = event.time_s
+    server.expires_at_s = min(server.expires_at_s, max(event.at_s, attempt.due_at_s))
     _note_arrival(world, hop, attempt)
     # Count the work and the job twice: for the server, and for this hop. `on_ping` finds the part of the other senders from both.
     demand = world.demands[attempt.path]

@@ -223,6 +223,8 @@ class QueuedJob:
     work_s: float
     """The job's duration if it is alone on its node."""
     expected_s: float
+    paced_s: float
+    """`expected_s` at the pace that the node had when it accepted the job."""
     expires_at_s: float
     due_at_s: float
     """The deadline, less the time that the request needs after this job."""
@@ -321,7 +323,7 @@ class ScheduledEvent:
     transfer: int
     """The number of the probe or update that the message carries or acknowledges, or NONE."""
     time_s: float
-    """For work, its time budget. For a ping or pong, when the ping was sent."""
+    """For work, when its response must leave. For a ping or pong, when the ping was sent."""
     was_alone: bool
     """For a ping or pong: whether the sender had no unacknowledged payload on the link when it sent the ping."""
     sent_at_s: float

@@ -37,7 +37,7 @@ def estimate_wait_s(world: World, node: int, expires_at_s: float) -> float:
     if workers.num_waiting < num_idle:
         return 0.0
     pace = estimate_pace(workers, now_s)
-    ahead_s = pace * _find_turn(world, node, expires_at_s)[1]
+    ahead_s = _find_turn(world, node, expires_at_s)[1]
     free_in_s = math.inf
     if num_idle:  # each idle worker is about to take a waiting job of the mean duration
         free_in_s = ahead_s / workers.num_waiting
@@ -56,7 +56,7 @@ def _find_turn(world: World, node: int, expires_at_s: float) -> tuple[int, float
         before = get_job(world, node, turn - 1)
         if before.expires_at_s <= expires_at_s or before.attempt == NONE:
             return turn, max(0.0, ahead_s)
-        ahead_s -= before.expected_s
+        ahead_s -= before.paced_s
     return workers.first, 0.0
 
 
@@ -76,13 +76,14 @@ def offer_job(world: World, node: int, attempt: int, work_s: float, expected_s: 
     job.attempt = attempt
     job.work_s = work_s
     job.expected_s = expected_s
+    job.paced_s = estimate_pace(workers, env.now_s) * expected_s
     job.expires_at_s = expires_at_s
     job.due_at_s = expires_at_s - remainder_s
     job.is_cancelled = False
     job.updates_pace = expected_s > 0 and (attempt == NONE or world.demands[world.attempts[attempt].path].has_stages[workers.tier] > 0)
     workers.num_waiting += 1
     workers.num_wanted += 1
-    workers.waiting_s += expected_s
+    workers.waiting_s += job.paced_s
     env.most_jobs = max(env.most_jobs, workers.num_running + workers.num_waiting)
     return True
 
@@ -123,7 +124,7 @@ def start_or_drop(world: World, node: int) -> int:
 
 def _end_wait(workers: NodeWorkers, job: QueuedJob) -> None:
     workers.num_waiting -= 1
-    workers.waiting_s = max(0.0, workers.waiting_s - job.expected_s) if workers.num_waiting else 0.0
+    workers.waiting_s = max(0.0, workers.waiting_s - job.paced_s) if workers.num_waiting else 0.0
 
 
 def _drop(world: World, node: int, turn: int) -> None:

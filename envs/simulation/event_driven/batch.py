@@ -21,7 +21,7 @@ from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.episode import ArrivedRequest, EventEpisode
 from drlctl.runtime.accounts import Accounts
 from drlctl.runtime.errors import InvalidDecision
-from drlctl.runtime.messages import Decision, Outcome, TauSpec
+from drlctl.runtime.messages import ANSWERED, Decision, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
 
@@ -181,15 +181,17 @@ class EventSim:
         Reused answers have no expected error, because the decision that computed them is unknown.
         Nor has a fallback that is not among `Setup.decisions`.
         """
-        wrong = np.array([float(one.correct is False and one.status == "ok") for _, one in found])
-        computed = [n for n, (_, one) in enumerate(found) if one.status == "ok" and one.reused == "no" and self._is_listed(one)]
+        wrong = np.array([float(one.correct is False) for _, one in found])
+        computed = [n for n, (_, one) in enumerate(found) if self._has_expected_error(one)]
         if self._expected_error and computed:
             actions = np.array([self._find_action(*found[n]) for n in computed])
             examples = np.array([self._episodes[env].requests.example[one.request_id] for env, one in (found[n] for n in computed)])
             wrong[computed] = self._answers.get_errors(self._answers.find_exit_paths(actions, examples), examples)
         return wrong
 
-    def _is_listed(self, outcome: Outcome) -> bool:
+    def _has_expected_error(self, outcome: Outcome) -> bool:
+        if outcome.status not in ANSWERED or outcome.reused != "no":
+            return False
         return outcome.decided_by != "fallback" or outcome.decision in self._indices
 
     def _find_action(self, env: int, outcome: Outcome) -> int:

@@ -57,6 +57,7 @@ class DeviceClient:
             request_id=request_id,
             model=scenario.model,
             deadline_s=workload.deadline_s,
+            grace_s=workload.grace_s,
             stream=workload.inputs.stream,
             with_output=not self._constants.profile.classes,
         )

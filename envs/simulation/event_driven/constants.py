@@ -81,7 +81,7 @@ class SimulationConstants:
         """
         batching = self.scenario.topology.tier(tier).batching
         profile = self.profile
-        if batching.max_batch == 1:
+        if batching.max_batch in (None, 1):
             return {}
         if batching.fixed_fraction is not None:
             return dict.fromkeys(profile.variants, batching.fixed_fraction)

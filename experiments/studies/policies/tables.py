@@ -11,6 +11,7 @@ from drlctl.experiments.results.difference import TOO_FEW, USELESS
 from drlctl.experiments.results.metrics import COST, Metric, list_metrics
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
+from drlctl.runtime.messages import ANSWERED
 
 
 def make_policies_grid(summary: Summary, name: str = "policies") -> Grid:
@@ -101,7 +102,8 @@ def _make_cells(metric: Metric, summary: Summary) -> list[Cell]:
 
 
 def _format_reasons(policy: PolicySummary) -> str:
-    return ", ".join(f"{status} {count}" for status, count in policy.statuses.items() if status != "ok")
+    counts = policy.statuses.items()
+    return ", ".join(f"{status} {count}" for status, count in counts if status not in ANSWERED)
 
 
 def _format_cost_interval(policy: PolicySummary) -> str:

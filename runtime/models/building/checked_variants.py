@@ -87,9 +87,11 @@ class CheckedVariants:
 
     def add_whole(self, model: onnx.ModelProto, outputs: Sequence[np.ndarray], reason: str) -> None:
         """Write the exact variant as one stage.  `outputs`: a typical answer.  Raises InvalidModel if it differs."""
-        written = write_whole(model, self.inputs, tuple(map(make_tensor_spec, outputs)), self.directory, EXACT)
+        specs = tuple(map(make_tensor_spec, outputs))
+        written = write_whole(model, self.inputs, specs, self.directory, EXACT, may_batch=bool(self.cases))
         self._require_faithful(self._check(EXACT, written)[UNCUT])
-        self.notes.append(f"no partitioning, batches or further variants, because {reason}; the model is offloaded as a whole")
+        missing = "partitioning, batches" if written.unbatched else "partitioning"
+        self.notes.append(f"no {missing} or further variants, because {reason}; the model is offloaded as a whole")
 
     def add_lossy(self, name: str, graph: StagedGraph) -> None:
         """Write another variant.  Raises InvalidModel if it fails, or is much worse at a cut."""

@@ -72,14 +72,28 @@ def write_segments(graph: StagedGraph, inputs: Specs, directory: Path, name: str
 
 
 def write_whole(
-    model: onnx.ModelProto, inputs: Specs, outputs: Specs, directory: Path, name: str, exit_ends: tuple[int, ...] = (1,)
+    model: onnx.ModelProto,
+    inputs: Specs,
+    outputs: Specs,
+    directory: Path,
+    name: str,
+    exit_ends: tuple[int, ...] = (1,),
+    *,
+    may_batch: bool = False,
 ) -> WrittenVariant:
     """Write an uncut model as the first stage.  `inputs`, `outputs`: the tensors of a typical request.
 
     Further stages and all heads pass its outputs on.  So it fits the stages of any model, and only cut 0 carries the input.
+    `may_batch`: whether to allow batches if they pass the checks of batch_axis.py.
     """
     shutil.rmtree(directory / name, ignore_errors=True)
-    whole = _write_graph(model, directory, f"{name}/whole.onnx", any_batch=False)
+    unbatched = "its outputs cannot be compared"
+    if may_batch:
+        try:
+            model, unbatched = enable_batches(model, inputs, ranks={})
+        except Exception as exc:  # noqa: BLE001  # onnx may fail in any way on a graph that cannot be cut
+            unbatched = f"its graph cannot be checked: {exc}"
+    whole = _write_graph(model, directory, f"{name}/whole.onnx", any_batch=not unbatched)
     head = _write_graph(_make_passthrough(outputs), directory, f"{name}/head.onnx", any_batch=False)
     info = VariantInfo(
         cuts=(inputs, *[outputs] * exit_ends[-1]),
@@ -91,7 +105,7 @@ def write_whole(
         accuracy={},
         size_bytes=whole.num_bytes,
     )
-    return WrittenVariant(info, exit_ends, "")
+    return WrittenVariant(info, exit_ends, unbatched)
 
 
 def _write_graph(segment: onnx.ModelProto, directory: Path, path: str, *, any_batch: bool) -> SegmentFile:

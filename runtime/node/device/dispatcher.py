@@ -4,8 +4,9 @@
    It may still choose a machine without one, and the attempt then waits for that machine.
 2. Credits. A server gets only enough attempts to stay busy, and each reply returns a credit. The device has one for each idle worker.
    An attempt that the device's own queue can finish on time needs none, because that queue forms the batches and serves tenants fairly.
+   The uplink and the downlink have credits too. Queues of other senders reduce them (peers/congestion.py).
 3. Deadlines. A credit goes to the oldest attempt that is safe, or else to the newest that might be on time. The others are shed.
-4. Late work comes last, and does not count against the credits of other work.
+4. Late work comes last, and does not count against the credits of other work. It uses only an idle link (late_gate.py).
 
 Sources: Ousterhout et al., Sparrow, SOSP 2013 (1); Cho et al., Breakwater, OSDI 2020 (2); Gujarati et al., Clockwork, OSDI 2020 (3).
 """
@@ -18,10 +19,11 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 
 from drlctl.runtime.accounts import is_used_up
-from drlctl.runtime.latency import LEAD_S, STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.latency import STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.node.device.failover import Failover
+from drlctl.runtime.node.device.late_gate import LateGate
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.estimator import WorkAhead
@@ -29,8 +31,12 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import TOO_LATE
 from drlctl.runtime.protocol.admission import fits_queue, refuse_if_late
 from drlctl.runtime.protocol.identity import DEVICE
+from drlctl.runtime.protocol.peers import heartbeat
+from drlctl.runtime.protocol.peers.congestion import estimate_reserve_s, fits_window, is_stale
+from drlctl.runtime.protocol.peers.connection import Connection
+from drlctl.runtime.protocol.peers.link_estimate import compute_lead_s
 from drlctl.runtime.protocol.peers.table import Peer
-from drlctl.runtime.protocol.request import Attempt, Failed, Request
+from drlctl.runtime.protocol.request import Attempt, Failed, Request, Response
 
 LAST_SHARE = 0.1
 """With this share of its deadline left, a request is decided even without a credit."""
@@ -38,8 +44,8 @@ LONG_OUTAGE_S = 30.0
 """No request waits for a server that has been silent for longer."""
 NUM_SCANNED = 16
 """The number of requests at each end of a long queue that compete for a credit (`_select_scanned`)."""
-QUIET_LINK_S = 5.0
-"""An upload cannot be preempted. So late work uses a slow link only if no other work has used it for this long."""
+NUM_LATE_SCANNED = 4
+"""The same for the oldest late requests. In overload, most of the queue is late."""
 
 UNREACHABLE = Failed("peer_lost", "the device reaches no upstream node")
 _PRIORITY = attrgetter("is_late", "due_at_s", "request_id")
@@ -55,11 +61,13 @@ class Dispatcher:
         """When the flow of each request gets the signal `timer`."""
         self.link_free_at_s = math.inf
         """When a link will have room for a waiting attempt."""
+        self.link_full_at_s = -math.inf
+        """When a link last had no room for an attempt."""
+        self._late_gate = LateGate()
         self._node = node
         self._pipeline = node.pipeline
         self._failover = failover
         self._ledger = ledger
-        self._offloaded_at_s = -math.inf
         node.pipeline.may_send = self._is_within_limits
 
     # ------------------------------------------------------------ one request
@@ -76,13 +84,14 @@ class Dispatcher:
         peer = self._node.peers.find(attempt.route)
         estimate = self._pipeline.estimator.update(attempt, peer, at_s)
         left_s = request.due_at_s - at_s
+        is_next = request.tenant not in self.queues and not _is_stale(attempt, peer, at_s)
         if self._needs_no_credit(attempt, at_s):
             self._start(request, attempt, peer, at_s)
         elif _is_unreachable(attempt, peer):
             self._pipeline.end(attempt, UNREACHABLE, at_s)
         elif estimate.least_s > left_s and self._node.identity.tenancy.admission:
             self._pipeline.refuse(attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s)
-        elif request.keeps_place or (request.tenant not in self.queues and self._may_start(request, attempt, peer, {}, at_s)):
+        elif request.keeps_place or (is_next and self._may_start(request, attempt, peer, {}, at_s)):
             self._start(request, attempt, peer, at_s)
         else:
             self._pipeline.estimator.update(attempt, peer, at_s, self.sum_waiting(request, peer))
@@ -117,6 +126,23 @@ class Dispatcher:
             if not queue:
                 del self.queues[request.tenant]
 
+    def note_end(self, request: DeviceRequest, end: Response | Failed, at_s: float) -> None:
+        """Learn from a request that has ended. Late work has been counted as a miss before."""
+        if request.is_late or (isinstance(end, Failed) and end.status == "bad_input"):
+            return
+        if isinstance(end, Failed) or at_s > request.due_at_s:
+            self.note_miss(at_s)
+        elif request.computed is not None and request.computed.answered_at_s:
+            self._late_gate.note_timely_response(at_s)
+
+    def note_miss(self, at_s: float) -> None:
+        """A request has missed its deadline. Hold late work back, and test the unused links again."""
+        self._late_gate.note_miss(at_s)
+        for peer in self._node.peers.routes:
+            up = peer.connection
+            if not peer.attempts and not up.list_transfers():
+                heartbeat.retest(up.heartbeat, up.estimate, at_s)
+
     def _await_credit(self, request: DeviceRequest, options: list[Attempt], at_s: float) -> None:
         """Queue a request until the first of its options passes its last moment."""
         request.options = [each for each in options if at_s < self._find_latest_s(each)]
@@ -142,7 +168,7 @@ class Dispatcher:
                 return
             self.timers[request] = request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
             if not request.is_late:
-                self._offloaded_at_s = at_s
+                self._late_gate.note_offload(attempt, peer.connection.num_others, at_s)
         self._pipeline.start(attempt, peer, at_s)
 
     def _find_obstacle(self, attempt: Attempt, peer: Peer) -> Failed | None:
@@ -166,7 +192,9 @@ class Dispatcher:
         if peer is None or attempt.plan.top == DEVICE:
             return math.inf
         backup_s = self._failover.estimate_backup_s(request, at_s)
-        return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, peer.connection.heartbeat.is_unconfirmed, at_s)
+        up = peer.connection
+        is_doubtful = up.heartbeat.is_unconfirmed or (up.is_congested and up.num_others > 0)
+        return choose_hedge_at_s(attempt.estimate.expected_at_s, backup_s, request.due_at_s, is_doubtful, at_s)
 
     # ------------------------------------------------------------ all waiting requests
 
@@ -197,9 +225,10 @@ class Dispatcher:
                 peer = self._node.peers.find(option.route)
                 if option is request.first and _is_unreachable(option, peer):
                     return request, option  # it fails at once, so that the request can go elsewhere
-                if self._may_start(request, option, peer, known, at_s):
+                if self._may_start(request, option, peer, known, at_s) and not _is_stale(option, peer, at_s):
                     estimate = self._pipeline.estimator.update(option, peer, at_s)
-                    if is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
+                    has_reserve = estimate.expected_at_s + _estimate_reserve_s(option, peer) <= request.due_at_s
+                    if has_reserve and is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
                         return request, option
                     if estimate.expected_at_s <= request.due_at_s or _may_try_anyway(option, peer, at_s):
                         risky = request, option
@@ -219,7 +248,7 @@ class Dispatcher:
                 ahead.uplink_bytes += estimate.uplink_bytes
                 ahead.edge_s += estimate.edge_load_s
                 ahead.cloud_s += estimate.cloud_load_s
-        ahead.device_s /= self._node.scheduler.queue.num_workers
+        ahead.device_s /= self._node.scheduler.pool.num_workers
         return ahead
 
     def estimate_device_wait_s(self, request: DeviceRequest, at_s: float) -> float:
@@ -257,13 +286,23 @@ class Dispatcher:
             return self._has_credit(request, None, DEVICE, known, at_s)
         if peer is None:
             return False
-        is_in_the_way = request.is_late and attempt.estimate.uplink_bytes > LEAD_S * peer.connection.estimate.rate_bytes_per_s
-        if is_in_the_way and at_s - self._offloaded_at_s < QUIET_LINK_S:
+        if request.is_late and not self._may_send_late(attempt, peer, at_s):
             return False
         return self._has_credit(request, peer, attempt.plan.top, known, at_s)
 
+    def _may_send_late(self, attempt: Attempt, peer: Peer, at_s: float) -> bool:
+        open_at_s = self._late_gate.find_open_at_s(attempt.estimate.link_s)
+        if at_s < open_at_s:
+            self.link_free_at_s = min(self.link_free_at_s, open_at_s)
+            return False
+        if not self._late_gate.is_protecting(at_s):
+            return True
+        if peer.connection.is_congested or peer.connection.view_link(at_s).outstanding_bytes:
+            return False
+        return not any(each.request.is_late for each in peer.attempts.values())
+
     def _has_credit(self, request: DeviceRequest, peer: Peer | None, tier: int, known: dict[object, bool], at_s: float) -> bool:
-        if peer is not None and not peer.attempts:
+        if peer is not None and not peer.attempts and not peer.connection.is_congested:
             return peer.connection.takes_work
         key = peer, tier, request.is_late, request.deadline_s
         if key not in known:
@@ -273,22 +312,39 @@ class Dispatcher:
     def _has_idle_worker(self, request: DeviceRequest, at_s: float) -> bool:
         scheduler = self._pipeline.scheduler
         attempts = [*scheduler.queued.values(), *(each for job in scheduler.running.values() for each in job.attempts.values())]
-        return len(_select_ahead(attempts, request, at_s)) < scheduler.queue.num_workers * self._node.identity.batching.max_batch
+        capacity = scheduler.capacities.find(request.hosted)
+        return len(_select_ahead(attempts, request, at_s)) < capacity.num_workers * capacity.max_batch
 
     def _has_open_window(self, request: DeviceRequest, peer: Peer, tier: int, at_s: float) -> bool:
         if not peer.connection.takes_work:
             return False
-        if not (ahead := _select_ahead(peer.attempts.values(), request, at_s)):
+        ahead = _select_ahead(peer.attempts.values(), request, at_s)
+        if peer.connection.is_congested and not self._fits_congested_link(peer.connection, len(ahead), at_s):
+            self.link_full_at_s = at_s
+            return False
+        if not ahead:
             return True
         if sum([each.estimate.window_share for each in ahead if each.plan.top == tier]) >= 1:
+            return False
+        if sum([each.estimate.link_share for each in ahead]) >= 1:
             return False
         link = peer.connection.view_link(at_s)
         # With a partitioned model, the device computes its part of the next attempt while the link is still busy.
         local_s = max([each.estimate.local_s for each in ahead])
         wait_s = link.outstanding_bytes / link.rate_bytes_per_s - local_s
-        if wait_s > LEAD_S:
-            self.link_free_at_s = min(self.link_free_at_s, at_s + wait_s - LEAD_S / 2)
-        return wait_s <= LEAD_S and link.overdue_s < STALL_S
+        lead_s = compute_lead_s(peer.connection.estimate)
+        if wait_s > lead_s:
+            self.link_full_at_s = at_s
+            self.link_free_at_s = min(self.link_free_at_s, at_s + wait_s - lead_s / 2)
+        return wait_s <= lead_s and link.overdue_s < STALL_S
+
+    def _fits_congested_link(self, up: Connection, num_ahead: int, at_s: float) -> bool:
+        congestion = up.estimate.congestion
+        if up.num_others and at_s < congestion.paused_until_s:
+            self.link_free_at_s = min(self.link_free_at_s, congestion.paused_until_s)
+            return False
+        num_in_flight = max(num_ahead, len(up.list_transfers()))  # a cancelled upload still takes room
+        return fits_window(congestion, num_in_flight, up.num_others)
 
 
 def may_return(peer: Peer | None, at_s: float) -> bool:
@@ -300,6 +356,19 @@ def may_return(peer: Peer | None, at_s: float) -> bool:
 
 def _is_unreachable(attempt: Attempt, peer: Peer | None) -> bool:
     return attempt.plan.top > DEVICE and (peer is None or not peer.connection.takes_work)
+
+
+def _estimate_reserve_s(attempt: Attempt, peer: Peer | None) -> float:
+    if peer is None or attempt.plan.top == DEVICE:
+        return 0.0
+    return estimate_reserve_s(peer.connection.estimate.congestion)
+
+
+def _is_stale(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
+    if peer is None or attempt.plan.top == DEVICE or not peer.connection.num_others:
+        return False
+    request = attempt.request
+    return is_stale(peer.connection.estimate.congestion, request.due_at_s - at_s, request.deadline_s)
 
 
 def _should_go_first(risky: Attempt, later: DeviceRequest) -> bool:
@@ -319,11 +388,14 @@ def _may_try_anyway(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
 
 def _select_scanned(queue: list[DeviceRequest]) -> list[DeviceRequest]:
     """The oldest and the newest requests that can be on time, the oldest late ones, and the first that waits for each machine."""
-    if len(queue) <= NUM_SCANNED:
+    if len(queue) <= NUM_LATE_SCANNED:
         return queue
     end = bisect_left(queue, (True, -math.inf, 0), key=_PRIORITY)  # the late requests begin here
-    machines = [(each.options[0].route, each.options[0].plan.top) if each.options else None for each in queue]
-    around_end = range(max(0, end - NUM_SCANNED), min(len(queue), end + NUM_SCANNED))
+    if end <= 2 * NUM_SCANNED:
+        return queue[: end + NUM_LATE_SCANNED]
+
+    machines = [(each.options[0].route, each.options[0].plan.top) if each.options else None for each in queue[:end]]
+    around_end = range(end - NUM_SCANNED, min(len(queue), end + NUM_LATE_SCANNED))
     return [queue[index] for index in sorted({*range(NUM_SCANNED), *around_end, *map(machines.index, set(machines))})]
 
 

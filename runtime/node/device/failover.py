@@ -1,11 +1,12 @@
-"""The further attempts of a request whose attempt on a server has failed or is at risk. The dispatcher starts the fastest of them.
+"""The further attempts of a request whose attempt has failed or is at risk. The dispatcher starts the fastest of them.
 
     backup          the device computes the request itself, with a faster variant or exit if the owner allows that loss
     other server    the same decision on another route, or on the same one when its lost server is back
-    other tier      the cloud in place of an edge that has had an error, and the edge in place of a cloud that is broken or lost
+    other tier      the cloud in place of an edge that has had an error, and the edge in place of a cloud that is full, broken or lost
 
 A request is on at most one route at a time, and a backup may run beside that (a hedged request). The first response cancels the other.
-A request that the policy keeps on the device never leaves it, and one that comes with its client's decision gets no further attempt.
+A request that the policy keeps on the device goes to one server if its computation fails, and if
+its privacy limit allows that. One that comes with its client's decision gets no further attempt.
 A partitioned request that is merely late gets no backup while others pass through the device, because that would make several late.
 """
 
@@ -27,6 +28,7 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, Plan
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
+from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 LEAST_ACCURACY_SHARE = 0.8
 """A backup is at least this accurate, relative to the best variant. Graceful degradation has its own limit instead."""
@@ -82,7 +84,11 @@ class Failover:
         first = tried[0]
         failures = [each.end for each in tried if isinstance(each.end, Failed)]
         is_broken = any(each.status not in REFUSALS for each in failures)
-        if request.submit.decision is not None or first.plan.top == DEVICE or not (self._hedges or is_broken):
+        if request.submit.decision is not None:
+            return []
+        if first.plan.top == DEVICE:
+            return self._list_rescues(request, tried)
+        if not (self._hedges or is_broken):
             return []
         if any(each.plan.top == DEVICE and isinstance(each.end, Failed) and each.end.status not in REFUSALS for each in tried):
             return []  # the input is probably to blame, and must not open the circuit breaker of yet another server
@@ -92,8 +98,21 @@ class Failover:
             options.append(self._make_backup(request, at_s))
         num_sent = sum(each.plan.top > DEVICE and each in request.attempts for each in tried)
         if num_sent < MAX_SENDS and all(each.state in ("new", "ended") for each in tried):
-            options += self._list_servers(request, tried)
+            options += self._list_servers(request, first.plan, tried)
         return options
+
+    def _list_rescues(self, request: DeviceRequest, tried: Sequence[Attempt]) -> list[Attempt]:
+        """The attempts that send the input to a server, after the device has failed to compute it."""
+        local = tried[0]
+        if len(tried) > 1 or not local.has_failed_on_device:
+            return []
+        manifest = request.hosted.manifest
+        decision = replace(local.plan.decision, cuts=(0, manifest.end(local.plan.decision)), codec=IDENTITY)
+        if manifest.get_similarity(decision) > request.max_similarity:
+            return []
+        options = self._list_servers(request, request.hosted.plan(decision), tried)
+        reachable = {peer.name for peer in self._node.peers.routes if peer.connection.takes_work}
+        return [each for each in options if each.route in reachable]
 
     def _is_feeding_server(self) -> bool:
         """Whether the device has its part of an offloaded request to compute."""
@@ -102,14 +121,13 @@ class Failover:
     def _make_backup(self, request: DeviceRequest, at_s: float) -> Attempt:
         scheduler = self._node.scheduler
         backups = self._get_backups(request)
-        times_s = [scheduler.pace.estimate(at_s) * scheduler.estimate_s(request, plan) for plan in backups]
+        times_s = [scheduler.estimate_s(request, plan, at_s) for plan in backups]
         plan = backups[choose_backup(times_s, scheduler.estimate_wait_s(request, at_s), request.due_at_s - at_s)]
         self._limiter.reserve(request, plan)
         return Attempt(request, plan)
 
-    def _list_servers(self, request: DeviceRequest, tried: Sequence[Attempt]) -> Iterator[Attempt]:
+    def _list_servers(self, request: DeviceRequest, first: Plan, tried: Sequence[Attempt]) -> Iterator[Attempt]:
         peers = self._node.peers
-        first = tried[0].plan
         cut = first.decision.cuts[0]
         waiting = [peers.find(each.route) for each in request.options]
         for peer in peers.routes:
@@ -121,7 +139,7 @@ class Failover:
                 if isinstance(each.end, Failed) and each.plan.top > DEVICE and peers.find(each.route) is peer
                 if each.end.status != "peer_lost" or each.answered_at_s
             }
-            if peer in waiting or any(status in REFUSALS for status in failed.values()) or not (self._hedges or up.takes_work):
+            if peer in waiting or failed.get(EDGE) in REFUSALS or not (self._hedges or up.takes_work):
                 continue
             if EDGE in failed and any(other.connection.takes_work for other in peers.routes if other is not peer):
                 continue  # a broken edge may also fail to forward, and only one more attempt is allowed
@@ -136,8 +154,7 @@ class Failover:
 
     def estimate_backup_s(self, request: DeviceRequest, at_s: float) -> float:
         """The time of a request's fastest backup, without waiting."""
-        scheduler = self._node.scheduler
-        return scheduler.pace.estimate(at_s) * scheduler.estimate_s(request, self._get_backups(request)[-1])
+        return self._node.scheduler.estimate_s(request, self._get_backups(request)[-1], at_s)
 
     def _get_backups(self, request: DeviceRequest) -> list[Plan]:
         hosted = request.hosted
@@ -169,5 +186,5 @@ class Failover:
                 peer.breakers.note_answer(TIERS[2 - judged.plan.has_stages[EDGE] : 1 + len(judged.upstream_spans)])
             elif judged is not attempt:
                 peer.breakers.note_answer([TIERS[judged.plan.top]])
-            elif request.submit.decision is None:  # a client's own decision does not count against a server
+            elif request.submit.decision is None and not request.has_failed_on_device:  # else the server is not to blame
                 peer.breakers.note_failure(TIERS[judged.plan.top], at_s)

@@ -29,6 +29,8 @@ class Ledger:
     """The accounts of all goals."""
     audits: dict[str, dict[str, AuditLog]] = field(default_factory=dict)
     """Results of the audits, by model version and by lossy choice."""
+    slo_s: float | None = None
+    """The SLO for which `balance` counts requests; None if it is unknown."""
 
     def __post_init__(self) -> None:
         self.has_news = False
@@ -55,6 +57,15 @@ class Ledger:
             self.is_needed = goals.has_prices or bool(goals.degrade)
             self.has_news = True
             accounts.set_goals(self.balance, goals)
+
+    def follow_slo(self, slo_s: float) -> None:
+        """Start a new count of requests if the SLO has changed. The budgets go on."""
+        if self.slo_s is not None and slo_s != self.slo_s:
+            self.balance.requests = accounts.Window()
+            self.balance.misses = accounts.Window()
+            self.balance.miss_debt = 0.0
+            self.has_news = True
+        self.slo_s = slo_s
 
     def charge_traffic(self, num_bytes: float) -> None:
         """Charge bytes at once, by an estimate."""

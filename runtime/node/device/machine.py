@@ -9,6 +9,7 @@ Without clients the device becomes idle, until a client sends a message.
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import deque
 from typing import cast
@@ -31,10 +32,22 @@ from drlctl.runtime.node.device.outcomes import Outcomes, ReadAnswer, read_answe
 from drlctl.runtime.node.device.request import DeviceRequest, Signal
 from drlctl.runtime.node.device.request_flow import RequestFlow
 from drlctl.runtime.node.device.routes import Routes
+from drlctl.runtime.node.device.slo import SloCounter
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import RestChanged
 from drlctl.runtime.protocol.clients import KnownClient
-from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Event, Inspected, Instruction, KeepRelease, Received, Send, Tick
+from drlctl.runtime.protocol.events import (
+    Announced,
+    ConnectionChanged,
+    Event,
+    FrontendFull,
+    Inspected,
+    Instruction,
+    KeepRelease,
+    Received,
+    Send,
+    Tick,
+)
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
 from drlctl.runtime.protocol.policy import Fallback
@@ -65,6 +78,7 @@ class DeviceMachine:
         """Valid requests, also refused ones, since the reports last measured their rate."""
         self.requests = cast(dict[int, DeviceRequest], node.pipeline.requests)
         self.ledger = ledger or Ledger()
+        self.slo = SloCounter(node, self.ledger)
         self._limiter = LossLimiter(node, self.ledger)
         failover = Failover(node, self._limiter, hedges=topology.hedge)
         self.intake = Intake(node, assigner, topology.max_in_flight, self.ledger)
@@ -93,6 +107,7 @@ class DeviceMachine:
         try:
             if self.ledger.is_needed or self.ledger.goals is not node.limits.goals:
                 self.ledger.advance(node.limits.goals, at_s)
+                self.ledger.follow_slo(node.limits.deadline_s)
             if at_s >= node.pipeline.next_timeout_at_s:
                 for expired, failed in node.pipeline.take_expired(at_s):
                     self._end(self.requests[expired.request_id], failed, at_s)
@@ -163,9 +178,12 @@ class DeviceMachine:
         self._limiter.count(request)
         self.node.pipeline.finish(request, request.computed, at_s)
         if end is None or not request.sender:
+            self.slo.count_cancellation(request, at_s)
             accounts.spend(self.ledger.balance.energy, self.outcomes.measure_joules(request))
             return
+        self.dispatcher.note_end(request, end, at_s)
         outcome = self.outcomes.record_end(request, end, self._find_next_version(request.submit), at_s)
+        self.slo.count_end(request, outcome)
         outputs = end.outputs if request.submit.with_output else NO_PAYLOAD
         self.node.out.append(Send(target="down", peer=request.sender, message=outcome, payload=outputs))
         if request.policy is not None and request.observation is not None and not request.caller.decides:
@@ -243,10 +261,24 @@ class DeviceMachine:
             return
         request.heartbeat_joules = self.outcomes.heartbeat_joules
         self.outcomes.heartbeat_joules = 0.0
+        self.slo.watch(request)
         self._resume(request, None, event.at_s)
 
+    def _make_room(self, peer: bytes, at_s: float) -> None:
+        """End a client's newest late request, or else its oldest that has waited for half of its time."""
+        late = (each for each in reversed(self.requests.values()) if each.is_late)
+        unstarted = (each for each in self.requests.values() if not each.attempts)
+        stale = (each for each in unstarted if each.due_at_s - at_s < each.deadline_s / 2)
+        for request in itertools.chain(late, stale):
+            if request.sender == peer:
+                self.node.counters["refused_queue_full"] += 1
+                text = "the request has waited too long, and a new one needed its connection"
+                self._end(request, Failed("overload", text), at_s)
+                return
+
     def _refuse(self, caller: KnownClient, submit: Submit, failed: Failed) -> None:
-        outcome = self.outcomes.record_refusal(caller, submit, failed, self._find_next_version(submit))
+        outcome = self.outcomes.record_refusal(submit, failed, self._find_next_version(submit))
+        self.slo.count_refusal(caller, outcome)
         self.node.out.append(Send(target="down", peer=caller.peer, message=outcome))
         self._report(caller, outcome, None)
 
@@ -296,11 +328,14 @@ class DeviceMachine:
                 if has_news and event.source == "up":
                     self._choose_edge(event)
             case Tick():
+                self.slo.count_overdue(event.at_s)
                 if event.traffic_bytes:
                     self.ledger.correct_traffic(event.traffic_bytes)
                 self._set_rest(event.at_s)
                 node.handle(event)
                 self._choose_edge(event)
+            case FrontendFull():
+                self._make_room(event.peer, event.at_s)
             case Inspected():
                 if node.pipeline.record_inspection(event) is not None:
                     self._resume(self.requests[event.request_id], "inspected", event.at_s)
@@ -360,6 +395,7 @@ class DeviceMachine:
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status, with the ended requests and the edges. `request_id`: the id of the status query."""
+        self.slo.count_overdue(at_s)
         report = self.node.status(request_id, at_s)
         own, *upstream = report.telemetry
         num_waiting = own.num_waiting + sum(map(len, self.dispatcher.queues.values()))

@@ -75,13 +75,13 @@ class Observer:
             num_own += len(running.attempts)
         device = NodeView(
             # The queue judges by the latest computations, and a policy by the reported speed. So the excess is shown as backlog.
-            backlog_s=self._dispatcher.estimate_device_wait_s(request, at_s) + scheduler.expect_excess_s(at_s),
+            backlog_s=self._dispatcher.estimate_device_wait_s(request, at_s) + scheduler.expect_excess_s(request, at_s),
             num_waiting=len(scheduler.queued),
             num_own=num_own,
             age_s=0.0,
             time_factor=node.identity.time_factor,
             cores=self._own_cores,
-            batch_gain=scheduler.batch_gain,
+            batch_gain=scheduler.capacities.find(request.hosted).batch_gain,
         )
         # The first request has no gap, so its deadline stands in.
         gap_s = request.gap_s if self.trends.num_requests and request.gap_s < math.inf else request.submit.deadline_s
@@ -112,4 +112,10 @@ class Observer:
             input_scale=request.scale,
             waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
             max_loss=max_loss,
+            pressure=self._find_pressure(request, address) if node.limits.allowance.degrades else 0.0,
         )
+
+    def _find_pressure(self, request: DeviceRequest, route: bytes | None) -> float:
+        peer = self._node.peers.find(route)
+        servers = peer.connection.servers.values() if peer is not None else ()
+        return max([each.get_capacity(request.hosted.version).pressure for each in servers], default=0.0)

@@ -39,7 +39,6 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest, ExitAnswer
 from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.identity import Plan
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
@@ -51,8 +50,6 @@ NO_RESPONSE = Response(NO_PAYLOAD, 0)
 ReadAnswer = Callable[[Manifest, str, int, Payload], ExitAnswer | None]
 _Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
 """Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
-SHORTEST_SHARE = 0.9
-"""A caller's deadline down to this share of the SLO stands for the SLO, because frontends subtract their own time."""
 MAX_KINDS = 300
 """Largest number of kinds of requests that are counted separately. Clients may choose decisions, so without a limit they could fill memory,
 messages and the monitoring system. Further kinds count as requests of the variant `other`, without a place."""
@@ -147,13 +144,12 @@ class Outcomes:
                 joules += self._radio.transmit(Transmission(at_s=attempt.answered_at_s, num_bytes=attempt.returned_bytes, direction="down"))
         return joules
 
-    def record_refusal(self, caller: KnownClient, submit: Submit, failed: Failed, next_version: str) -> Outcome:
+    def record_refusal(self, submit: Submit, failed: Failed, next_version: str) -> Outcome:
         """Count a refused request and build its outcome. A request for an outdated version is no failure, because its client repeats it.
 
         `next_version`: the model's version for the client's next request; empty if it stays the same.
         """
         self._node.counters["outdated" if next_version and failed.status == "bad_input" else f"failed_{failed.status}"] += 1
-        self._count_for_slo(caller, submit, failed.status)
         return Outcome(
             request_id=submit.request_id,
             status=failed.status,
@@ -189,7 +185,6 @@ class Outcomes:
         node.counters["results" if status == "ok" else f"failed_{status}"] += 1
         if self._ledger.has_prices:
             accounts.charge_energy(self._ledger.balance, joules, answer is not None and response.reused == "no")
-            self._count_for_slo(request.caller, submit, status)
         self.totals.add(last.plan if last is not None else None, request.decided_by, status, latency_s)
         edge, cloud = (*(last.upstream_spans if last is not None else ()), NO_SPAN, NO_SPAN)[:2]
         peer = node.peers.find(last.route if last is not None else None)
@@ -224,13 +219,6 @@ class Outcomes:
             next_deadline_s=node.limits.deadline_s,
             next_timeout_s=node.limits.timeout_s,
         )
-
-    def _count_for_slo(self, caller: KnownClient, submit: Submit, status: Status) -> None:
-        """The SLO does not cover bad inputs, experiments on a site, or a lack of time under a shorter deadline than its own."""
-        if status in ("deadline", "overload") and submit.deadline_s < SHORTEST_SHARE * self._node.limits.deadline_s:
-            return
-        if status != "bad_input" and not (caller.has_episode and self._node.is_on_site):
-            accounts.count_request(self._ledger.balance, status != "ok")
 
 
 def _explain_failover(first: Attempt) -> Reason:

@@ -49,6 +49,8 @@ class DeviceRequest(Request, kw_only=True):
     reason: Reason = "no_policy"
     """`policy`, or why a heuristic decided in its place."""
     decided_by: DecidedBy = "nobody"
+    step_decision: Decision | None = None
+    """The decision of its step in an episode, which its late work follows too."""
     deciding_s: float = 0.0
     """Time that the decision took."""
     first: Attempt | None = None

@@ -72,6 +72,7 @@ class RequestFlow:
             elif isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:
                 return end
             else:  # An SLO is not a timeout. The request begins again, behind all work that can still be on time.
+                self.dispatcher.note_miss(self.now_s)
                 request.is_late = True
                 request.due_at_s = request.expires_at_s
             self.dispatcher.forget(request)
@@ -89,6 +90,10 @@ class RequestFlow:
     def _decide(self, request: DeviceRequest) -> Flow[Attempt]:
         """Wait until a machine has a credit, and get a decision: from the client of an episode, the policy, or the fallback."""
         routes = self.observer.routes
+        if request.is_late and request.step_decision is not None:
+            route = routes.choose_unseen(request, self.now_s)
+            return routes.make_attempt(request, request.step_decision, route)
+
         decision = request.submit.decision
         if decision is not None:
             request.decided_by = "client"
@@ -104,6 +109,7 @@ class RequestFlow:
             self.observer.trends = observation.trends
             if request.caller.decides and request.first_round is None:  # an episode has one step for each request
                 decision = self.decider.accept(request, (yield from self._ask_client(request, observation)))
+                request.step_decision = decision
             else:
                 decision = self.decider.decide(request, observation)
         if decision.tau is not None and self.observer.job is not None:

@@ -71,7 +71,8 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         self._device = device
         self._node = device.node
         self._ledger = device.ledger
-        self._random = random.Random()
+        self.random = random.Random()
+        """Chooses the samples. A simulation may seed it."""
         self._ids = itertools.count()
         self._waiting: deque[_Sample] = deque(maxlen=MAX_WAITING)
         self._unchecked = Counter[str]()
@@ -117,7 +118,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             return
         self._unchecked[request.hosted.version] += 1
         sample = _Sample(replace(request), plan, request.response.outputs)
-        if self._is_urgent(sample) or self._random.random() < SAMPLED_SHARE:
+        if self._is_urgent(sample) or self.random.random() < SAMPLED_SHARE:
             self._waiting.append(sample)
 
     def _is_urgent(self, sample: _Sample, delay: int = 0) -> bool:

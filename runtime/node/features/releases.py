@@ -235,7 +235,6 @@ class Releases(Extension):
         if hosted is None:
             hosted = HostedModel(copied.key, manifest, manifest.version, at_s)
             self._node.models.hold(hosted)
-            self._node.identity.fixed_fractions[hosted.key] = copied.fixed_fractions
         elif manifest.variants[manifest.full_variant].reconstruction_ssim:
             hosted.manifest = manifest  # measurements of privacy do not change the version
         return hosted

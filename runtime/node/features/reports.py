@@ -37,9 +37,10 @@ from drlctl.runtime.messages import (
     make_local_id,
 )
 from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_DRIFTS, MAX_ENDED
-from drlctl.runtime.messages.goals import GoalViews
+from drlctl.runtime.messages.goals import GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.device.feasibility import find_infeasible_slo
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.features.audits import Auditor
@@ -61,6 +62,12 @@ MAX_HELD, MAX_AT_ONCE = 256, 4
 """Reports that a device holds while its controller is away, and how many of those it then sends at once."""
 FREE_DEBT = 0.05
 """While the traffic's debt is below this limit, reports include all requests. The debt, 0..1, grows while traffic exceeds its goal."""
+SCARCE_S = 30.0
+"""The uplink counts as scarce for this long after a request had to wait for it."""
+SCARCE_SHARE = 0.01
+"""The share of a scarce uplink that reports of all requests may take. Beyond it, they have a sample."""
+RECORD_BYTES = 1100
+"""The usual size of one request in a report."""
 ANSWER_S = 0.9
 """The controller is away if it has not answered a report for this time."""
 
@@ -203,6 +210,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         """The state in the last report. A resting device reports a change at once."""
         self._rate_per_s = self._counted_at_s = 0.0
         """The arrival rate, and when it was measured."""
+        self._sampled_at_s = -math.inf
         self._num_omitted = 0
         """Ended requests that were left out to save traffic. The next report with requests tells their number."""
         self._details_at_s = self._state_at_s = self._omitted_at_s = -math.inf
@@ -252,7 +260,13 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     def describe(self, status: StatusReport, at_s: float) -> StatusReport:
         """Add policy, drift and goals to the device's status."""
-        return replace(status, drift=self.drift, goals=self.view_goals(at_s), policy=self.view)
+        return replace(
+            status,
+            drift=self.drift,
+            goals=self.view_goals(at_s),
+            policy=self.view,
+            infeasible_slo=self._check_slo(at_s),
+        )
 
     def report_at(self, at_s: float) -> None:
         """Make the next report due at `at_s` at the latest."""
@@ -305,10 +319,15 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             routes=self._report_routes(at_s),
             rate_per_s=self._rate_per_s,
             num_in_flight=len(self._device.requests),
+            slo_totals=(node.counters["slo_on_time"], node.counters["slo_missed"]),
+            infeasible_slo=self._check_slo(at_s),
         )
         for policy in self._policies.held:
             policy.read(report, at_s)
-        if not self._controller or (affordable := self._fit_budget(replace(report, drift=self.drift), at_s)) is None:
+        if not self._controller:
+            return []
+        sampled = self._fit_link(replace(report, drift=self.drift), at_s)
+        if sampled is None or (affordable := self._fit_budget(sampled, at_s)) is None:
             return []
         return [Send(target="controller", peer=self._controller, message=each) for each in self.outbox.pass_on(affordable, at_s)]
 
@@ -336,6 +355,10 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         parts = [part for policy in self._policies.present.values() for part in policy.fallback.drift]
         return tuple(sorted(parts, key=lambda part: part.severity, reverse=True)[:MAX_DRIFTS])
 
+    def _check_slo(self, at_s: float) -> InfeasibleSlo | None:
+        fastest_s = self._device.slo.fastest_s
+        return find_infeasible_slo(self._node, self._policies.present, fastest_s, at_s)
+
     def _report_routes(self, at_s: float) -> tuple[RouteReport, ...]:
         """Reports on the routes to the edges. Empty without a controller, which is their only reader."""
         if self._edges is not None and self._controller:
@@ -353,7 +376,36 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             routes,
             node.condition.membership,
             set(node.condition.faults),
+            self._check_slo(at_s) is None,
         )
+
+    def _fit_link(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
+        """Keep reports from displacing requests on a full uplink: send one request in each period.
+
+        Returns None if the report is left out. A canary needs all requests, so it gets them.
+        """
+        is_exempt = self._is_free or self._releases.rollout.candidate or not report.ended
+        if is_exempt or not self._is_link_scarce(at_s):
+            return report
+
+        due_at_s = self._sampled_at_s + REPORT_PERIOD_S
+        if len(report.ended) > MAX_ENDED / 2 and at_s < due_at_s:
+            self._num_omitted += len(report.ended)
+            self.report_at(due_at_s)
+            return None
+
+        self._sampled_at_s = at_s
+        self._num_omitted += len(report.ended) - 1
+        sample = report.ended[len(report.ended) // 2]
+        origin = report.origins_by_id.get(sample.request_id)
+        return replace(report, ended=(sample,), origins=(origin,) if origin else ())
+
+    def _is_link_scarce(self, at_s: float) -> bool:
+        up = self._node.peers.up
+        if up is None or at_s > self._device.dispatcher.link_full_at_s + SCARCE_S:
+            return False
+        needed_bytes_per_s = RECORD_BYTES * self._rate_per_s
+        return up.is_congested or needed_bytes_per_s > SCARCE_SHARE * up.estimate.rate_bytes_per_s
 
     def _fit_budget(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
         """Trim a report to the traffic budget. The result is the whole report, or only the device's state, or None if both must wait.

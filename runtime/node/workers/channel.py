@@ -70,11 +70,10 @@ class Interrupt(Struct, tag=True):
 
 
 class EngineStatus(Struct):
-    """The properties of an Engine that change. `num_workers` is 0 unless a backend is in use."""
+    """The properties of an Engine that change."""
 
     providers: dict[str, tuple[str, ...]] = {}
     fallback: str = ""
-    num_workers: int = 0
 
 
 class WorkerStatus(Struct):
@@ -88,7 +87,6 @@ class WorkerStatus(Struct):
 class CallReply(Struct):
     """The result of a Call, or its error with the exit code of its kind."""
 
-    fixed_fractions: dict[str, float] = {}
     power: ComputePower | None = None
     status: WorkerStatus | None = None
     error: str = ""

@@ -13,12 +13,14 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage, MissingFile, SystemFailure, describe_error
 from drlctl.runtime.host.durations import ShortestDurations
+from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.boxes import find_objects
@@ -60,15 +62,24 @@ class ComputeWorker:
         """For each segment, the choice between one thread and several, by their measured durations."""
         self._free_at_s = defaultdict[int, float](float)
         """When the emulated tier has finished the last job of each worker."""
+        self._busy: set[int] = set()
+        self._last_end_s = 0.0
+        """The workers that have a job, and when one last ended. They tell whether jobs overlap."""
+        self._decoders = ThreadPoolExecutor(count_usable_cores(), "decoder")
 
     def perform(self, job: Run | RunBatch) -> Done:
         """Decode, compute and encode. If a batch fails, no row is blamed, and the scheduler runs each alone."""
+        worker = job.rows[0].worker
+        self._busy.add(worker)
         try:
             if isinstance(job, Run):
                 return self._compute((job,), 0.0)[0]
             return ComputedBatch(rows=tuple(self._compute(job.rows, job.fixed_fraction)), at_s=time.perf_counter())
         except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this job only
             return fail_job(job, classify_error(exc) if isinstance(job, Run) else "internal", describe_error(exc), time.perf_counter())
+        finally:
+            self._last_end_s = time.perf_counter()
+            self._busy.discard(worker)
 
     def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
         """Decode, compute and encode the rows as one batch. Each row waits for the decoding and encoding of all rows.
@@ -77,20 +88,27 @@ class ComputeWorker:
         """
         raise_if_cancelled()
         first = rows[0]
+        engine = self._engines[first.model]
+        is_on_cpu = engine.is_on_cpu(first.variant)
         scale = sum(row.scale for row in rows) / len(rows)
         if first.start < first.stop:
             self._meter.make_way()  # a speed measurement in the background would slow these stages down
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
         # For each row: its input tensors, and the Timing of decoding its picture file.
-        inputs, decodings = zip(*(self._read(row, one.tensors) for row, one in zip(rows, unpacked, strict=True)), strict=True)
+        is_parallel = len(rows) > 1 and not is_on_cpu  # the cores of an accelerator's host are idle
+        tensors = [each.tensors for each in unpacked]
+        read = self._decoders.map(self._read, rows, tensors) if is_parallel else map(self._read, rows, tensors)
+        inputs, decodings = zip(*read, strict=True)
         read_at_s = time.perf_counter()
         outputs, exit, typical_s = self._run(first, inputs, fixed_fraction, scale)
         raise_if_cancelled()
         reference_s = scale * typical_s
-        if len(rows) == 1:
+        # A job that has shared an accelerator or threads may have waited, which is not slowness.
+        has_overlapped = len(self._busy) > 1 or self._last_end_s > read_at_s
+        has_own_core = is_on_cpu and not first.is_alone
+        if len(rows) == 1 and (has_own_core or not has_overlapped):
             stages = Timing(time.perf_counter() - read_at_s, reference_s)
-            engine = self._engines[first.model]
             is_whole = first.stop - first.start == engine.manifest.num_stages and not first.early
             has_own_size = engine.manifest.variants[first.variant].preprocessing  # the reference time of decoding is the full size's
             self._meter.add(
@@ -101,7 +119,7 @@ class ComputeWorker:
             for row, tensors in zip(rows, outputs, strict=True)
         ]
         codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
-        codec_s = sum(codecs_s) + sum(decoding.took_s for decoding in decodings)
+        codec_s = sum(codecs_s) + min(sum(decoding.took_s for decoding in decodings), read_at_s - started_at_s)
         overran = False
         # an emulated tier multiplies reference times and shortest codec times, so that it does not multiply the noise of the host
         if first.slowdown > 1:
@@ -143,7 +161,7 @@ class ComputeWorker:
             raise SystemFailure(str(exc)) from exc
 
     def _run(self, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float, scale: float) -> _Ran:
-        """Run the stages. A job that is alone on the node uses one thread or several, as its ThreadChoice says."""
+        """Run the stages. A job with spare cores uses one thread or several, as its ThreadChoice says."""
         engine = self._engines[job.model]
         threaded = engine.get_threaded(job.variant) if job.is_alone else None
         if threaded is None:

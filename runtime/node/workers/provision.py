@@ -61,7 +61,8 @@ class Provision:
         return loaded is not None and set(manifest.list_allowed_variants(allowance)) <= set(loaded.variants)
 
     def _load(self, call: LoadModel) -> ModelCopied:
-        return ModelCopied(key=call.key, manifest=call.manifest, fixed_fractions=self.workers.call(call).fixed_fractions)
+        self.workers.call(call)
+        return ModelCopied(key=call.key, manifest=call.manifest)
 
 
 class StoppableSession(Session):

@@ -5,7 +5,7 @@ From then on, the durations of requests update the speed (`add`).  A node that h
 again, or else a node that was slow once would never get work again.  An emulated tier has the speed that it emulates.
 
 On each Poll, the worker process calls `report_speeds`, which also starts the due measurements in a thread.
-A full measurement runs all variants and stages.  A check is a single run.
+A full measurement runs all variants and stages, and then batches.  A check is a single run.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.inference.batch_cost import BatchCost, measure_engine_batches
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.sessions import Cancellation
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing, check_speed, measure_speed
@@ -37,6 +40,8 @@ SLOW_FACTOR, CHECK_S, DEVICE_CHECK_S = 2.0, 0.4, 5.0
 """A node in use that is SLOW_FACTOR times slower than at its fastest is checked every CHECK_S, or DEVICE_CHECK_S on a device."""
 DEVICE_CHECK_FACTOR = 20
 """A device pauses for this multiple of a check's duration, because checks take the processor from applications that compute there."""
+COMPUTE_BOUND_S = 0.05
+"""A CPU tries no batches of a model that takes longer. That would delay its start by six such runs."""
 
 
 @dataclass(slots=True)
@@ -48,6 +53,7 @@ class _Version:
     """Pause before the next measurement; 0 until the version has been measured."""
     fastest: Speed | None = None
     """The fastest speed that was measured for this version."""
+    batches: BatchCost | None = None
     num_full: int = 0
     """Number of full measurements so far, which run all variants and stages."""
     is_check: bool = False
@@ -68,15 +74,23 @@ class SpeedMeter:
     """The speeds for the models in `engines`, which may change.  Compute threads call only `make_way` and `add`.
 
     `emulated`: the slowdown of an emulated tier.  `may_measure`: False on a node without loaded models, so that only requests tell.
+    `max_batch`: the tier's setting; None lets the meter find the useful batch size.
     """
 
     def __init__(
-        self, engines: Mapping[str, Engine], tier: Tier = "edge", *, emulated: float | None = None, may_measure: bool = True
+        self,
+        engines: Mapping[str, Engine],
+        tier: Tier = "edge",
+        *,
+        emulated: float | None = None,
+        may_measure: bool = True,
+        max_batch: int | None = 1,
     ) -> None:
         self._engines = engines
         self._tier = tier
+        self._max_batch = max_batch
         self._emulated = emulated and min(emulated, MAX_SLOWDOWN)
-        self._may_measure = may_measure and emulated is None
+        self._may_measure = may_measure and (emulated is None or max_batch != 1)
         self._versions: dict[str, _Version] = {}
         self._thread = JobThread[_Version, _Measurement]("speed", self._measure, lambda: None)
         self._check_s = DEVICE_CHECK_S if tier == "device" else CHECK_S
@@ -115,6 +129,7 @@ class SpeedMeter:
         while self._thread.done:
             self._take(self._thread.done.popleft())
         speeds = {name: speed for name, version in self._versions.items() if (speed := self._estimate_speed(version, at_s))}
+        may_repeat = may_repeat and self._emulated is None
         if self._may_measure and not self._is_measuring and at_s >= self.begin_at_s:
             self._start_due(speeds, at_s, may_repeat=may_repeat, is_needed=is_needed)
         return speeds
@@ -122,8 +137,12 @@ class SpeedMeter:
     def _estimate_speed(self, version: _Version, at_s: float) -> Speed | None:
         full_variant = version.engine.manifest.full_variant
         if self._emulated is not None:
-            return Speed(((full_variant, self._emulated),), decoding=self._emulated)
-        return version.estimate.report(full_variant, at_s)
+            speed: Speed | None = Speed(((full_variant, self._emulated),), decoding=self._emulated)
+        else:
+            speed = version.estimate.report(full_variant, at_s)
+        if speed is None or version.batches is None:
+            return speed
+        return replace(speed, **version.batches._asdict())
 
     def _find_versions(self) -> None:
         """Follow the engines: add new versions, forget dropped ones, and measure anew after a change of an engine's setup."""
@@ -158,11 +177,19 @@ class SpeedMeter:
                 else:
                     version.engine.preload(self._tier)
                     speed = measure_speed(version.engine)
+                    version.batches = self._measure_batches(version.engine, speed)
         except UnknownModel as exc:
             log.warning("a part of the model cannot be loaded: %s", exc)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
             log.debug("%s was not measured: %s", version.engine.manifest.model, exc)
         return _Measurement(version, speed, began_at_s, time.perf_counter())
+
+    def _measure_batches(self, engine: Engine, speed: Speed) -> BatchCost:
+        variant = engine.manifest.full_variant
+        run_s = speed.slowdown * speed.speedup * engine.manifest.full_reference_s
+        if self._max_batch is None and engine.is_on_cpu(variant) and run_s > COMPUTE_BOUND_S:
+            return BatchCost()
+        return measure_engine_batches(engine, variant, self._max_batch)
 
     def _take(self, measurement: _Measurement) -> None:
         version, speed, began_at_s, ended_at_s = measurement

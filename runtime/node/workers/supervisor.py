@@ -31,7 +31,7 @@ from drlctl.runtime.host.child import describe_exit
 from drlctl.runtime.host.durations import BusyTime
 from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.inference.backend import MAX_WORKERS
+from drlctl.runtime.inference.providers import MAX_BACKEND_WORKERS
 from drlctl.runtime.messages import Status
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.channel import Call, CallReply, Channel, Done, Interrupt, Job, LoadModel, Poll, StartSlots, WorkerStatus
@@ -65,7 +65,7 @@ class _Child:
         with theirs:
             self.pid = FORK_SERVER.fork(theirs)
         self.control = self._connect(WorkerStatus)
-        num_workers = max(config.machine.choose_cores(count_usable_cores()), MAX_WORKERS if config.backend.urls else 1)
+        num_workers = max(config.machine.choose_cores(count_usable_cores()), MAX_BACKEND_WORKERS if config.backend.urls else 1)
         self.slots = {slot: self._connect(Done) for slot in (*range(num_workers), INSPECTOR)}
         ours.send(b".")
         self._calls.send(config)

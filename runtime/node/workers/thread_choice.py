@@ -1,4 +1,4 @@
-"""The choice between one thread and several for a request that is alone on its node.
+"""The choice between one thread and several for a request on a node with spare cores.
 
 Several threads are faster only if the other cores are idle. That changes with what else the host does, so the node keeps measuring both.
 """

@@ -26,7 +26,6 @@ from drlctl.runtime.energy.meter import measure_power
 from drlctl.runtime.errors import UnknownModel, describe_error
 from drlctl.runtime.host.job_thread import lower_priority
 from drlctl.runtime.host.limits import count_usable_cores, read_peak_memory_bytes
-from drlctl.runtime.inference.batch_cost import find_fixed_fractions
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.inference.sessions import Cancellation
 from drlctl.runtime.node.config import NodeConfig
@@ -107,7 +106,8 @@ class _Worker:
     def answer(self, call: Call) -> CallReply:
         match call:
             case LoadModel():
-                return CallReply(self._load(call))
+                self._load(call)
+                return CallReply()
             case DropModel():
                 self._engines.pop(call.key, None)
                 return CallReply()
@@ -116,8 +116,7 @@ class _Worker:
             case StartSlots():
                 return CallReply(status=self._start(call))
 
-    def _load(self, call: LoadModel) -> dict[str, float]:
-        """Returns, for each variant, the share of its time that a batch pays only once."""
+    def _load(self, call: LoadModel) -> None:
         config = self._config
         manifest = call.manifest
         source = Path(call.folder) if call.folder else StoredModel(manifest, config.open_store())
@@ -131,15 +130,13 @@ class _Worker:
         if call.is_recovery:
             self._engines[call.key] = engine  # a model may refuse the trial's random input, and still serve
             self._prepare_trial(engine)()
-            return {}
+            return
         if call.is_hurried:
             for variant in engine.variants:
                 engine.load(variant, *manifest.whole_segment)
         elif config.preload:
             engine.preload(config.tier)
-        fractions = find_fixed_fractions(engine, config.machine.batching)
         self._engines[call.key] = engine
-        return fractions
 
     def _prepare_trial(self, engine: Engine) -> Callable[[], object]:
         manifest = engine.manifest
@@ -150,7 +147,15 @@ class _Worker:
         config = self._config
         if config.tier == "device" and call.emulated is None:
             lower_priority(DEVICE_NICENESS)  # new threads inherit it
-        self._meter = SpeedMeter(self._engines, config.tier, emulated=call.emulated, may_measure=config.preload)
+        is_emulated = config.machine.emulated or call.emulated is not None
+        max_batch = config.machine.batching.max_batch or (1 if is_emulated else None)
+        self._meter = SpeedMeter(
+            self._engines,
+            config.tier,
+            emulated=call.emulated,
+            may_measure=config.preload,
+            max_batch=max_batch,
+        )
         if call.is_hurried:
             self._meter.begin_at_s = time.perf_counter() + SETTLING_S
         else:
@@ -184,10 +189,7 @@ class _Worker:
                 self._control.send(self._read_status(message))
 
     def _read_status(self, poll: Poll) -> WorkerStatus:
-        engines = {
-            key: EngineStatus(engine.list_providers(), engine.fallback, useful.num_workers if (useful := engine.concurrency) else 0)
-            for key, engine in self._engines.copy().items()
-        }
+        engines = {key: EngineStatus(engine.list_providers(), engine.fallback) for key, engine in self._engines.copy().items()}
         speeds = self._meter.report_speeds(time.perf_counter(), may_repeat=poll.may_repeat, is_needed=poll.is_needed)
         return WorkerStatus(engines, speeds, max(0, read_peak_memory_bytes() - self._inherited_bytes))
 

@@ -139,12 +139,10 @@ class Connection:
 
     # ------------------------------------------------------------ sending
 
-    def send_payload(
-        self, request_id: int, message: Message, payload: Payload, at_s: float, due_at_s: float = 0.0, reply_at_s: float = 0.0
-    ) -> Send:
-        """Send a payload. The last two arguments are those of `expect_ack`."""
+    def send_payload(self, request_id: int, message: Message, payload: Payload, at_s: float, reply_at_s: float = 0.0) -> Send:
+        """Send a payload. `reply_at_s`: as in `expect_ack`."""
         size = self._bytes_of(message, payload)
-        self.expect_ack(request_id, size, at_s, due_at_s, reply_at_s)
+        self.expect_ack(request_id, size, at_s, reply_at_s)
         return Send(
             target="up",
             peer=self.name,
@@ -159,13 +157,18 @@ class Connection:
         """Send a message without a payload."""
         return Send(target="up", peer=self.name, message=message)
 
-    def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float, due_at_s: float = 0.0, reply_at_s: float = 0.0) -> None:
-        """A payload is on the link. The last two arguments are those of its Transfer, if it is Work."""
-        due_at_s = due_at_s or at_s + link_estimate.estimate_until_ack_s(self.estimate, self.list_transfers(), size_bytes, at_s)
+    def expect_ack(self, transfer_id: int, size_bytes: int, at_s: float, reply_at_s: float = 0.0) -> None:
+        """A payload is on the link. `reply_at_s`: that of its Transfer, if it is Work."""
         self._on_the_way.pop(transfer_id, None)
-        self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, due_at_s, reply_at_s)
+        self._on_the_way[transfer_id] = Transfer(size_bytes, at_s, reply_at_s)
         if len(self._on_the_way) > MAX_TRANSFERS:
             del self._on_the_way[next(iter(self._on_the_way))]
+
+    def watch_congestion(self, transfer_id: int, budget_s: float, num_in_flight: int) -> None:
+        """Let a payload that was just sent adjust the window. The arguments are those of its Transfer."""
+        transfer = self._on_the_way[transfer_id]
+        transfer.budget_s = budget_s
+        transfer.num_in_flight = num_in_flight
 
     def count_job(self, num_bytes: int, at_s: float) -> None:
         """A request wants to use a link that several devices share."""
@@ -185,7 +188,7 @@ class Connection:
             return []
         heartbeat.on_ping(beat, self.estimate, at_s)
         sends = [self._ping(at_s)]
-        if not self.list_transfers() and heartbeat.take_probe(beat, self.estimate, at_s):
+        if not self.list_transfers() and heartbeat.take_probe(beat, self.estimate, self.num_others, at_s):
             sends.append(self.probe(at_s))
         return sends
 
@@ -311,6 +314,19 @@ class Connection:
         self.others_load = pong.others_load
         self.others_shares = pong.others_shares
         self.num_others = pong.num_others
+        if pong.receipt is not None and pong.nodes:
+            self._store_queue(pong.receipt)
+
+    def _store_queue(self, receipt: Receipt) -> None:
+        """Keep the state of the node's queue, as this node's next request would find it."""
+        node = self.last_telemetry[0]
+        self.servers[node.tier] = replace(
+            node,
+            backlog_s=receipt.backlog_s,
+            num_waiting=receipt.num_waiting,
+            pace=receipt.pace,
+            capacities=receipt.capacities,
+        )
 
     def on_receipt(self, receipt: Receipt, num_bytes: int, at_s: float) -> float:
         """Take in the receipt in a message of this size. Returns when the message would have arrived if it were empty."""
@@ -318,8 +334,7 @@ class Connection:
         for transfer_id, age_s in receipt.arrivals:
             self.on_ack(transfer_id, empty_at_s - age_s)
         if self.last_telemetry and empty_at_s >= self.reported_at_s:
-            node = self.last_telemetry[0]
-            self.servers[node.tier] = replace(node, backlog_s=receipt.backlog_s, num_waiting=receipt.num_waiting, pace=receipt.pace)
+            self._store_queue(receipt)
             self.reported_at_s = empty_at_s
         return empty_at_s
 
@@ -354,6 +369,11 @@ class Connection:
     def is_reachable(self) -> bool:
         """Whether the node is connected and has not been silent for too long, as `tick` found last."""
         return self.heartbeat.is_reachable
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether queues on the link limit the attempts in flight."""
+        return self.estimate.congestion.window < math.inf
 
     def get_telemetry(self, at_s: float) -> tuple[NodeTelemetry, ...]:
         """Latest telemetry of the node and of those above it, with its current age; empty if the node takes no work."""

@@ -15,7 +15,7 @@ import math
 from dataclasses import dataclass
 
 from drlctl.runtime.messages import IDLE_PERIOD_S
-from drlctl.runtime.protocol.peers.link_estimate import PROBE_AFTER_S, LinkEstimate, needs_probe
+from drlctl.runtime.protocol.peers.link_estimate import PROBE_AFTER_S, LinkEstimate, doubt, needs_probe
 from drlctl.runtime.transport.tcp import PAUSE_S, RADIO_START_S
 
 QUIET_PERIODS, HURRIED = 2, 4
@@ -98,12 +98,12 @@ def on_loss(beat: Heartbeat, link: LinkEstimate) -> None:
     link.is_current = False
 
 
-def take_probe(beat: Heartbeat, link: LinkEstimate, at_s: float) -> bool:
+def take_probe(beat: Heartbeat, link: LinkEstimate, num_others: int, at_s: float) -> bool:
     """Whether a probe follows this ping on an empty link."""
     beat.num_since_probe += 1
     # Pings go out every IDLE_PERIOD_S even in a longer rest, so more of them must pass then. An idle device never probes.
     is_early = beat.rest_s > 0 and beat.num_since_probe < PINGS_PER_PROBE * max(1.0, beat.rest_s / IDLE_PERIOD_S)
-    if is_early or not (beat.is_reachable and needs_probe(link, at_s)):
+    if is_early or not (beat.is_reachable and needs_probe(link, num_others, at_s)):
         return False
     beat.num_since_probe = 0
     return True
@@ -154,4 +154,10 @@ def _wake(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
 def hurry(beat: Heartbeat, at_s: float) -> None:
     """A reply is overdue, so ping now, unless the peer's silence is being timed already."""
     if beat.is_reachable and beat.lost_at_s == math.inf:
+        beat.next_ping_at_s = min(beat.next_ping_at_s, at_s)
+
+
+def retest(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
+    """A request has missed its deadline. If the link is unused, that may be due to an old estimate."""
+    if beat.is_reachable and doubt(link, at_s) and not beat.rest_s:
         beat.next_ping_at_s = min(beat.next_ping_at_s, at_s)

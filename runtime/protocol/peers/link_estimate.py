@@ -15,11 +15,15 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from drlctl.runtime.latency import LEAD_S
 from drlctl.runtime.protocol.admission import CURRENT_S
-from drlctl.runtime.transport.rate_filter import SHORTEST_S, RateFilter, add_ping, add_sample
+from drlctl.runtime.protocol.peers.congestion import Congestion, add_link_time, forget_congestion
+from drlctl.runtime.transport.rate_filter import SHORTEST_S, RateFilter, add_ping, add_sample, estimate_noise_s
 
 PROBE_BYTES = 4096
 """Size of a probe, which is sent only to measure the rate. One or two packets tell little. A payload of this size or more is large."""
+RETEST_AFTER_S, RETEST_FACTOR = 0.1, 2.0
+"""A slow transfer is a reason to avoid the link for this time, plus this multiple of its own."""
 PROBE_AFTER_S = 5.0
 """A rate estimate older than this is measured again with a probe, if the link is idle."""
 CONFIRM_AFTER_S = 0.25
@@ -49,10 +53,12 @@ class Transfer:
 
     num_bytes: int = 0
     sent_at_s: float = 0.0
-    due_at_s: float = 0.0
-    """When an immediate acknowledgement is expected."""
     reply_at_s: float = 0.0
     """For Work, whose acknowledgement is delayed: when the next message with a receipt is expected. 0 for other payloads."""
+    budget_s: float = 0.0
+    """For Work that can be on time: its deadline, minus the time that it needs on machines."""
+    num_in_flight: int = 0
+    """For such Work: the attempts on its route when it was sent, itself included."""
 
 
 @dataclass(slots=True)
@@ -85,8 +91,6 @@ class LinkEstimate:
     """When the last payload of at least the size of a probe was acknowledged."""
     busy_until_s: float = -math.inf
     """When the last byte of the acknowledged payloads left this node."""
-    late_s: float = 0.0
-    """Mean time by which acknowledgements come later than expected."""
     answer_bytes: float = 0.0
     """Mean size of the large answers on the way down."""
     answer_s: float = 0.0
@@ -95,6 +99,9 @@ class LinkEstimate:
     clock_offset_s: float = math.inf
     """The least recent difference between the arrival of a receipt and the peer's clock in it."""
     clock_read_at_s: float = 0.0
+    down_s: float = 0.0
+    """The time that the last receipt has spent on the downlink, beyond the delay."""
+    congestion: Congestion = field(default_factory=Congestion)
 
 
 # ---------------------------------------------------------------- measurements
@@ -104,9 +111,12 @@ def date_receipt(link: LinkEstimate, clock_s: float, num_bytes: float, at_s: flo
     """When a message of this size would have arrived if it were empty. `clock_s`: the peer's clock when it sent the message."""
     link.clock_offset_s = min(at_s - clock_s, link.clock_offset_s + CLOCK_DRIFT * (at_s - link.clock_read_at_s))
     link.clock_read_at_s = at_s
-    if num_bytes < PROBE_BYTES:
-        return at_s
-    return min(at_s, max(0.0, clock_s + link.clock_offset_s))
+    empty_at_s = min(at_s, max(0.0, clock_s + link.clock_offset_s))
+    may_have_queued = at_s - link.answered_at_s < CURRENT_S
+    if num_bytes < PROBE_BYTES and not may_have_queued:
+        empty_at_s = at_s
+    link.down_s = at_s - empty_at_s
+    return empty_at_s
 
 
 def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
@@ -117,8 +127,9 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     """
     if at_s < link.acknowledged_at_s:
         return
-    late_s = max(0.0, at_s - transfer.due_at_s)
-    link.late_s += MEAN_SMOOTHING * (late_s - link.late_s)
+    if transfer.num_in_flight:
+        link_s = at_s - transfer.sent_at_s + link.down_s
+        add_link_time(link.congestion, link_s, transfer.budget_s, estimate_extra_delay_s(link), transfer.num_in_flight, at_s)
 
     left_at_s = at_s - link.filter.round_trip_s
     sending_s = left_at_s - max(transfer.sent_at_s, link.busy_until_s)
@@ -141,6 +152,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
     link.last_s = transfer.num_bytes * link.filter.s_per_byte
     # The filter holds back a slow sample that may be due to a lost packet. Then only the measured time shows the drop.
     link.has_dropped = 0 < 2 * expected_s < (sending_s if link.filter.doubted_bytes else link.last_s)
+    link.last_s = min(link.last_s, expected_s or math.inf)  # it may have waited for another sender
     link.rate_bytes_per_s = 1 / link.filter.s_per_byte
     link.measured_at_s = at_s
     # After a small payload a probe is still wanted, unless the link has never carried a large one.
@@ -150,7 +162,7 @@ def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
 def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
     """Measure the way down with a large answer. One of under half the recent size is ignored, and one of twice that size starts anew.
 
-    An empty answer would have come at `empty_at_s`. The rest is sending time.
+    An empty answer would have come at `empty_at_s`. The rest is jitter and sending time.
     """
     if num_bytes < PROBE_BYTES:
         return
@@ -159,7 +171,8 @@ def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: flo
         return
     weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.answer_bytes else 1.0
     # An answer cannot use the link before the previous one has arrived.
-    link.answer_s += weight * (max(at_s - max(empty_at_s, link.answered_at_s), SHORTEST_S) - link.answer_s)
+    began_at_s = max(empty_at_s + _estimate_jitter_s(link), link.answered_at_s)
+    link.answer_s += weight * (max(at_s - began_at_s, SHORTEST_S) - link.answer_s)
     link.answer_bytes += weight * (num_bytes - link.answer_bytes)
     link.answered_at_s = at_s
 
@@ -173,8 +186,10 @@ def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
         link.has_pinged = True
         link.round_trip_s = round_trip_s
         link.delay_s = round_trip_s / 2
-    # The delay falls at once, and rises slowly.
-    link.delay_s = min(round_trip_s / 2, link.delay_s + DELAY_MEMORY * (round_trip_s / 2 - link.delay_s))
+    # The delay falls at once, and rises slowly. A ping behind a payload shows a queue, not a longer way.
+    link.delay_s = min(round_trip_s / 2, link.delay_s)
+    if was_alone:
+        link.delay_s += DELAY_MEMORY * (round_trip_s / 2 - link.delay_s)
     link.deviation_s += DEVIATION_SMOOTHING * (abs(round_trip_s - link.round_trip_s) - link.deviation_s)
     link.round_trip_s += MEAN_SMOOTHING * (round_trip_s - link.round_trip_s)
 
@@ -183,7 +198,8 @@ def forget_rate(link: LinkEstimate) -> None:
     """The link has other rates from now on, so the next sample alone counts."""
     link.is_current = link.has_dropped = False
     link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
-    link.late_s = link.last_s = link.answer_s = 0.0
+    link.last_s = link.answer_s = 0.0
+    forget_congestion(link.congestion)
 
 
 def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
@@ -201,11 +217,30 @@ def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
     target.last_s = source.last_s
     target.large_at_s = source.large_at_s
     target.busy_until_s = source.busy_until_s
-    target.late_s = source.late_s
 
 
-def needs_probe(link: LinkEstimate, at_s: float) -> bool:
-    """Whether the rate should be measured again."""
+def doubt(link: LinkEstimate, at_s: float) -> bool:
+    """Distrust the rates that no recent transfer confirms. Returns whether a probe has become due.
+
+    Only a response can measure the downlink, so its estimate improves until one is tried.
+    """
+    if _is_outdated(link.answer_s, link.answered_at_s, at_s):
+        link.answer_s /= 2
+    is_due = link.is_current and _is_outdated(link.last_s, link.acknowledged_at_s, at_s)
+    if is_due:
+        link.is_current = False
+    return is_due
+
+
+def _is_outdated(took_s: float, measured_at_s: float, at_s: float) -> bool:
+    return at_s - measured_at_s > RETEST_AFTER_S + RETEST_FACTOR * min(took_s, CURRENT_S)
+
+
+def needs_probe(link: LinkEstimate, num_others: int, at_s: float) -> bool:
+    """Whether the rate should be measured again. Devices that may share a congested link take turns."""
+    turn_s = min(num_others * RETEST_AFTER_S, PROBE_AFTER_S / 2)
+    if link.congestion.window < math.inf and compute_age_s(link, at_s) < turn_s:
+        return False
     return not link.is_current or compute_age_s(link, at_s) > (CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S)
 
 
@@ -231,8 +266,7 @@ def estimate_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> flo
 
     It scales the last payload's time by the size. A round trip and the jitter in that time do not grow for a larger payload.
     """
-    # Acknowledgements are rarer on a slow link, so its measurement counts longer: up to three times CURRENT_S.
-    if at_s - link.acknowledged_at_s > CURRENT_S + 2 * min(link.last_s, CURRENT_S):
+    if _is_outdated(link.last_s, link.acknowledged_at_s, at_s):
         return 0.0
     share = num_bytes / link.last_bytes
     # `growing_s` is the part of the last time that surely grows with the size. A payload of up to two probes shows none.
@@ -256,14 +290,29 @@ def estimate_until_ack_s(link: LinkEstimate, transfers: Iterable[Transfer], num_
     return estimate_until_sent_s(link, transfers, at_s) + estimate_sending_s(link, num_bytes, at_s) + 2 * link.delay_s
 
 
-def compute_budget_s(link: LinkEstimate, left_s: float, at_s: float) -> float:
-    """Time that the receiver has for a payload, if its request has `left_s` beside the round trip.
+def compute_lead_s(link: LinkEstimate) -> float:
+    """The backlog that a device may put on its uplink. Jitter blurs the rate, so it calls for more."""
+    return LEAD_S + estimate_extra_delay_s(link)
 
-    The reserve for lag is small, because a receiver that gives up too early wastes the transfer.
-    It is the mean lateness, at most a fifth of the time left, and 0 without a recent acknowledgement.
+
+def estimate_extra_delay_s(link: LinkEstimate) -> float:
+    """What jitter often adds to the shortest round trip."""
+    return 2 * _estimate_jitter_s(link)
+
+
+def _estimate_jitter_s(link: LinkEstimate) -> float:
+    """The spread of the delay. More than half of the delay is rather a queue of other senders."""
+    return min(estimate_noise_s(link.filter), link.delay_s / 2)
+
+
+def convert_deadline_s(link: LinkEstimate, due_at_s: float, answer_s: float, slack_s: float) -> float:
+    """When the peer must send a response, on its own clock. It is -inf before the first receipt.
+
+    The offset between the clocks includes the delay back. The reserve for the downlink is at most
+    half of the request's slack, because a peer that gives up too early wastes the upload.
     """
-    lag_s = link.late_s if at_s - link.acknowledged_at_s <= CURRENT_S else 0.0
-    return max(0.0, left_s - lag_s, 0.8 * left_s)
+    reserve_s = min(answer_s, max(0.0, slack_s) / 2)
+    return due_at_s - link.clock_offset_s - reserve_s
 
 
 def expect_queue(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> tuple[float, float]:

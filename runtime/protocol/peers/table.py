@@ -24,9 +24,10 @@ from drlctl.runtime.messages import (
     extract_request_id,
     make_local_id,
 )
+from drlctl.runtime.messages.common import LARGEST
 from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.protocol.identity import CLOUD, EDGE
-from drlctl.runtime.protocol.peers import contention, heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import congestion, contention, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.breaker import Breakers
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.request import Attempt, Request
@@ -46,6 +47,8 @@ class RouteLoad(msgspec.Struct):
     num_on_edge: int = 0
     num_in_cloud: int = 0
     wan_bytes: int = 0
+    downlink_s: float = 0.0
+    """The time until their responses have crossed the downlink."""
 
 
 @dataclass(slots=True, eq=False)
@@ -109,6 +112,7 @@ class Peer:
         if cloud is not None:
             cloud_at_s = up.date_report(cloud)
             cloud_free_at_s = contention.expect_free_at_s(cloud.backlog_s, cloud_at_s, up.others_load * up.leads_to_cloud, at_s)
+        downlink_free_at_s = up.estimate.answered_at_s
         for attempt in self.attempts.values():
             if attempt.request.is_late:
                 continue
@@ -119,6 +123,7 @@ class Peer:
                 edge_free_at_s -= estimate.edge_load_s * (attempt.acknowledged_at_s <= up.reported_at_s)
                 cloud_free_at_s -= estimate.cloud_load_s * (attempt.acknowledged_at_s <= cloud_at_s)
                 continue
+            downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.answer_s
             there_at_s = min(estimate.arrives_at_s, at_s)
             if attempt.plan.has_stages[EDGE]:
                 load.num_on_edge += 1
@@ -134,21 +139,28 @@ class Peer:
         # A patient job may be running. The request waits for it for at most half of its time, so on average for a quarter.
         load.edge_s = max(min(patient_edge_s, request.deadline_s / 4), edge_free_at_s - at_s)
         load.cloud_s = max(min(patient_cloud_s, request.deadline_s / 4), cloud_free_at_s - at_s)
+        load.downlink_s = max(0.0, downlink_free_at_s - at_s)
         return load
 
     def send(self, attempt: Attempt, stage: int, payload: Payload, round_trip_s: float, at_s: float) -> Send:
         """Send the peer the rest of an attempt, from `stage` on. `round_trip_s`: its least time on the link, there and back."""
         request = attempt.request
+        left_s = request.due_at_s - at_s - round_trip_s
+        estimate = attempt.estimate
+        slack_s = left_s - estimate.upstream_s
+        due_at_s = link_estimate.convert_deadline_s(self.connection.estimate, request.due_at_s, estimate.answer_s, slack_s)
         work = Work(
             request_id=extract_request_id(request.request_id),
             client=extract_client(request.request_id),
             decision=attempt.plan.decision,
             stage=stage,
-            budget_s=link_estimate.compute_budget_s(self.connection.estimate, request.due_at_s - at_s - round_trip_s, at_s),
+            budget_s=max(0.0, left_s),
+            due_at_s=due_at_s if abs(due_at_s) < LARGEST else None,
             grace_s=request.expires_at_s - request.due_at_s,
             deadline_s=request.deadline_s,
             is_late=request.is_late,
             keeps_place=request.keeps_place,
+            member=request.member,
             tenant=request.tenant,
             fresh=request.fresh,
             wants_objects=request.wants_objects,
@@ -156,8 +168,11 @@ class Peer:
             attempt=self.abandoned.get(request.request_id, 0),
         )
         reply_at_s = math.inf if request.is_late else attempt.estimate.expected_at_s
-        send = self.connection.send_payload(request.request_id, work, payload, at_s, at_s + round_trip_s, reply_at_s)
+        send = self.connection.send_payload(request.request_id, work, payload, at_s, reply_at_s)
         self.attempts[request.request_id] = attempt
+        if not request.is_late:
+            budget_s = request.deadline_s - attempt.estimate.local_s - attempt.estimate.upstream_s
+            self.connection.watch_congestion(request.request_id, budget_s, len(self.attempts))
         self.num_sent += 1
         attempt.state = "upstream"
         attempt.sent_at_s = at_s
@@ -176,10 +191,19 @@ class Peer:
         if attempt.acknowledged_at_s == math.inf:  # a server that has had no ping yet sends no receipts
             self.connection.forget(request_id)
         attempt.answered_at_s = at_s
+        self._note_end(attempt, at_s, has_response=isinstance(reply, Result))
         return self.attempts.pop(request_id)
 
-    def abandon(self, request_id: int, at_s: float) -> Send:
+    def _note_end(self, attempt: Attempt, at_s: float, *, has_response: bool) -> None:
+        """Measure the error of an attempt's estimate. Without a response, only a delay is certain."""
+        late_s = at_s - attempt.estimate.expected_at_s
+        if not attempt.request.is_late and (has_response or late_s > 0):
+            congestion.add_error(self.connection.estimate.congestion, min(late_s, attempt.request.deadline_s))
+
+    def abandon(self, attempt: Attempt, at_s: float) -> Send:
         """Stop waiting for a reply that may still come, and tell the peer."""
+        request_id = attempt.request.request_id
+        self._note_end(attempt, at_s, has_response=False)
         self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
         if len(self.abandoned) > MAX_ABANDONED:
             del self.abandoned[next(iter(self.abandoned))]

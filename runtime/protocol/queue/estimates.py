@@ -1,12 +1,13 @@
-"""Estimates of message sizes: known in advance without compression, else from earlier messages."""
+"""Estimates of the work in a job, and of message sizes. Compressed sizes come from earlier messages."""
 
 from __future__ import annotations
 
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.messages import Decision, Result, Span
+from drlctl.runtime.messages import Decision, Result, Span, Speed
 from drlctl.runtime.messages.common import WantsObjects
+from drlctl.runtime.protocol.identity import Plan
 from drlctl.runtime.protocol.request import Request
 from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
@@ -14,6 +15,25 @@ from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_
 
 SMOOTHING = 0.2
 """Weight of the latest message in the expected size of a compressed cut."""
+
+
+def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tuple[float, float]:
+    """Seconds at pace 1 for a tier's stages of a request, and for decoding its image file there.
+
+    A pace refers to the full model. So the reference times are weighted by how much slower the
+    machine is for this variant, and for decoding, which an accelerator does not help with.
+    """
+    variant = plan.decision.variant
+    is_whole = sum(plan.has_stages) == 1 and not plan.decision.early_exit
+    slowdown = speed.get_slowdown(variant) * speed.find_parts_factor(variant, is_whole)
+    full_slowdown = speed.slowdown
+    stages_s = plan.reference_s[tier] * request.scale * slowdown / full_slowdown
+
+    pictures = request.hosted.manifest.pictures
+    if pictures is None or not request.is_file or any(plan.has_stages[:tier]):
+        return stages_s, 0.0
+    decoding_s = pictures.estimate_reference_s(request.input_bytes)
+    return stages_s, decoding_s * speed.decoding / full_slowdown
 
 
 def expect_result_bytes(manifest: Manifest, wants_objects: WantsObjects, bytes_of: BytesOf = count_sealed_bytes) -> int:

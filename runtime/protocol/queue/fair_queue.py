@@ -45,32 +45,40 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Container
 from dataclasses import dataclass, field
 
 import msgspec
 
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.protocol.events import Run
+from drlctl.runtime.protocol.queue.capacity import Capacity
 
 
-class Waiting(msgspec.Struct, frozen=True, kw_only=True):
+class Waiting(msgspec.Struct, eq=False, kw_only=True):
     """A waiting job. Times are those of the node's own clock."""
 
     job: Run
-    expected_s: float
-    """Expected seconds if it runs alone."""
+    capacity: Capacity
+    work_s: float
+    """Its time alone at pace 1."""
+    fixed_s: float = 0.0
+    """The part of `work_s` that a batch pays only once."""
+    member: str = ""
+    tenant: str
     offered_at_s: float
     expires_at_s: float
     """Time from which it is not worth starting."""
     due_at_s: float
     """Time by which it must be done for the request to meet its deadline: `expires_at_s` minus the time needed afterwards."""
-    key: Segment | None
+    key: Segment | None = None
     """Jobs with the same key may run as a batch; None: runs alone."""
-    order: int
-    """Rank by arrival."""
     keeps_place: bool = False
     """Whether no job may overtake it."""
+    order: int = 0
+    """Rank by arrival. The queue sets it."""
+    expected_s: float = 0.0
+    """The time for which it will occupy a worker of the busy node. The queue sets it."""
 
 
 @dataclass(slots=True)
@@ -78,7 +86,6 @@ class Lane:
     """One tenant's waiting jobs, and its tag."""
 
     weight: float
-    max_waiting: int
     jobs: deque[Waiting] = field(default_factory=deque)
     waiting_s: float = 0.0
     """Sum of the expected seconds of the waiting jobs."""
@@ -110,34 +117,36 @@ class FairQueue:
         self.virtual_s = 0.0
         """Virtual time, in seconds of service per unit of weight. It never decreases."""
 
-    def push(self, tenant: str, item: Waiting, overtaken: Container[int] = ()) -> None:
-        """Insert a job into the tenant's lane, by its deadline."""
-        lane = self.lanes[tenant]
+    def push(self, item: Waiting, overtaken: Container[int] = ()) -> None:
+        """Insert a job into its tenant's lane, by its deadline."""
+        lane = self.lanes[item.tenant]
         if not lane.jobs:
             lane.tag_s = self._compute_return_tag_s(lane)
         lane.jobs.insert(lane.find_place(item.expires_at_s, overtaken)[0], item)
         lane.waiting_s += item.expected_s
         self.num_waiting += 1
 
-    def pop(self, tenant: str) -> Waiting:
-        """Remove the first job from the tenant's lane, without a charge."""
-        lane = self.lanes[tenant]
-        item = lane.jobs.popleft()
+    def remove(self, item: Waiting) -> None:
+        """Remove a job without a charge."""
+        lane = self.lanes[item.tenant]
+        lane.jobs.remove(item)
         lane.waiting_s = max(0.0, lane.waiting_s - item.expected_s) if lane.jobs else 0.0
         self.num_waiting -= 1
-        return item
 
-    def keep(self, is_wanted: Callable[[Waiting], bool]) -> None:
-        """Remove the jobs for which `is_wanted` is false, without charging their tenants."""
+    def choose_next(self) -> Waiting:
+        """The job that starts next. At least one must wait."""
+        backlogged = [lane for lane in self.lanes.values() if lane.jobs]
+        return min(backlogged, key=lambda lane: (lane.tag_s, lane.jobs[0].order)).jobs[0]
+
+    def list_in_order(self) -> list[Waiting]:
+        """All jobs, in the order in which they would start one by one."""
+        ranks = {}
         for lane in self.lanes.values():
-            lane.jobs = deque(item for item in lane.jobs if is_wanted(item))
-            lane.waiting_s = sum(item.expected_s for item in lane.jobs)
-        self.num_waiting = sum(len(lane.jobs) for lane in self.lanes.values())
-
-    def choose_tenant(self) -> str | None:
-        """The tenant whose first job starts next; None if no job waits."""
-        backlogged = [name for name, lane in self.lanes.items() if lane.jobs]
-        return min(backlogged, key=lambda name: (self.lanes[name].tag_s, self.lanes[name].jobs[0].order), default=None)
+            tag_s = lane.tag_s
+            for item in lane.jobs:
+                ranks[item] = (tag_s, item.order)
+                tag_s += item.expected_s / lane.weight
+        return sorted(ranks, key=ranks.__getitem__)
 
     def begin(self, tenant: str) -> None:
         """Serve this tenant next: virtual time moves up to its tag. Call `charge` for the jobs that start."""

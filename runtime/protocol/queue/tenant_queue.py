@@ -1,122 +1,92 @@
 """The compute queue of a node with several tenants: fair, bounded, with rate limits, admission control and batching.
 
     offer --> known tenant? space? rate? deadline feasible? --> the tenant's lane        else a Refusal
-    start_next --> drop jobs that are too late --> next tenant --> form a batch --> start it, or wait briefly for more jobs
+    start_next --> next member and tenant --> drop a job that is too late --> form a batch --> start it, or wait briefly for more jobs
 
-With one tenant and no batches it is a bounded queue that serves the earliest deadline first.
+With one device, one tenant and no batches, it serves the earliest deadline first.
 
-A job is one request's computation on this node. Each tenant has a lane. Late work waits apart, and starts only if all lanes are empty.
-A job expires at its request's deadline. It is due earlier, by the time that the request needs afterwards.
-The pace is the measured duration of this node's jobs divided by their expected duration.
+A job is one request's computation on this node. It expires at its request's deadline. It is due
+earlier, by the time that the request needs afterwards. Late work waits apart, in a LateQueue.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Container
-from itertools import count, groupby
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Collection, Container
+from functools import partial
+from itertools import count
 
-from drlctl.runtime.artifacts.segments import Segment
-from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.batching import NO_BATCHING, BatchingConfig, BatchSeconds
+from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, TenancyConfig
 from drlctl.runtime.messages import TenantBacklog
-from drlctl.runtime.protocol.admission import ROUNDING_S, Pace, refuse_if_late
+from drlctl.runtime.protocol.admission import ROUNDING_S, refuse_if_late
 from drlctl.runtime.protocol.events import Run
-from drlctl.runtime.protocol.queue.batcher import Batch, compute_hold_until_s, gather
-from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Lane, Waiting
+from drlctl.runtime.protocol.queue import batcher
+from drlctl.runtime.protocol.queue.capacity import Capacity
+from drlctl.runtime.protocol.queue.fair_queue import Waiting
+from drlctl.runtime.protocol.queue.late_queue import LateQueue
+from drlctl.runtime.protocol.queue.member_queue import MemberQueue
+from drlctl.runtime.protocol.queue.worker_pool import WorkerPool
 
 LATE_RESERVE = 1.25
 """While others wait, a late job starts only with this multiple of its duration left. In overload, each would otherwise time out midway."""
-
-
-class LateJob(NamedTuple):
-    """A waiting job of a late request."""
-
-    job: Run
-    expected_s: float
-    tenant: str
-    due_at_s: float
+INTERFERENCE_SHARE = 0.9
+"""A job that would lose more of its slack to the running ones waits for one of them to end."""
+BATCH_DEVIATIONS = 0.5
+"""A batch must be on time even if it takes this many mean deviations longer."""
+RESERVE_DEVIATIONS = 2.0
+"""The same for a job that takes capacity which others need. In overload, every job would otherwise
+start at its last moment, and half would be late."""
 
 
 class TenantQueue:
-    """Queue of jobs for `num_workers` workers. The owner passes started jobs to the `idle_worker`, and calls `finished`.
-
-    `batch_s` is required for batches of more than one job. Raises InvalidConfig without it.
-    `pace` corrects expected durations; the owner measures it.
-    """
+    """Queue of jobs for a pool of workers. The owner runs the started jobs, and frees their workers."""
 
     def __init__(
         self,
         max_waiting: int,
         tenancy: TenancyConfig = ONE_TENANT,
-        batching: BatchingConfig = NO_BATCHING,
-        batch_s: BatchSeconds | None = None,
-        pace: Pace | None = None,
+        batching: BatchingConfig = DEFAULT_BATCHING,
         num_workers: int = 1,
     ) -> None:
-        if batching.max_batch > 1 and batch_s is None:
-            raise InvalidConfig(f"max_batch is {batching.max_batch}: batches need batch_s, their expected duration")
+        self.pool = WorkerPool(num_workers)
+        self.late = LateQueue()
+        """No load figure includes these jobs."""
+        self.dropped: list[Run] = []
+        """Accepted jobs that will not run, because they are too late or have lost their room."""
         self._max_waiting = max_waiting
+        self._bounds = tenancy.compute_bounds(max_waiting)
         self._admission = tenancy.admission
         self._batching = batching
-        self._batch_s = batch_s
-        self._pace = pace or Pace()
         self._tenancy = tenancy
         self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
-        self._first = tenancy.tenants[0].name
         self._order = count()
-        self.num_workers = num_workers
-        self.running: dict[int, tuple[float, float]] = {}
-        """Worker -> start and expected duration of its batch."""
-        self.late: deque[LateJob] = deque()
-        """The waiting jobs of late requests. No load figure includes them."""
         self.clear_waiting()
 
-    def offer(
-        self,
-        job: Run,
-        expected_s: float,
-        expires_at_s: float,
-        *,
-        at_s: float,
-        tenant: str = "",
-        remainder_s: float = 0.0,
-        key: Segment | None = None,
-        is_late: bool = False,
-        keeps_place: bool = False,
-        overtaken: Container[int] = (),
-    ) -> Refusal | None:
-        """Queue a job that is expected to take `expected_s` alone. Returns None if it is accepted.
-
-        `tenant`: "" is the first one. `remainder_s`: time that the request needs after this job. Jobs with the same `key` may run as a
-        batch.
-        """
-        tenant = tenant or self._first
-        refusal = self._check_room(tenant, [each.tenant for each in self.late] if is_late else [])
-        if refusal is None:
-            refusal = self._check_quota_and_time(tenant, expected_s, expires_at_s, remainder_s, overtaken, at_s)
+    def offer(self, item: Waiting, overtaken: Container[int] = (), *, is_late: bool = False) -> Refusal | None:
+        """Queue a job. Returns None if it is accepted. `overtaken`: the ids of requests that it passes."""
+        at_s = item.offered_at_s
+        alone_s = item.capacity.pace.estimate(at_s) * item.work_s
+        if item.tenant not in self._tenants:
+            text = f"tenant {item.tenant!r} does not exist; this node has {sorted(self._tenants)}"
+            return Refusal(reason="unknown_tenant", message=text)
+        if (retry_after_s := self._quotas[item.tenant].wait_s(alone_s, at_s)) > 0:
+            return _refuse_over_quota(item.tenant, retry_after_s)
+        refusal = self._check_time(item, overtaken) or self._make_room(item, is_late=is_late)
         if refusal is not None:
+            if refusal.reason == "wait" and not is_late:
+                self.late.note_overload()
             return refusal
-        self._quotas[tenant].take(expected_s, at_s)
+
+        self._quotas[item.tenant].take(alone_s, at_s)
+        item.order = next(self._order)
+        item.expected_s = alone_s * item.capacity.contention
         if is_late:
-            self.late.append(LateJob(job, expected_s, tenant, expires_at_s - remainder_s))
-            return None
-        if len(self.running) < self.num_workers and not self._fair.num_waiting:
-            self._fair.rest()  # the queue was idle, so no tenant is held back for its earlier use
-        item = Waiting(
-            job=job,
-            expected_s=expected_s,
-            offered_at_s=at_s,
-            expires_at_s=expires_at_s,
-            due_at_s=expires_at_s - remainder_s,
-            key=key,
-            order=next(self._order),
-            keeps_place=keeps_place,
-        )
-        self._fair.push(tenant, item, overtaken)
+            self.late.jobs.append(item)
+        else:
+            self.late.protect(max(0.0, item.due_at_s - at_s - alone_s), at_s)
+            self._fair.push(item, overtaken, is_node_idle=not self._fair.jobs and self.pool.has_room)
         return None
 
     def refund_request(self, tenant: str, at_s: float) -> None:
@@ -134,170 +104,235 @@ class TenantQueue:
         quota.take(0.0, at_s)
         return None
 
-    def start_next(self, at_s: float) -> tuple[list[Run], list[Run]]:
-        """If a worker is idle: (the jobs that start now, as one batch; the jobs that were dropped, because they would end too late).
+    def start_next(self, at_s: float) -> list[Run]:
+        """The jobs that start now on the pool's idle worker, as one batch.
 
-        If no job starts although some wait, a batch waits for more: call again at `next_start_at_s`, or after the next `offer`.
+        If none starts although some wait, call again at `next_start_at_s`, or after the next event.
         """
         self.next_start_at_s = math.inf
-        if len(self.running) >= self.num_workers:
-            return [], []
-        late = self._drop_late(at_s)
-        lead = self._fair.choose_tenant()
-        while lead is None and self.late:
-            job, expected_s, _, due_at_s = self.late.popleft()
-            if self.late and self._admission and at_s + LATE_RESERVE * self._pace.estimate(at_s) * expected_s > due_at_s:
-                late.append(job)
-                continue
-            self.running[self.idle_worker] = (at_s, expected_s)
-            return [job], late
-        if lead is None:
-            return [], late
-        batch = gather(self._fair, lead, self._batching, self._batch_s, at_s)
-        until_s = compute_hold_until_s(self._fair, batch, self._batching, self._batch_s)
-        if at_s < until_s:
+        if not self.pool.has_room:
+            return []
+        batch = self._choose_batch(at_s)
+        if not batch:
+            return [] if self._fair.jobs else self._start_late(at_s)
+
+        lead = batch[0]
+        if at_s + ROUNDING_S < (until_s := self._find_start_s(batch, at_s)):
             self.next_start_at_s = until_s
-            return [], late
-        self.running[self.idle_worker] = (at_s, batch.expected_s)
-        return self._take(lead, batch), late
+            return []
 
-    @property
-    def idle_worker(self) -> int:
-        """The worker that gets the next batch. It is the first idle one, whose caches are warm."""
-        worker = 0
-        while worker in self.running:
-            worker += 1
-        return worker
-
-    def finished(self, worker: int = 0) -> None:
-        """The worker's batch is done."""
-        self.running.pop(worker, None)
+        work_s = batcher.sum_work_s(batch)
+        pace = lead.capacity.pace.estimate(at_s)
+        self._fair.serve(batch, pace * work_s * lead.capacity.contention)
+        self.pool.start(lead.capacity, work_s, at_s)
+        return [item.job for item in batch]
 
     def drop(self, request_id: int) -> None:
         """Remove the waiting job of a request."""
-        self._fair.keep(lambda item: item.job.request_id != request_id)
-        self.late = deque(each for each in self.late if each.job.request_id != request_id)
+        for item in [each for each in self._fair.jobs.values() if each.job.request_id == request_id]:
+            self._fair.remove(item)
+        self.late.jobs = [each for each in self.late.jobs if each.job.request_id != request_id]
 
     def clear_waiting(self) -> None:
         """Remove all waiting jobs, and reset rate limits and shares. Running jobs continue."""
-        bounds = self._tenancy.compute_bounds(self._max_waiting)
-        lanes = {name: Lane(tenant.weight, bounds[name]) for name, tenant in self._tenants.items()}
-        self._fair = FairQueue(lanes, self._tenancy.credit_s)
+        self._fair = MemberQueue(self._tenancy)
         self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
         self.next_start_at_s = math.inf
-        """When a batch that waits for more jobs starts at the latest; infinite if none waits."""
+        """When a job that is held back starts at the latest; infinite if there is none."""
 
     # ------------------------------------------------------------ load
 
     @property
     def num_waiting(self) -> int:
         """Number of waiting jobs."""
-        return self._fair.num_waiting
+        return len(self._fair.jobs)
 
-    def backlog_s(self, at_s: float) -> float:
-        """Expected seconds until a job behind all others would start."""
-        if not (self.running or self._fair.num_waiting):
+    def backlog_s(self, at_s: float, member: str | None = None) -> float:
+        """Expected seconds that a job would wait behind all jobs of a member, or by default of all."""
+        if not (self.pool.busy or self._fair.jobs):
             return 0.0
-        return self._estimate_wait_s(self._fair.waiting_s, at_s)
+        if member is None:
+            ahead_s = sum([item.expected_s for item in self._fair.jobs.values()])
+        else:
+            ahead_s = self._fair.estimate_ahead_s(member, None, math.inf)
+        return self._estimate_wait_s(ahead_s, at_s)
 
     def list_backlogs(self) -> tuple[TenantBacklog, ...]:
         """The waiting jobs by tenant, in the order of the configuration."""
-        lanes = self._fair.lanes.items()
-        return tuple(TenantBacklog(tenant=name, num_waiting=len(lane.jobs), backlog_s=lane.waiting_s) for name, lane in lanes)
+        backlogs = []
+        for name in self._tenants:
+            times_s = [item.expected_s for item in self._fair.jobs.values() if item.tenant == name]
+            backlogs.append(TenantBacklog(tenant=name, num_waiting=len(times_s), backlog_s=sum(times_s)))
+        return tuple(backlogs)
 
-    def estimate_wait_s(self, tenant: str, at_s: float, deadline_at_s: float = math.inf, overtaken: Container[int] = ()) -> float:
+    def estimate_wait_s(
+        self,
+        tenant: str,
+        at_s: float,
+        deadline_at_s: float = math.inf,
+        overtaken: Container[int] = (),
+        member: str = "",
+    ) -> float:
         """Expected seconds that a job of the tenant ("": the first) would wait if offered now.
 
         Expiry shortens the actual wait; waiting for a batch adds at most max_hold_s. With several tenants, jobs that others
         offer later may add to it (`FairQueue.estimate_ahead_s`). Takes time proportional to the number of waiting jobs.
         """
-        ahead_s = (
-            self._fair.estimate_ahead_s(tenant if tenant in self._tenants else self._first, deadline_at_s, overtaken)
-            if self._fair.num_waiting
-            else 0.0
-        )
+        if not self._fair.jobs:
+            return self._estimate_wait_s(0.0, at_s) if self.pool.busy else 0.0
+        lane = tenant if tenant in self._tenants else self._tenancy.tenants[0].name
+        ahead_s = self._fair.estimate_ahead_s(member, lane, deadline_at_s, overtaken)
         return self._estimate_wait_s(ahead_s, at_s)
 
-    # ------------------------------------------------------------ details
+    def _estimate_wait_s(self, ahead_s: float, at_s: float) -> float:
+        if ahead_s:
+            ahead_s *= _compute_batched_share(self._fair.jobs.values())
+        return self.pool.estimate_wait_s(ahead_s, len(self._fair.jobs), at_s)
 
-    def _check_room(self, tenant: str, late_tenants: list[str]) -> Refusal | None:
-        if tenant not in self._tenants:
-            return Refusal(reason="unknown_tenant", message=f"tenant {tenant!r} does not exist; this node has {sorted(self._tenants)}")
-        lane = self._fair.lanes[tenant]
-        if self._fair.num_waiting + len(late_tenants) >= self._max_waiting:
-            return Refusal(reason="queue_full", message=f"the queue is full with {self._max_waiting} jobs")
-        if len(lane.jobs) + late_tenants.count(tenant) >= lane.max_waiting:
-            return Refusal(reason="tenant_full", message=f"tenant {tenant!r} has {lane.max_waiting} waiting jobs already")
-        return None
+    # ------------------------------------------------------------ admission
 
-    def _check_quota_and_time(
-        self, tenant: str, expected_s: float, expires_at_s: float, remainder_s: float, overtaken: Container[int], at_s: float
-    ) -> Refusal | None:
-        """Apply the tenant's rate limit, and then admission control (runtime/protocol/admission.py)."""
-        retry_after_s = self._quotas[tenant].wait_s(expected_s, at_s)
-        if retry_after_s > 0:
-            return _refuse_over_quota(tenant, retry_after_s)
-        objective_s = self._tenants[tenant].deadline_s
-        left_s = min(expires_at_s - remainder_s - at_s, math.inf if objective_s is None else objective_s)
+    def _check_time(self, item: Waiting, overtaken: Container[int]) -> Refusal | None:
+        """Apply admission control (runtime/protocol/admission.py)."""
+        at_s = item.offered_at_s
+        left_s = min(item.due_at_s - at_s, self._tenants[item.tenant].deadline_s or math.inf)
         if left_s == math.inf or not self._admission:
             return None
-        wait_s = self.estimate_wait_s(tenant, at_s, expires_at_s, overtaken)
-        pace = self._pace.estimate_least(at_s)
+        wait_s = self.estimate_wait_s(item.tenant, at_s, item.expires_at_s, overtaken, item.member)
+        pace = item.capacity.pace.estimate_least(at_s)
         # Without a recent measurement the pace may be 0. Only a job that need not wait profits, and shows if the node has become faster.
         if wait_s and not pace:
-            pace = self._pace.usual
-        return refuse_if_late(wait_s, pace * expected_s, left_s)
+            pace = item.capacity.pace.usual
+        return refuse_if_late(wait_s, pace * item.work_s, left_s)
 
-    def _drop_late(self, at_s: float) -> list[Run]:
-        """Remove jobs that would end too late from the front of every lane, without a charge."""
-        dropped = list[Run]()
-        pace = self._pace.estimate_least(at_s) if self._admission else 0.0
-        for name, lane in self._fair.lanes.items():
-            while lane.jobs and self._is_late(lane.jobs[0], pace, at_s):
-                dropped.append(self._fair.pop(name).job)
-        return dropped
+    def _make_room(self, item: Waiting, *, is_late: bool) -> Refusal | None:
+        """If a limit on waiting jobs is reached, drop a job of a member that has more, or refuse."""
+        jobs = [*self._fair.jobs.values(), *(self.late.jobs if is_late else ())]
+        bound = self._bounds[item.tenant]
+        if len(jobs) < bound:
+            return None
 
-    def _is_late(self, item: Waiting, pace: float, at_s: float) -> bool:
-        return at_s >= item.expires_at_s or (self._admission and at_s + pace * item.expected_s > item.due_at_s + ROUNDING_S)
+        own = [each for each in jobs if each.tenant == item.tenant]
+        if len(jobs) >= self._max_waiting:
+            text = f"the queue is full with {self._max_waiting} jobs"
+            refusal = Refusal(reason="queue_full", message=text)
+        elif len(own) >= bound:
+            text = f"tenant {item.tenant!r} has {bound} waiting jobs already"
+            refusal = Refusal(reason="tenant_full", message=text)
+        else:
+            return None
 
-    def _take(self, lead: str, batch: Batch) -> list[Run]:
-        """Start a batch, and charge each row an equal share of its duration."""
-        self._fair.begin(lead)
-        for tenant in batch.tenants:
-            self._fair.charge(tenant, batch.expected_s / len(batch.tenants))
-        return [self._fair.pop(tenant).job for tenant in batch.tenants]
+        counts = Counter(each.member for each in own)
+        victim = max(reversed(own), key=lambda each: counts[each.member], default=item)
+        if is_late or counts[victim.member] <= counts[item.member] + 1:
+            return refusal
+        self._discard(victim)
+        return None
 
-    def _estimate_wait_s(self, ahead_s: float, at_s: float) -> float:
-        """The wait behind waiting jobs of this total duration: until the first worker is idle, and then for one worker's share of them."""
-        num_idle = max(0, self.num_workers - len(self.running))
-        num_waiting = self._fair.num_waiting
-        if num_waiting < num_idle:
-            return 0.0
-        # If all running jobs take far longer than expected, the node is slower than its measured pace says.
-        overruns = (self._pace.follow_overrun(at_s - started_at_s, expected_s) for started_at_s, expected_s in self.running.values())
-        pace = max(self._pace.estimate(at_s), min(overruns, default=0.0))
-        reserve = pace * self._pace.deviation
-        # For each busy worker: the rest of its job, plus a reserve for the spread of durations.
-        free_in_s = [max(0.0, pace * job_s - (at_s - started_at_s)) + reserve * job_s for started_at_s, job_s in self.running.values()]
-        ahead_s *= pace * self._find_batched_share()
-        if num_idle:  # each idle worker is about to take a waiting job of the mean duration
-            free_in_s.append(ahead_s / num_waiting)
-            ahead_s -= num_idle * free_in_s[-1]
-        return min(free_in_s) + max(0.0, ahead_s) / self.num_workers
+    # ------------------------------------------------------------ starting
 
-    def _find_batched_share(self) -> float:
-        """Time of the waiting jobs in batches, divided by their time one by one. Adjacent jobs of a lane with one key form a batch."""
-        if self._batching.max_batch == 1 or self._batch_s is None or not self._fair.waiting_s:
-            return 1.0
-        saved_s = 0.0
-        for lane in self._fair.lanes.values():
-            for key, jobs in groupby(lane.jobs, lambda item: item.key):
-                if key is not None:
-                    num_jobs = len(list(jobs))
-                    # a batch takes a fixed time plus a time for each row; all its jobs but one save the fixed time
-                    fixed_s = 2 * self._batch_s(key, 1) - self._batch_s(key, 2)
-                    saved_s += fixed_s * (num_jobs - math.ceil(num_jobs / self._batching.max_batch))
-        return 1 - saved_s / self._fair.waiting_s
+    def _discard(self, item: Waiting) -> None:
+        self._fair.remove(item)
+        self.dropped.append(item.job)
+        self.late.note_overload()
+
+    def _choose_batch(self, at_s: float) -> list[Waiting]:
+        """The next jobs that can be on time. Those before them are dropped without a charge."""
+        while self._fair.jobs:
+            lead = self._fair.choose_next(at_s)
+            if self._is_crowded_out(lead, at_s):
+                break
+            if not self._is_too_late(lead, at_s) and (batch := self._gather(lead, at_s)):
+                return batch
+            self._discard(lead)
+        return []
+
+    def _is_crowded_out(self, item: Waiting, at_s: float) -> bool:
+        """Whether a job should wait although a worker is idle. So short deadlines limit the concurrency."""
+        interference_s = self.pool.estimate_interference_s(item.capacity, item.work_s, at_s)
+        if not interference_s:
+            return False
+        latest_at_s = item.due_at_s - item.capacity.pace.estimate(at_s) * item.work_s
+        slack_s = latest_at_s - item.offered_at_s
+        return at_s < latest_at_s and interference_s > INTERFERENCE_SHARE * slack_s
+
+    def _gather(self, lead: Waiting, at_s: float) -> list[Waiting]:
+        """The batch of the job whose turn it is; empty if more jobs are on time without that one."""
+        if lead.key is None or self.num_waiting == 1:
+            return [lead]
+        waiting = [lead, *(item for item in self._fair.list_in_order() if item is not lead)]
+        end_of = partial(self._estimate_end_s, lead.capacity, at_s, BATCH_DEVIATIONS)
+        batch = batcher.gather(waiting, self._batching.max_stretch_s, end_of)
+
+        may_drop = self._admission and len(self._tenants) == 1 and not self._fair.has_credit(lead.member)
+        if may_drop and batcher.is_holding_back(batch, waiting, end_of):
+            return []
+        return batch
+
+    def _find_start_s(self, batch: list[Waiting], at_s: float) -> float:
+        """Until when a batch waits for more jobs, or for room in an accelerator."""
+        capacity = batch[0].capacity
+        if batch[0].key is None:
+            return self.pool.find_job_start_s(capacity, batch[0].work_s, at_s)
+        until_s = self.pool.find_batch_start_s(capacity, batcher.sum_work_s(batch), at_s)
+        if len(batch) < self.num_waiting:
+            return until_s
+        pace = capacity.pace.estimate(at_s)
+        return max(until_s, batcher.compute_hold_until_s(batch, self._batching.max_hold_s, pace))
+
+    def _estimate_end_s(self, capacity: Capacity, at_s: float, deviations: float, work_s: float) -> float:
+        """When work that starts now will have ended, with a reserve."""
+        interference_s = self.pool.estimate_interference_s(capacity, work_s, at_s)
+        duration_s = capacity.pace.estimate(at_s) * work_s + interference_s
+        return at_s + duration_s * (1 + deviations * capacity.pace.deviation)
+
+    def _is_too_late(self, item: Waiting, at_s: float) -> bool:
+        if at_s >= item.expires_at_s:
+            return True
+        if not self._admission:
+            return False
+        capacity = item.capacity
+        if self.num_waiting > 1 and not capacity.is_fixed:
+            if self._estimate_end_s(capacity, at_s, RESERVE_DEVIATIONS, item.work_s) <= item.due_at_s:
+                return False
+            if self._is_overbooked(at_s):
+                return True
+        least_s = capacity.pace.estimate_least(at_s) * item.work_s
+        interference_s = self.pool.estimate_interference_s(capacity, item.work_s, at_s)
+        return at_s + least_s + interference_s > item.due_at_s + ROUNDING_S
+
+    def _is_overbooked(self, at_s: float) -> bool:
+        """Whether the job with the latest deadline is at risk if all others run before it."""
+        last = max(self._fair.jobs.values(), key=lambda each: each.due_at_s)
+        needed_s = self.backlog_s(at_s) + last.capacity.pace.estimate(at_s) * last.work_s
+        return at_s + needed_s > last.due_at_s
+
+    def _start_late(self, at_s: float) -> list[Run]:
+        while (item := self.late.take_next(self.pool, at_s)) is not None:
+            needed_s = LATE_RESERVE * item.capacity.pace.estimate(at_s) * item.work_s
+            if self.late.jobs and self._admission and at_s + needed_s > item.due_at_s:
+                self.dropped.append(item.job)
+            else:
+                self.pool.start(item.capacity, item.work_s, at_s)
+                return [item.job]
+        if self.late.jobs:
+            self.next_start_at_s = self.late.quiet_at_s
+        return []
+
+
+def _compute_batched_share(jobs: Collection[Waiting]) -> float:
+    """The time of these jobs in full batches, divided by their time one by one.
+
+    A new job joins the last batch, so the fixed part of that one is its own time, and not a wait.
+    """
+    sizes: dict[object, int] = {}
+    total_s = saved_s = 0.0
+    for item in jobs:
+        total_s += item.expected_s
+        if item.key is not None and item.fixed_s:
+            size = sizes[item.key] = sizes.get(item.key, 0) + 1
+            if size % item.capacity.max_batch:
+                saved_s += item.expected_s * item.fixed_s / item.work_s
+    return 1 - saved_s / total_s if saved_s else 1.0
 
 
 def _refuse_over_quota(tenant: str, retry_after_s: float) -> Refusal:

@@ -17,6 +17,7 @@ FEWEST_FAULTS = 3
 FAILED_SHARE, FALLBACK_SHARE = 0.05, 0.2
 """Shares of the recent requests above which failures, and fallbacks, are reported. Each also needs FEWEST_FAULTS cases."""
 REMEDIES = {
+    "unanswered": "they still wait, or their clients gave up; reduce the load, or add a server",
     "failed_late": "their responses were delivered late; raise workload.deadline_s, or add a server",
     "failed_deadline": "they timed out; raise their deadline, or add a server",
     "failed_overload": "they were shed for lack of capacity or budget; raise their deadline, reduce the load, or add a server",
@@ -37,6 +38,14 @@ class RecentFaults:
         self._since: deque[tuple[float, int, Mapping[str, int]]] = deque()
         """The time of each change, and the number of ended requests and the counters after it."""
         self._num_ended = 0
+        self._slo_s: float | None = None
+
+    def follow_slo(self, slo_s: float, counters: Mapping[str, int]) -> None:
+        """Forget the requests so far if the SLO has changed."""
+        if self._slo_s is not None and slo_s != self._slo_s:
+            self._before = dict(counters)
+            self._since.clear()
+        self._slo_s = slo_s
 
     def find(self, counters: Mapping[str, int], in_time: float | None, at_s: float) -> dict[ProblemKind, str]:
         """Kind of fault -> its description. Call it periodically. `in_time`: the site's goal, which may allow more failures."""
@@ -47,7 +56,7 @@ class RecentFaults:
         faults: dict[ProblemKind, str] = {}
         if num_failed >= FEWEST_FAULTS and num_failed > max(FAILED_SHARE, 1 - (in_time or 1)) * num_ended:
             cause = max(self._failures, key=recent.__getitem__)
-            verb = "missed the SLO for" if cause == "failed_late" else "failed"
+            verb = "missed the SLO for" if cause in ("failed_late", "unanswered") else "failed"
             faults["requests"] = f"has {verb} {num_failed} of its last {num_ended} requests: {REMEDIES[cause]}"
         if num_fallbacks >= FEWEST_FAULTS and num_fallbacks > FALLBACK_SHARE * num_ended:
             faults["fallback"] = (

@@ -22,6 +22,7 @@ from drlctl.controller.supervisor import Supervisor
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.runtime.messages import FitJob, RoundRecord
+from drlctl.runtime.messages.health import Condition
 from drlctl.workflows.jobs.site_job import SiteJob
 from tests.drlctl.bundles import make_bundle
 from tests.drlctl.processes import page
@@ -51,11 +52,28 @@ def test_a_point_has_the_figures_of_its_step() -> None:
         supervisor.tick(world.now_s)
         device.report = replace(device.report, rate_per_s=7.0, nodes=device.report.nodes[:1])
     first, second = history.points
-    assert (first.num_requests, first.num_missed, first.num_labelled, first.num_wrong) == (3, 2, 2, 1)
+    assert (first.num_requests, first.num_labelled, first.num_wrong) == (3, 2, 1)
     assert first.latencies_s == pytest.approx([11.0, 20.8])
     assert [(action.place, number) for action, number in first.actions] == [("edge", 3)]
     assert (first.uplink_bytes_per_s, second.uplink_bytes_per_s) == (400_000, 0)
     assert (second.rate_per_s, second.num_requests) == (7.0, 0)
+
+
+def test_attainment_follows_the_totals_of_a_device_or_else_its_ended_requests() -> None:
+    supervisor, world = supervised()
+    late = replace(world.run(0.25)[0], status="late")
+    (device,) = supervisor.devices.values()
+    history = supervisor.history = History()
+
+    def read(instance: str, totals: tuple[int, int] | None) -> tuple[int, int]:
+        report = replace(device.report, ended=(late,), condition=Condition(instance))
+        supervisor.read(device.sender, replace(report, slo_totals=totals), world.now_s)
+        return history.sum_attainment(since_s=0.0)
+
+    assert read("first", (500, 500)) == (0, 1)
+    assert read("first", (510, 530)) == (10, 31)
+    assert read("restarted", (0, 1)) == (10, 32)
+    assert read("older version", None) == (10, 33)
 
 
 @pytest.mark.slow

@@ -30,7 +30,8 @@ HEAD = b"POST /v2/models/net/infer?deadline_s=3000 HTTP/1.1\r\nHost: 127.0.0.1\r
 
 The device seems thousands of times slower than this host, and expects the same of decoding an image, so a backup may seem to take 30 s.
 """
-MAX_CALLS = 400
+MAX_CALLS = 600
+"""A loose alarm for accidental work. Judge speed by CPU time, and inline nothing to save calls."""
 RATE_PER_S = 4
 NUM_REQUESTS = 120
 """Enough to average out the refits of the policy, which follow changes of the host's speed."""

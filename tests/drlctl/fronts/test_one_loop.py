@@ -192,6 +192,7 @@ def test_overload_is_refused_and_counted_before_connections_run_out(mute: MuteDe
             assert ask(mute.place, NUMBERS, {})[0] == 503
         mute.hear()
     assert mute.node.machine.node.counters["failed_overload"] == 2
+    assert mute.node.machine.node.counters["slo_missed"] == 2
 
 
 def test_a_stalled_upload_gives_up_its_memory(models: dict[str, Path], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -55,6 +55,8 @@ def test_ended_requests_count_by_result_decision_and_latency() -> None:
     """Each request counts once."""
     found = samples(health_of(served_device()))
     assert found["drlctl_node_requests_total{ok}"] == found["drlctl_node_requests_total{deadline}"] == 1
+    assert found["drlctl_device_slo_requests_total{on_time}"] == 1
+    assert found["drlctl_device_slo_requests_total{missed}"] == 1
     assert found["drlctl_device_decisions_total{client,1,tiny,device,ok,fp32}"] == 1
     assert found["drlctl_device_decisions_total{client,1,tiny,device+edge,deadline,fp32}"] == 1
     assert found["drlctl_device_latency_seconds_sum{}"] == pytest.approx(0.03)

@@ -45,7 +45,7 @@ class Camera:
         policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(OWN), without_privacy)))
         self.device = make_device(manifest=OWN, limits=limits, policy=policy, controller=True, **options)
         self.auditor = self.device.node.get_feature(Auditor)
-        self.auditor._random.seed(0)
+        self.auditor.random.seed(0)
         self.messages = Counter[type]()
         self.ids = itertools.count()
         self.now_s = 1.0
@@ -93,7 +93,7 @@ def variants(outcomes: list[Outcome]) -> set[str]:
 @pytest.mark.slow
 def test_a_collapsed_variant_is_withdrawn_for_an_hour_and_the_audits_keep_the_privacy_limit() -> None:
     camera = Camera(*AUDITED)
-    camera.auditor._random.random = lambda: 1.0  # only urgent audits, as on a device that is never idle
+    camera.auditor.random.random = lambda: 1.0  # only urgent audits, as on a device that is never idle
     assert variants(camera.ask(80, deadline_s=TIGHT_S)) == {"int8"}
     assert (camera.goal.state, camera.device.node.counters["audits"]) == ("met", 2)
     outcomes = camera.ask(80, mistake, deadline_s=TIGHT_S)
@@ -123,7 +123,7 @@ def test_an_urgent_audit_on_a_busy_device_waits_for_a_gap_but_not_for_ever() -> 
 
 def test_an_audit_gives_way_to_a_request() -> None:
     camera = Camera(*AUDITED)
-    camera.auditor._random.random = lambda: 0.0
+    camera.auditor.random.random = lambda: 0.0
     (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))))
     assert CancelRun in map(type, camera.device.handle(submit(99, camera.now_s)))
     stopped = replace(computed(audit.request_id, camera.now_s, camera.now_s, []), error="cancelled")
@@ -175,7 +175,7 @@ def test_heartbeats_and_reports_follow_the_requests_and_the_budget(setting: str,
 def test_the_goal_reports_the_counted_share_and_the_measured_agreement() -> None:
     """The largest of three logits is 2 with int8, and 1 with the full model."""
     camera = Camera(*AUDITED)
-    camera.auditor._random.random = lambda: 0.0
+    camera.auditor.random.random = lambda: 0.0
     camera.ask(1, mistake, deadline_s=TIGHT_S)
     camera.ask(3, deadline_s=TIGHT_S)
     camera.ask(6)
@@ -207,7 +207,7 @@ def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
 
 def test_a_request_gets_its_own_worker_while_an_audit_goes_on() -> None:
     camera = Camera(*AUDITED, identity=replace(make_identity("device"), cores=2))
-    camera.auditor._random.random = lambda: 0.0
+    camera.auditor.random.random = lambda: 0.0
     (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))))
     out = camera.device.handle(submit(99, camera.now_s))
     assert CancelRun(audit.worker) not in out

@@ -16,13 +16,13 @@ from drlctl.operate.local_site import find_free_port
 from tests.drlctl.processes import until, up
 from tests.drlctl.site.test_site import NO_PICTURE_CODECS, SEVEN
 
-SLO_S = 0.0001
+SLO_S = 0.000001
 
 
 def run(*arguments: str) -> str:
     done = CliRunner().invoke(app, arguments)
     assert done.exit_code == 0, done.output
-    return done.stdout
+    return done.output
 
 
 def times_out(client: Client, deadline_s: float | None = None) -> bool:
@@ -39,7 +39,8 @@ def times_out(client: Client, deadline_s: float | None = None) -> bool:
 def test_late_responses_are_delivered_until_the_timeout(tmp_path: Path) -> None:
     http = f"127.0.0.1:{find_free_port()}"
     with up(tmp_path, "--model=digits-cnn", f"--set={NO_PICTURE_CODECS}", "--http", http), Client() as client:
-        run("release", f"--set=workload.deadline_s={SLO_S}", "--set=goals.in_time=0.99")
+        said = run("release", f"--set=workload.deadline_s={SLO_S}", "--set=goals.in_time=0.99")
+        assert "warning: SLO infeasible on device" in said
         until(lambda: client.infer(SEVEN).outcome.deadline_s == SLO_S)
         answer = client.infer(SEVEN)
         assert (answer.outcome.status, answer.classes[0].name) == ("late", "7")

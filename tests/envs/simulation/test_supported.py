@@ -37,6 +37,7 @@ BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
     ({"topology": Topology(device=TierConfig(max_waiting=8))}, "device.max_waiting"),
     ({"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32), "background": NEIGHBOURS}, "edge.max_waiting"),
     ({"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32), "background": RARE_BURSTS}, "edge.max_waiting"),
+    ({"workload": WorkloadConfig(soft_slo=True)}, "workload.soft_slo"),
 )
 
 NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (

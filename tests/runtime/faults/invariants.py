@@ -29,8 +29,8 @@ def check_invariants(machine: Machine, event: Event, out: Sequence[Instruction])
     assert {each for each in attempts if each.state == "queued"} == set(scheduler.queued.values())
     assert {each for each in attempts if each.state == "computing"} == running
     assert {each for each in attempts if each.state == "upstream"} <= credited <= attempts
-    assert len(scheduler.queued) == scheduler.queue.num_waiting + len(scheduler.queue.late)
-    assert scheduler.running.keys() == scheduler.queue.running.keys()
+    assert len(scheduler.queued) == scheduler.queue.num_waiting + len(scheduler.queue.late.jobs)
+    assert scheduler.running.keys() == scheduler.pool.busy.keys()
 
     usages = [pipeline.usage.get_usage(tenant.name) for tenant in node.identity.tenancy.tenants]
     assert sum(each.num_requests for each in usages) == len(requests)

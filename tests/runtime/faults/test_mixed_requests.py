@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from drlctl.runtime.messages import Cancel, Failure, Pong, Receipt, Result
 from drlctl.runtime.messages.common import LARGEST
-from drlctl.runtime.protocol.events import Send, Tick
+from drlctl.runtime.messages.telemetry import CapacityReport, limit_slowdown
+from drlctl.runtime.protocol.events import Send
 from drlctl.runtime.routes import ROUTINGS
 from tests.runtime.faults.network import DECISIONS, DEVICE, EDGE, Process
 from tests.runtime.faults.seeds import seed_cases
@@ -35,6 +36,8 @@ class LyingEdge(Edges):
             choose = self.rng.choice
             arrivals = tuple((self.rng.randrange(-20, NUM_REQUESTS), choose(AMOUNTS)) for _ in range(choose([0, 1, 100])))
             receipt = Receipt(choose([-1, 1]) * choose(AMOUNTS), choose(AMOUNTS), choose([0, 2**63 - 1]), choose(AMOUNTS), arrivals)
+            capacity = CapacityReport(choose(AMOUNTS), limit_slowdown(choose(AMOUNTS)), choose([1, 2**63 - 1]), choose([0, 1]))
+            receipt = replace(receipt, capacities=dict.fromkeys(sender.machine.node.models.versions.values(), capacity))
             send = replace(send, message=replace(send.message, receipt=choose([receipt, receipt, None])))
         super().send(sender, send)
 
@@ -48,7 +51,9 @@ def simulate(seed: int) -> tuple[Edges, set[int]]:
     network.client_decides = rng.random() < 0.5
     network.processes[DEVICE].machine.decider.fallback = FixedFallback(lambda _: rng.choice(DECISIONS))
     for process in network.processes.values():
-        process.handle(Tick(at_s=clock.now_s, num_workers=rng.choice([1, 1, 3])))
+        capacity = process.machine.node.scheduler.capacities.find_first()
+        capacity.max_workers = capacity.num_workers = rng.choice([1, 1, 3])
+        capacity.is_cpu = rng.random() < 0.7
     lasts_s = rng.choice([0.1, 0.5, 1.0])
     cancelled = set(rng.sample(range(NUM_REQUESTS), 10))
     for request_id in range(NUM_REQUESTS):

@@ -105,8 +105,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(autouse=True)
-def _measure_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backend, "MEASURING_S", 0.0)
+def _set_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backend, "STALL_S", 3.0)
     monkeypatch.setattr(backend, "PROBATION_CHECKS", 5)
 
@@ -160,7 +159,7 @@ def test_the_node_computes_while_the_server_fails(engine: Engine, server: Server
     assert not is_remote(engine)
     assert "is not used, because it" in engine.fallback
     engine.check()
-    assert (engine.list_providers(), engine.concurrency) == ({"fp32": ("cpu",)}, None)
+    assert (engine.list_providers(), engine.uses_backend) == ({"fp32": ("cpu",)}, False)
     server.reply = encode
     is_wrong_result = fault in ("no outputs", "NaN", "shape", "fewer columns", "type")
     for _ in range(1 + backend.PROBATION_CHECKS * is_wrong_result):
@@ -188,7 +187,7 @@ def test_a_server_that_has_started_again_is_compared_before_the_next_request(eng
 
 def test_a_server_that_ends_each_connection_is_compared_before_each_request(engine: Engine, server: Server) -> None:
     server.keeps_alive = False
-    assert all(is_remote(engine) for _ in range(backend.MAX_WORKERS))
+    assert all(is_remote(engine) for _ in range(backend.MAX_BACKEND_WORKERS))
     server.reply = lambda y: encode(2 * y)
     assert not is_remote(engine)
 
@@ -243,17 +242,6 @@ def test_an_input_that_the_server_does_not_take_is_not_its_fault(engine: Engine,
     assert not is_remote(engine, x)
     engine.check()
     assert is_remote(engine)
-
-
-@pytest.mark.parametrize(("num_instances", "expected"), [(1, (1, 1.0)), (4, (4, 1.0)), (6, (8, 8 / 6)), (500, (32, 1.0))])
-def test_concurrency_rises_while_the_throughput_does(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch, num_instances: int, expected: tuple[int, float]
-) -> None:
-    monkeypatch.setattr(backend, "MEASURING_PERIOD_S", 0.0)
-    monkeypatch.setattr(engine.backend, "_time_requests", lambda _, num_workers: 0.01 * max(1, num_workers / num_instances))
-    engine.check()
-    engine.check()
-    assert engine.concurrency == pytest.approx(expected)
 
 
 def test_the_certificate_is_verified_and_a_renewed_token_is_sent(model: Path, tmp_path: Path) -> None:

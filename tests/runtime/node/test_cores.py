@@ -26,11 +26,11 @@ from drlctl.runtime.node.workers.thread_choice import TRY_EVERY, ThreadChoice
 from drlctl.runtime.protocol.events import Run
 from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime.node.test_process import serving
 from tests.runtime.protocol_helpers import LOGITS, computed, image, make_identity, runs, sent, server_of, tick, tiny_manifest, work
+from tests.runtime.queue_simulation import OneModelQueue
 
 LIMIT_S = 60.0
 WHOLE = (0, 3)
@@ -42,14 +42,6 @@ def edge_with(**changes: Any) -> ServerMachine:
 
 def done(run: Run, at_s: float) -> Any:
     return replace(computed(run.request_id, at_s - 0.001, at_s, [LOGITS]), worker=run.worker)
-
-
-def test_the_number_of_workers_follows_a_backend() -> None:
-    edge = edge_with(cores=1)
-    edge.handle(replace(tick(1.0), num_workers=3))
-    running = [run for number in range(5) for run in runs(edge.handle(work(number, 1.0, WHOLE, 0)))]
-    edge.handle(replace(tick(1.0), num_workers=1))
-    assert [len(runs(edge.handle(done(run, 1.01)))) for run in running] == [0, 0, 1]
 
 
 def test_each_core_gets_a_request_and_only_a_lone_one_may_have_threads() -> None:
@@ -78,14 +70,14 @@ def test_a_late_computation_is_no_answer_to_a_new_request_with_its_id() -> None:
 
 @given(st.integers(1, 6), st.lists(st.floats(0.001, 1.0), min_size=1, max_size=30))
 def test_the_expected_wait_is_within_one_job_of_the_true_one(num_workers: int, times_s: list[float]) -> None:
-    queue = TenantQueue(99, num_workers=num_workers)
+    queue = OneModelQueue(99, num_workers=num_workers)
     free_at_s = [0.0] * num_workers
     for number, time_s in enumerate(times_s):
         run = Run(request_id=number, model="m", variant="v", start=0, stop=1, exit=0, payload=NO_PAYLOAD, codec="identity", slowdown=1.0)
-        assert queue.offer(run, time_s, np.inf, at_s=0.0) is None
-        queue.start_next(0.0)
+        assert queue.offer_job(run, time_s, np.inf, at_s=0.0) is None
+        queue.start(0.0)
         heapq.heappush(free_at_s, heapq.heappop(free_at_s) + time_s)
-    assert len(queue.running) == min(num_workers, len(times_s))
+    assert len(queue.pool.busy) == min(num_workers, len(times_s))
     assert queue.backlog_s(0.0) == pytest.approx(free_at_s[0], abs=max(times_s) if len(times_s) > num_workers > 1 else 1e-9)
 
 
@@ -162,4 +154,4 @@ def test_threads_are_used_while_they_are_faster() -> None:
 
 def test_the_defaults_follow_the_host_unless_a_tier_is_emulated() -> None:
     configs = (TierConfig(), TierConfig(cores=2), TierConfig(threads=1), TierConfig(slowdown=2), TierConfig(slowdown=2, cores=3))
-    assert [(config.choose_cores(16), config.choose_threads(16)) for config in configs] == [(16, 4), (2, 2), (16, 1), (1, 1), (3, 1)]
+    assert [(config.choose_cores(16), config.choose_threads(16)) for config in configs] == [(16, 16), (2, 2), (16, 1), (1, 1), (3, 1)]

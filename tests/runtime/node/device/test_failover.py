@@ -13,7 +13,19 @@ from drlctl.runtime.node.device.failover import list_backup_decisions
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import CancelRun, ConnectionChanged, Instruction, Run
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    computed,
+    decision,
+    make_device,
+    make_identity,
+    pass_time,
+    received,
+    runs,
+    sent,
+    submit,
+    tiny_manifest,
+)
 
 TO_EDGE, ON_DEVICE = decision((0, 3)), decision((3, 3))
 DEADLINE_S = 0.5
@@ -88,7 +100,7 @@ def test_the_overdue_answer_stops_the_backup_whose_time_tells_no_pace() -> None:
     device, run = overdue()
     assert CancelRun(run.worker) in result(device, HEDGE_AT_S + 0.002)
     device.handle(replace(computed(run.request_id, HEDGE_AT_S, HEDGE_AT_S + 0.003, []), error="stopped"))
-    assert device.node.scheduler.pace.last == 1
+    assert device.node.scheduler.capacities.find_first().pace.last == 1
     assert runs(device.handle(submit(2, 1.4, ON_DEVICE)))
 
 
@@ -265,3 +277,39 @@ def test_a_late_partitioned_request_does_not_block_the_next_ones(status: Status,
     assert runs(device.handle(submit(2, 1.011, decision(next_cuts), deadline_s=2.0)))
     device.handle(received(Failure(request_id=1, status=status, message=""), at_s=1.012, source="up"))
     assert device.node.scheduler.queue.num_waiting == has_backup
+
+
+def fail_locally(device: DeviceMachine, request_id: int, **fields: float) -> list[Instruction]:
+    (run,) = runs(device.handle(submit(request_id, 1.0, **fields)))
+    return device.handle(replace(computed(run.request_id, 1.0, 1.0, []), error="the provider has failed"))
+
+
+def test_a_failed_local_attempt_goes_to_a_server() -> None:
+    device = make_device(fallback=lambda _: ON_DEVICE)
+    (work,) = sent(fail_locally(device, 1), "up")
+    assert work.decision == TO_EDGE
+    assert outcome_in(result(device, 1.4)).status == "ok"
+
+
+def test_a_failed_local_attempt_keeps_its_privacy_limit() -> None:
+    out = fail_locally(make_device(fallback=lambda _: ON_DEVICE), 1, max_similarity=0.5)
+    assert not sent(out, "up")
+    assert outcome_in(out).status == "internal"
+
+
+def test_inputs_that_fail_everywhere_open_no_circuit_breaker() -> None:
+    device = make_device(fallback=lambda _: ON_DEVICE)
+    for request_id in range(5):
+        fail_locally(device, request_id)
+        failure = Failure(request_id=request_id, status="internal", message="failed here too")
+        assert outcome_in(device.handle(received(failure, at_s=1.0, source="up"))).status == "internal"
+    assert not device.node.peers.above.breakers.list_avoided(1.0)
+
+
+def test_a_request_that_the_cloud_rejects_goes_to_the_edge() -> None:
+    slow = make_identity("device", slowdown=100)
+    device = make_device(fallback=lambda _: decision((0, 0)), identity=slow)
+    device.handle(submit(1, 1.0))
+    failure = Failure(request_id=1, status="overload", message="the cloud is full")
+    (work,) = sent(device.handle(received(failure, at_s=1.05, source="up")), "up")
+    assert work.decision == TO_EDGE

@@ -199,7 +199,7 @@ def test_a_job_within_its_expected_time_is_not_hung(model: Path, context: Contex
         number = send(session)
         wait_until(lambda: node._workers._running, "the job")
         task = node._workers._running[0]
-        node.machine.node.scheduler.running[0].expected_s = 1e6
+        node.machine.node.scheduler.pool.busy[0].work_s = 1e6
         session.send(Cancel(request_id=number))
         wait_until(lambda: np.isfinite(task.kill_at_s), "the cancellation")
         assert task.kill_at_s > task.started_at_s + 100

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.protocol.admission import CURRENT_S
 from drlctl.runtime.protocol.peers.link_estimate import (
     LinkEstimate,
     Transfer,
-    compute_budget_s,
+    convert_deadline_s,
+    date_receipt,
     estimate_sending_s,
     estimate_until_ack_s,
     estimate_until_sent_s,
@@ -25,7 +25,7 @@ def measured() -> LinkEstimate:
     """500 kB/s and a round trip of 20 ms, with an acknowledgement in time at 1.22 s."""
     link = LinkEstimate()
     on_pong(link, 0.02, True)
-    on_ack(link, Transfer(100_000, 1.0, due_at_s=1.22), 1.22)
+    on_ack(link, Transfer(100_000, 1.0), 1.22)
     return link
 
 
@@ -43,12 +43,20 @@ def test_only_what_has_not_left_counts_as_a_wait() -> None:
     assert estimate_until_ack_s(link, transfers, 25_000, 1.45) == pytest.approx(0.05 + 0.05 + 0.02)
 
 
-def test_late_acknowledgements_count_for_a_while_and_take_at_most_a_fifth_of_the_time() -> None:
+def test_a_deadline_is_converted_to_the_clock_of_the_peer() -> None:
+    """What the peer sends at 500 s on its clock arrives here at 2 s."""
     link = measured()
-    on_ack(link, Transfer(100_000, 2.0, due_at_s=2.22), 2.3)
-    assert compute_budget_s(link, 1.0, 2.3) == pytest.approx(1 - 0.08 / 8)
-    assert compute_budget_s(link, 0.02, 2.3) == pytest.approx(0.016)
-    assert compute_budget_s(link, 1.0, 2.4 + CURRENT_S) == 1.0
+    date_receipt(link, 500.0, 0, 2.0)
+    assert convert_deadline_s(link, 3.0, answer_s=0.1, slack_s=0.5) == pytest.approx(500.9)
+    assert convert_deadline_s(link, 3.0, answer_s=9.0, slack_s=0.5) == pytest.approx(500.75)
+
+
+def test_pings_behind_uploads_do_not_lengthen_the_delay() -> None:
+    link = LinkEstimate()
+    on_pong(link, 0.04, was_alone=True)
+    for _ in range(50):
+        on_pong(link, 0.1, was_alone=False)
+    assert link.delay_s == 0.02
 
 
 @given(rate=st.floats(1e4, 1e7), delay_s=st.floats(0.0, 0.05), sizes=st.lists(st.integers(2000, 60000), min_size=1, max_size=8))

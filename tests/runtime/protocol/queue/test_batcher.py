@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
-from tests.runtime.queue_simulation import KEY, Arrival, run, simulate
+from tests.runtime.queue_simulation import KEY, Arrival, OneModelQueue, run, simulate
 
 OTHER = Segment(model="m", variant="int8", start=0, stop=1, exit=None)
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
@@ -23,23 +22,23 @@ def affine(rows: int) -> float:
     return estimate_batch_s(1.0, 0.4, rows)
 
 
-def make_queue(tenants: str = "ab", **batching: float) -> TenantQueue:
+def make_queue(tenants: str = "ab", **batching: float) -> OneModelQueue:
     """A large queue of tenants with equal weights and batches with affine cost."""
     config = TenancyConfig(tenants=tuple(TenantConfig(name=name, max_waiting=100) for name in tenants), admission=False)
-    return TenantQueue(100, config, BatchingConfig(**batching), lambda key, rows: affine(rows))  # type: ignore[arg-type]
+    return OneModelQueue(100, config, BatchingConfig(**batching))  # type: ignore[arg-type]
 
 
 def offer(
-    queue: TenantQueue, jobs: list[tuple[str, Segment | None]], left_s: float = math.inf, at_s: float = 0.0, first_id: int = 0
+    queue: OneModelQueue, jobs: list[tuple[str, Segment | None]], left_s: float = math.inf, at_s: float = 0.0, first_id: int = 0
 ) -> None:
     """Offer jobs of 1 s for these tenants, numbered in order."""
     for number, (tenant, key) in enumerate(jobs, first_id):
-        assert queue.offer(run(number), 1.0, at_s + left_s, at_s=at_s, tenant=tenant, key=key) is None
+        assert queue.offer_job(run(number), 1.0, at_s + left_s, at_s=at_s, tenant=tenant, key=key) is None
 
 
-def start(queue: TenantQueue, at_s: float = 0.0) -> list[int]:
+def start(queue: OneModelQueue, at_s: float = 0.0) -> list[int]:
     """Ids of the jobs that start now."""
-    return [job.request_id for job in queue.start_next(at_s)[0]]
+    return [job.request_id for job in queue.start(at_s)[0]]
 
 
 def test_same_keys_run_together_up_to_the_limit() -> None:
@@ -47,16 +46,15 @@ def test_same_keys_run_together_up_to_the_limit() -> None:
     queue = make_queue(max_batch=3)
     offer(queue, [("a", KEY)] * 5)
     assert start(queue) == [0, 1, 2]
-    assert queue.backlog_s(0.0) == pytest.approx(affine(3) + affine(2))
+    assert queue.backlog_s(0.0) == pytest.approx(affine(3) + 2 * 0.6), "a new job joins the second batch"
     queue.finished()
     assert start(queue, 2.2) == [3, 4]
 
 
-def test_another_key_ends_the_batch() -> None:
-    """A batch ends at the first job with another key, so that order is kept within a tenant."""
+def test_a_batch_passes_over_jobs_for_another_model() -> None:
     queue = make_queue(max_batch=4)
     offer(queue, [("a", KEY), ("a", KEY), ("a", OTHER), ("a", KEY)])
-    assert start(queue) == [0, 1]
+    assert start(queue) == [0, 1, 3]
 
 
 def test_no_key_runs_alone() -> None:
@@ -136,7 +134,7 @@ def test_nothing_is_held_while_other_work_waits() -> None:
     queue = make_queue(max_batch=3, max_hold_s=0.5)
     offer(queue, [("a", KEY)])
     assert start(queue) == []
-    queue.offer(run(1), 9.0, math.inf, at_s=0.25, tenant="b")
+    queue.offer_job(run(1), 9.0, math.inf, at_s=0.25, tenant="b")
     assert start(queue, 0.25) == [0]
 
 
@@ -171,7 +169,7 @@ def test_a_new_job_waits_for_one_batch_per_tenant(
     tenants = tuple(TenantConfig(name=name, max_waiting=100) for name in ("a", "b", "c", "new"))
     config = TenancyConfig(tenants=tenants, credit_s=credit_s)
     batching = BatchingConfig(max_batch=max_batch, max_stretch_s=max_stretch_s)
-    fates = simulate(TenantQueue(100, config, batching, lambda key, rows: affine(rows)), arrivals, lambda rows: affine(len(rows)))
+    fates = simulate(OneModelQueue(100, config, batching), arrivals, lambda rows: affine(len(rows)))
     (own,) = [fate for fate in fates if fate.arrival.tenant == "new"]
     running_s = max(
         [fate.ended_at_s - at_s for fate in fates if fate.started_at_s <= at_s < fate.ended_at_s and fate is not own], default=0.0

@@ -14,8 +14,7 @@ import pytest
 
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
-from tests.runtime.queue_simulation import KEY, Arrival, Fate, busy_fraction, percentile_s, poisson, simulate
+from tests.runtime.queue_simulation import KEY, Arrival, Fate, OneModelQueue, busy_fraction, percentile_s, poisson, simulate
 
 pytestmark = pytest.mark.long
 
@@ -39,7 +38,7 @@ def contend(quiet_load: float, loud_load: float, loud_s: float, credit_s: float 
     for seed in range(3):
         arrivals = quiet_alone(quiet_load, loud_s, seed)
         arrivals += poisson("loud", loud_load, loud_s, UNTIL_S[loud_s], np.random.default_rng([seed, 2]))
-        part = simulate(TenantQueue(128, TenancyConfig(tenants=tenants, credit_s=credit_s)), arrivals)
+        part = simulate(OneModelQueue(128, TenancyConfig(tenants=tenants, credit_s=credit_s)), arrivals)
         assert busy_fraction(part, UNTIL_S[loud_s]) > 0.99 or loud_load <= SHARE or quota
         fates += [fate for fate in part if fate.arrival.tenant == "quiet"]
     return tuple(fates)
@@ -77,7 +76,7 @@ def test_near_its_share_a_tenant_has_half_a_worker(loud_s: float) -> None:
     halved: list[Fate] = []
     for seed in range(3):
         same = [Arrival(at_s=item.at_s, seconds=2 * QUIET_S, tenant="quiet") for item in quiet_alone(0.45, loud_s, seed)]
-        halved += simulate(TenantQueue(128, TenancyConfig(tenants=(TenantConfig(name="quiet"),))), same)
+        halved += simulate(OneModelQueue(128, TenancyConfig(tenants=(TenantConfig(name="quiet"),))), same)
     assert after_s <= percentile_s(halved, "quiet", 95) + loud_s
 
 
@@ -98,7 +97,7 @@ def test_credit_delays_others_at_most_by_itself() -> None:
     worst_s = {}
     for credit_s in (0.0, 0.1):
         tenancy = TenancyConfig(tenants=(TenantConfig(name="quiet"), TenantConfig(name="loud")), credit_s=credit_s)
-        worst_s[credit_s] = percentile_s(simulate(TenantQueue(128, tenancy), arrivals), "quiet", 100)
+        worst_s[credit_s] = percentile_s(simulate(OneModelQueue(128, tenancy), arrivals), "quiet", 100)
     assert worst_s[0.1] <= worst_s[0.0] + 0.1 + 2 * QUIET_S
 
 
@@ -112,7 +111,7 @@ def test_first_come_first_served_has_no_isolation() -> None:
     arrivals = poisson("quiet", 0.15, QUIET_S, 20.0, np.random.default_rng(1))
     arrivals += poisson("loud", 10 * SHARE, QUIET_S, 20.0, np.random.default_rng(2))
     arrivals.sort(key=lambda arrival: arrival.at_s)
-    shared = simulate(TenantQueue(128), [Arrival(at_s=arrival.at_s, seconds=arrival.seconds) for arrival in arrivals])
+    shared = simulate(OneModelQueue(128), [Arrival(at_s=arrival.at_s, seconds=arrival.seconds) for arrival in arrivals])
     quiet = [fate for fate, arrival in zip(shared, arrivals, strict=True) if arrival.tenant == "quiet"]
     assert np.mean([fate.refused is not None for fate in quiet]) > 0.5
     fair = contend(0.15, 10 * SHARE, QUIET_S)
@@ -134,7 +133,7 @@ def test_batching_raises_throughput_within_its_bound() -> None:
     ]
 
     def through(batching: BatchingConfig) -> list[Fate]:
-        queue = TenantQueue(192, config, batching, lambda key, rows: estimate_batch_s(QUIET_S, 0.4, rows))
+        queue = OneModelQueue(192, config, batching)
         return simulate(queue, arrivals, lambda rows: estimate_batch_s(QUIET_S, 0.4, len(rows)))
 
     alone, together = through(BatchingConfig()), through(BatchingConfig(max_batch=4, max_stretch_s=stretch_s))

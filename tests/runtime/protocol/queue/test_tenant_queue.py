@@ -5,17 +5,15 @@ from __future__ import annotations
 import itertools
 import math
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import Refusal, TenancyConfig, TenantConfig
+from drlctl.runtime.messages import TenantBacklog
 from drlctl.runtime.protocol.admission import compute_max_wait_s
-from drlctl.runtime.protocol.queue.tenant_queue import TenantBacklog, TenantQueue
 from tests.runtime.fifo_queue import FifoQueue
-from tests.runtime.queue_simulation import KEY, Arrival, Fate, run, simulate
+from tests.runtime.queue_simulation import KEY, Arrival, Fate, OneModelQueue, run, simulate
 
 SECONDS = st.integers(1, 64).map(lambda sixteenths: sixteenths / 16)
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")), admission=False)
@@ -41,7 +39,7 @@ STEPS = st.lists(
 @given(STEPS, st.integers(1, 6), CREDITS)
 def test_jobs_that_keep_their_place_are_served_in_order(steps: list[tuple[object, ...]], max_waiting: int, credit_s: float) -> None:
     """With one tenant, the queue then equals a FIFO queue."""
-    plain, queue = FifoQueue(max_waiting), TenantQueue(max_waiting, TenancyConfig(credit_s=credit_s, admission=False))
+    plain, queue = FifoQueue(max_waiting), OneModelQueue(max_waiting, TenancyConfig(credit_s=credit_s, admission=False))
     at_s = 0.0
     for number, (kind, seconds, *rest) in enumerate(steps):
         assert isinstance(seconds, float)
@@ -50,11 +48,11 @@ def test_jobs_that_keep_their_place_are_served_in_order(steps: list[tuple[object
             assert isinstance(left_s, float)
             job = run(number)
             assert plain.offer(job, seconds, at_s + left_s) == (
-                queue.offer(job, seconds, at_s + left_s, at_s=at_s, keeps_place=True) is None
+                queue.offer_job(job, seconds, at_s + left_s, at_s=at_s, keeps_place=True) is None
             )
         elif kind == "start":
             job_or_none, expired = plain.start_next(at_s)
-            assert queue.start_next(at_s) == ([job_or_none] if job_or_none is not None else [], expired)
+            assert queue.start(at_s) == ([job_or_none] if job_or_none is not None else [], expired)
         elif kind == "finish":
             plain.finished()
             queue.finished()
@@ -109,7 +107,7 @@ def ends(fate: Fate) -> list[bool]:
 @given(ARRIVALS, CONFIGS, BATCHING, st.integers(1, 12))
 def test_each_job_ends_in_one_way(arrivals: list[Arrival], tenancy: TenancyConfig, batching: BatchingConfig, max_waiting: int) -> None:
     """Each job is either refused, expired or started, and never starts late."""
-    queue = TenantQueue(max_waiting, tenancy, batching, lambda key, rows: affine(rows))
+    queue = OneModelQueue(max_waiting, tenancy, batching)
     fates = simulate(queue, arrivals, lambda rows: affine(len(rows)))
     assert queue.num_waiting == 0
     assert queue.list_backlogs() == tuple(TenantBacklog(tenant=name, num_waiting=0, backlog_s=0.0) for name in "abc")
@@ -121,7 +119,7 @@ def test_each_job_ends_in_one_way(arrivals: list[Arrival], tenancy: TenancyConfi
     for name in "abc":
         started = [fate for fate in fates if fate.arrival.tenant == name and ends(fate)[2]]
         for first, second in itertools.permutations(started, 2):
-            if second.arrival.at_s < first.started_at_s < second.started_at_s:
+            if first.num_together == 1 and second.arrival.at_s < first.started_at_s < second.started_at_s:
                 assert first.arrival.at_s + first.arrival.left_s <= second.arrival.at_s + second.arrival.left_s, "earliest deadline first"
 
 
@@ -129,7 +127,7 @@ def test_each_job_ends_in_one_way(arrivals: list[Arrival], tenancy: TenancyConfi
 def test_batches_make_nobody_late(arrivals: list[Arrival], batching: BatchingConfig) -> None:
     """A batch ends before the deadlines of all its jobs."""
     tenancy = TenancyConfig(tenants=tuple(TenantConfig(name=name) for name in ("a", "b", "c", "stranger")))
-    fates = simulate(TenantQueue(100, tenancy, batching, lambda key, rows: affine(rows)), arrivals, lambda rows: affine(len(rows)))
+    fates = simulate(OneModelQueue(100, tenancy, batching), arrivals, lambda rows: affine(len(rows)))
     for fate in fates:
         if fate.num_together > 1:
             assert fate.ended_at_s <= fate.arrival.at_s + fate.arrival.left_s - fate.arrival.remainder_s + 1e-9
@@ -139,7 +137,7 @@ def test_batches_make_nobody_late(arrivals: list[Arrival], batching: BatchingCon
 def test_admitted_jobs_of_one_tenant_are_in_time(arrivals: list[Arrival], left_s: float) -> None:
     """With equal deadlines, no job overtakes. So admission control refuses exactly the jobs that would wait too long."""
     alone = [Arrival(at_s=item.at_s, seconds=item.seconds, left_s=left_s, remainder_s=item.remainder_s) for item in arrivals]
-    fates = simulate(TenantQueue(100), alone)
+    fates = simulate(OneModelQueue(100), alone)
     free_at_s = 0.0
     for fate in fates:
         arrival = fate.arrival
@@ -157,10 +155,10 @@ def test_refusals_say_why() -> None:
         TenantConfig(name="b", rate_s_per_s=0.5, burst_s=2.0, max_waiting=4),
         TenantConfig(name="c"),
     )
-    queue = TenantQueue(4, TenancyConfig(tenants=tenants))
+    queue = OneModelQueue(4, TenancyConfig(tenants=tenants))
 
     def offer(tenant: str, expected_s: float, left_s: float) -> Refusal | None:
-        return queue.offer(run(0), expected_s, left_s, at_s=0.0, tenant=tenant)
+        return queue.offer_job(run(0), expected_s, left_s, at_s=0.0, tenant=tenant)
 
     assert reason(offer("z", 1.0, 99.0)) == "unknown_tenant"
     assert reason(offer("b", 3.0, 99.0)) == "rate"
@@ -180,38 +178,32 @@ def test_refusals_say_why() -> None:
 def test_tenants_objective_refuses_before_its_deadline() -> None:
     """A job is refused if it would miss the tenant's latency objective."""
     tenancy = TenancyConfig(tenants=(TenantConfig(name="a", deadline_s=2.5),))
-    queue = TenantQueue(10, tenancy)
-    assert [reason(queue.offer(run(number), 1.0, 1e9, at_s=0.0)) for number in range(3)] == [None, None, "wait"]
+    queue = OneModelQueue(10, tenancy)
+    assert [reason(queue.offer_job(run(number), 1.0, 1e9, at_s=0.0)) for number in range(3)] == [None, None, "wait"]
 
 
 def test_expired_jobs_are_not_charged() -> None:
     """A tenant is not charged for expired jobs."""
-    queue = TenantQueue(10, TWO)
-    queue.offer(run(0), 1.0, 1e9, at_s=0.0, tenant="a")
-    queue.offer(run(1), 5.0, 0.5, at_s=0.0, tenant="b")
-    queue.offer(run(2), 1.0, 1e9, at_s=0.0, tenant="a")
-    queue.offer(run(3), 5.0, 1e9, at_s=0.0, tenant="b")
-    assert queue.start_next(0.0) == ([run(0)], [])
+    queue = OneModelQueue(10, TWO)
+    queue.offer_job(run(0), 1.0, 1e9, at_s=0.0, tenant="a")
+    queue.offer_job(run(1), 5.0, 0.5, at_s=0.0, tenant="b")
+    queue.offer_job(run(2), 1.0, 1e9, at_s=0.0, tenant="a")
+    queue.offer_job(run(3), 5.0, 1e9, at_s=0.0, tenant="b")
+    assert queue.start(0.0) == ([run(0)], [])
     queue.finished()
-    assert queue.start_next(1.0) == ([run(3)], [run(1)])
+    assert queue.start(1.0) == ([run(3)], [run(1)])
 
 
 def test_clearing_begins_anew() -> None:
     """Clearing resets rate limits and shares, so that episodes are reproducible."""
     tenants = (TenantConfig(name="a", rate_s_per_s=0.1, burst_s=5.0), TenantConfig(name="b"))
-    queue = TenantQueue(10, TenancyConfig(tenants=tenants))
-    queue.offer(run(0), 5.0, math.inf, at_s=0.0, tenant="a")
-    queue.start_next(0.0)
-    assert reason(queue.offer(run(1), 5.0, math.inf, at_s=0.0, tenant="a")) == "rate"
+    queue = OneModelQueue(10, TenancyConfig(tenants=tenants))
+    queue.offer_job(run(0), 5.0, math.inf, at_s=0.0, tenant="a")
+    queue.start(0.0)
+    assert reason(queue.offer_job(run(1), 5.0, math.inf, at_s=0.0, tenant="a")) == "rate"
     queue.clear_waiting()
     assert queue.backlog_s(1.0) == 4.0
     for number, tenant in enumerate("ab", 2):
-        assert queue.offer(run(number), 5.0, math.inf, at_s=1.0, tenant=tenant) is None
+        assert queue.offer_job(run(number), 5.0, math.inf, at_s=1.0, tenant=tenant) is None
     queue.finished()
-    assert queue.start_next(5.0) == ([run(2)], [])
-
-
-def test_batches_need_their_cost() -> None:
-    """Batching without a cost model is refused."""
-    with pytest.raises(InvalidConfig, match="batch_s"):
-        TenantQueue(10, batching=BatchingConfig(max_batch=2))
+    assert queue.start(5.0) == ([run(2)], [])

@@ -1,0 +1,1 @@
+"""Generated sites in virtual time: drlctl beside the best fixed placement."""

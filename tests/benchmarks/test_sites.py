@@ -1,0 +1,107 @@
+"""Tests of the simulated sites, and that drlctl holds on them."""
+
+from __future__ import annotations
+
+import json
+import math
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from benchmarks.sites.generator import NAMED_SITES, RECOVERY_S, SMALL_GPU, draw_site
+from benchmarks.sites.nodes import SiteNodes, play_drlctl
+from benchmarks.sites.physics import SiteWorld
+from benchmarks.sites.rival import RivalSettings, play_rival, tune_rival
+from benchmarks.sites.spec import Disturbance, Hardware, ModelSpec, SiteSpec
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("name", "expected_percent"),
+    [
+        ("gpu-1.2x", 100 / 1.2),
+        ("full-uplink", 100 * 625_000 / 19_000 / 50),
+        ("full-downlink", 100 * 1_875_000 / 52_600 / 50),
+        ("idle-cores", 100),
+        ("gpu-batches", 100),
+    ],
+)
+def test_the_rival_fills_the_bottleneck(name: str, expected_percent: float) -> None:
+    site = NAMED_SITES[name]
+    world = play_rival(site, tune_rival(site, seed=0), seed=1)
+    assert world.compute_on_time_percent() == pytest.approx(expected_percent, abs=2)
+
+
+def test_the_latency_of_an_idle_site_by_hand() -> None:
+    """1.52 ms up, 0.344 down, 4 for the round trip, 1 for handling, 1 to decode, 10 to compute."""
+    site = SiteSpec((1,), 0.1, SMALL_GPU._replace(noise=0), num_cameras=1)
+    assert play_rival(site, RivalSettings("edge"), seed=0).latencies_s[0] == pytest.approx(0.017864)
+
+
+def test_generated_sites_repeat_and_differ() -> None:
+    sites = [draw_site(seed) for seed in range(50)]
+    assert sites[7] == draw_site(7)
+    assert {site.edge.provider for site in sites} == {"cpu", "cuda", "backend"}
+
+
+@pytest.mark.long
+def test_drlctl_is_close_to_the_rival_on_the_named_sites(tmp_path: Path) -> None:
+    path = tmp_path / "sites.json"
+    command = [sys.executable, "-m", "benchmarks.sites", *NAMED_SITES, "--json", str(path)]
+    subprocess.run(command, cwd=Path(__file__).parents[2], check=True)
+    for score in json.loads(path.read_text())["sites"]:
+        assert min(score["hard"], score["soft"]) >= score["rival"] - 5, score
+        assert score["soft"] >= score["hard"] - 3, score
+
+
+@pytest.mark.parametrize("is_hard", [True, False])
+def test_a_light_device_is_served_beside_a_busy_one(is_hard: bool) -> None:
+    edge = SMALL_GPU._replace(slowdown=1.0)
+    site = SiteSpec((50, 3), 0.3, edge, num_cameras=0, has_hard_deadlines=is_hard, duration_s=12)
+    world = play_drlctl(site, seed=1)
+    assert world.compute_on_time_percent(device=1) >= 95
+    assert 20 < world.compute_on_time_percent(device=0) < 35
+
+
+@pytest.mark.parametrize(
+    "disturbance",
+    [
+        Disturbance("burst", 0, 2, 5),
+        Disturbance("stall", 0, 2),
+        Disturbance("uplink dip", 0, 2, 0.02),
+        Disturbance("downlink dip", 0, 2, 0.02),
+    ],
+    ids=lambda each: each.kind,
+)
+def test_a_site_recovers_and_then_serves_its_late_work(disturbance: Disturbance) -> None:
+    site = SiteSpec(
+        rates_per_s=(20,),
+        slo_s=0.25,
+        edge=SMALL_GPU._replace(slowdown=0.4),
+        models=(ModelSpec(0.06, 50_000),),
+        uplink_mbit=10,
+        downlink_mbit=30,
+        disturbance=disturbance,
+        duration_s=10,
+    )
+    world = play_drlctl(site, seed=1)
+    assert world.compute_on_time_percent() < 90
+    assert world.compute_on_time_percent(disturbance.end_s + RECOVERY_S) == 100
+    world.run_until(25)
+    assert max(world.latencies_s) < math.inf
+
+
+@pytest.mark.parametrize(("rate_per_s", "usual_variant"), [(1, "fp32"), (3, "int8")])
+def test_a_fleet_degrades_only_in_overload(rate_per_s: float, usual_variant: str) -> None:
+    edge = SMALL_GPU._replace(slowdown=1.0)
+    site = SiteSpec((rate_per_s,) * 8, 0.3, edge, device=Hardware(30), degrades=True)
+    world = SiteWorld(site, seed=1)
+    nodes = SiteNodes(world)
+    world.run(nodes.submit)
+
+    variants = [each.decision.variant for each in nodes.outcomes if each.decision]
+    assert variants.count(usual_variant) > len(variants) / 2
+    assert world.compute_on_time_percent() >= 95

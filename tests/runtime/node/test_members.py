@@ -1,0 +1,61 @@
+"""Tests that a server shares its capacity by authenticated member."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
+from drlctl.runtime.messages import Failure
+from drlctl.runtime.node.server import ServerMachine
+from drlctl.runtime.protocol.events import CancelRun, Instruction, Revoked, Send
+from drlctl.runtime.protocol.identity import HostedModels
+from drlctl.runtime.protocol.peers.downstream import Downstream
+from tests.runtime.protocol_helpers import LOGITS, computed, make_identity, runs, server_of, tiny_manifest, work
+from tests.runtime.queue_simulation import Arrival, OneModelQueue, simulate
+
+
+def make_edge(**limits: float) -> ServerMachine:
+    identity = replace(make_identity("edge", max_waiting=100), **limits)
+    return server_of(identity, HostedModels([tiny_manifest()]), None, Downstream())
+
+
+def send(edge: ServerMachine, member: str, request_id: int) -> list[Instruction]:
+    """Each request comes over a new connection, and claims to be from another device."""
+    event = work(request_id, 1.0, (0, 3), 0, budget_s=30, peer=f"{member} {request_id}".encode())
+    claim = replace(event.message, member=f"device-{request_id}")
+    return edge.handle(replace(event, member=member, message=claim))
+
+
+@pytest.mark.parametrize("limit", [{"max_waiting": 6}, {"max_input_bytes": 24}], ids=str)
+def test_a_full_server_makes_room_at_the_cost_of_the_busy_member(limit: dict[str, float]) -> None:
+    edge = make_edge(**limit)
+    for request_id in range(10):
+        send(edge, "busy", request_id)
+
+    (reply,) = [each for each in send(edge, "light", 0) if isinstance(each, Send)]
+    assert isinstance(reply.message, Failure)
+    assert reply.peer.startswith(b"busy")
+    assert edge.list_members() == {"busy", "light"}
+
+
+def test_removing_a_member_drops_its_running_and_waiting_work() -> None:
+    edge = make_edge()
+    (first,) = runs(send(edge, "removed", 0))
+    send(edge, "removed", 1)
+    send(edge, "other", 2)
+
+    assert edge.handle(Revoked(member="removed", at_s=1.01)) == [CancelRun(0)]
+    assert edge.list_members() == {"other"}
+    (second,) = edge.handle(computed(first.request_id, 1.0, 1.02, [LOGITS]))
+    assert edge.node.pipeline.requests[second.request_id].member == "other"
+
+
+def test_more_tenants_and_earlier_deadlines_earn_a_member_no_larger_share() -> None:
+    tenancy = TenancyConfig(tenants=tuple(TenantConfig(name=name) for name in "abc"))
+    greedy = [Arrival(at_s=0, seconds=0.05, member="greedy", tenant=name, left_s=100) for name in "abc" * 40]
+    modest = [Arrival(at_s=0, seconds=0.05, member="modest", tenant="a", left_s=200)] * 120
+
+    fates = simulate(OneModelQueue(1000, tenancy), [*greedy, *modest])
+    first = sorted(fates, key=lambda fate: fate.started_at_s)[:100]
+    assert sum(fate.arrival.member == "modest" for fate in first) == pytest.approx(50, abs=3)

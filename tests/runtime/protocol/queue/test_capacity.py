@@ -1,0 +1,75 @@
+"""Tests that nodes find the capacity of simulated machines, of which they are told nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks.sites.generator import BATCHING_GPU, SMALL_GPU
+from benchmarks.sites.nodes import SiteNodes
+from benchmarks.sites.physics import SiteWorld
+from benchmarks.sites.spec import Disturbance, Hardware, SiteSpec
+from drlctl.runtime.errors import OutOfMemory
+from drlctl.runtime.inference.batch_cost import BatchCost, measure_batches
+from drlctl.runtime.protocol.queue.capacity import Capacity
+from drlctl.runtime.protocol.queue.worker_pool import WorkerPool
+
+
+def measure(site: SiteSpec) -> Capacity:
+    world = SiteWorld(site, seed=1)
+    nodes = SiteNodes(world)
+    world.run(nodes.submit)
+    return nodes.hosts["edge"].machine.node.scheduler.capacities.find_first()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("edge", "useful_workers"),
+    [
+        (SMALL_GPU, range(2, 4)),
+        (SMALL_GPU._replace(is_time_sliced=True), range(2, 4)),
+        (Hardware(1.0, cores=6), range(6, 7)),
+        (Hardware(1.0, cores=2, provider="backend", instances=6), range(6, 25)),
+    ],
+    ids=["gpu", "time-sliced gpu", "cpu", "backend"],
+)
+def test_overload_sets_the_workers_and_not_the_pace(edge: Hardware, useful_workers: range) -> None:
+    capacity = measure(SiteSpec((130,), 0.3, edge, duration_s=2))
+    assert capacity.num_workers in useful_workers
+    assert capacity.pace.last == pytest.approx(edge.slowdown, rel=0.25)
+    assert capacity.max_batch == 1
+
+
+@pytest.mark.slow
+def test_a_stall_is_forgotten_within_two_seconds() -> None:
+    stall = Disturbance("stall", 0, 1.5)
+    capacity = measure(SiteSpec((90,), 0.1, BATCHING_GPU, disturbance=stall, duration_s=3.5))
+    assert capacity.pace.last == pytest.approx(BATCHING_GPU.slowdown, rel=0.25)
+
+
+def test_decoding_overlaps_the_wait_for_an_accelerator() -> None:
+    """Jobs decode for 4 ms, and then compute for 6 ms. Two that start at 0 end at 10 and 16 ms."""
+    capacity = Capacity(8, "cuda", is_fixed=False)
+    capacity.decoding_s = 0.004
+    pool = WorkerPool()
+    pool.start(capacity, 0.01, at_s=0.0)
+    pool.start(capacity, 0.01, at_s=0.0)
+    assert pool.estimate_interference_s(capacity, 0.01, at_s=0.002) == pytest.approx(0.01)
+
+
+@pytest.mark.parametrize(
+    ("fixed_fraction", "expected"),
+    [(0.0, (1, 0.0)), (0.15, (1, 0.0)), (0.5, (16, 0.5)), (0.9, (32, 0.9))],
+)
+def test_batches_grow_while_that_pays(fixed_fraction: float, expected: tuple[int, float]) -> None:
+    found = measure_batches(lambda size: fixed_fraction + (1 - fixed_fraction) * size)
+    assert found == pytest.approx(expected)
+
+
+def test_batches_stay_within_the_setting_and_the_memory() -> None:
+    def time_batch_s(size: int) -> float:
+        if size > 4:
+            raise OutOfMemory("the accelerator is full")
+        return 0.01
+
+    assert measure_batches(time_batch_s) == BatchCost(4, 1.0)
+    assert measure_batches(time_batch_s, max_batch=3) == BatchCost(3, 1.0)
