@@ -52,6 +52,8 @@ class Estimate:
     """The share of the downlink's credits that it takes."""
     window_share: float = 0.0
     """The share of its last server's credits that it takes."""
+    surplus_s: float = 0.0
+    """The part of its wait at that server which is not needed to keep the server busy."""
 
 
 def estimate_done_s(ready_s: float, backlog_s: float, work_s: float) -> float:
@@ -70,6 +72,14 @@ def compute_window_share(load_s: float, work_s: float, way_s: float, others_s: f
     this one, because their windows would otherwise inflate each other. Source: Cho et al., Breakwater, OSDI 2020.
     """
     return max(load_s / (work_s + way_s + LEAD_S + others_s / (1 + num_others)), 1 / MAX_WINDOW)
+
+
+def compute_surplus_s(wait_s: float, work_s: float, busy_s: float) -> float:
+    """The part of a wait that does not raise a server's throughput; negative if it may run out of work.
+
+    A job takes `work_s` alone, and `busy_s` beside other jobs and in a full batch.
+    """
+    return wait_s - max(LEAD_S, busy_s - work_s)
 
 
 def is_safe(latency_s: float, left_s: float, deadline_s: float) -> bool:

@@ -19,6 +19,7 @@ GPU = SMALL_GPU._replace(slowdown=0.1)
 BATCHING_GPU = SMALL_GPU._replace(fixed_fraction=0.8)
 NAMED_SITES = {
     "gpu-1.2x": SiteSpec((120,), 0.1, SMALL_GPU, num_cameras=4, duration_s=4),
+    "busy-client": SiteSpec((120,), 0.1, SMALL_GPU, client_delay_s=0.01, num_cameras=4, duration_s=4),
     "gpu-stall": SiteSpec((90,), 0.1, SMALL_GPU, disturbance=Disturbance("stall", 1, 2.5)),
     "gpu-batches": SiteSpec((100, 100), 0.1, BATCHING_GPU, num_cameras=4, duration_s=3),
     "two-models": SiteSpec(
@@ -96,6 +97,7 @@ def _draw_equipment(rng: random.Random) -> SiteSpec:
         shares_link=rng.random() < 0.5,
         round_trip_s=round_trip_s,
         jitter_s=round_trip_s * rng.choice([0, 0.03, 0.15]),
+        client_delay_s=rng.choice([0, 0.002, 0.008]),
     )
 
 
@@ -167,4 +169,5 @@ def _estimate_idle_latency_s(site: SiteSpec) -> float:
     response_bytes = max(model.response_bytes for model in site.models)
     up_s = site.request_bytes / (site.uplink_mbit * BYTES_PER_MBIT)
     down_s = response_bytes / (site.downlink_mbit * BYTES_PER_MBIT)
-    return up_s + site.decode_s + compute_s + down_s + site.round_trip_s + 2 * site.jitter_s
+    delays_s = site.round_trip_s + 2 * site.jitter_s + 2 * site.client_delay_s
+    return up_s + site.decode_s + compute_s + down_s + delays_s

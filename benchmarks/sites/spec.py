@@ -89,6 +89,8 @@ class SiteSpec(NamedTuple):
     round_trip_s: float = 0.004
     jitter_s: float = 0.0
     """The mean of an exponential extra delay in each direction."""
+    client_delay_s: float = 0.0
+    """The mean of an exponential time that only the client sees, such as its wait for a busy core."""
     num_cameras: int = 2
     """The periodic streams of each device. With 0, arrivals are a Poisson process."""
     disturbance: Disturbance | None = None

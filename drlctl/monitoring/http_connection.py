@@ -22,6 +22,7 @@ import httptools
 import msgspec
 
 from drlctl.monitoring.tls import TlsSession
+from drlctl.runtime.transport.tcp import measure_unread_s
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +56,7 @@ class HttpRequest(msgspec.Struct, kw_only=True):
     unread: bytearray = bytearray()
     """The part of the body that has arrived, and that `HttpConnection.read` has not returned yet."""
     received_at_s: float = 0.0
-    """When the body was complete, by `perf_counter`; 0 until then."""
+    """When the end of the body reached this host, by `perf_counter`; 0 until it has been read."""
 
 
 class HttpResponse(msgspec.Struct, frozen=True):
@@ -93,6 +94,7 @@ class HttpConnection(asyncio.Protocol):
         self._unread_bytes = 0
         self._unsent_bytes = 0
         self._used_at_s = time.perf_counter()
+        self._answered_at_s = 0.0
         self._progress = asyncio.Event()
         """Wakes the task when bytes have arrived, or a response has left."""
 
@@ -102,6 +104,7 @@ class HttpConnection(asyncio.Protocol):
         """Keep the server within MAX_CONNECTIONS. Connections count before their TLS handshake."""
         self._transport: asyncio.Transport = transport
         self._host = (transport.get_extra_info("peername") or ("",))[0]
+        self._fd = transport.get_extra_info("socket").fileno()
         self._start_parser()
         if len(self._connections) >= MAX_CONNECTIONS:
             self._choose_to_end().abort()
@@ -215,7 +218,9 @@ class HttpConnection(asyncio.Protocol):
         """Note the time from which the request's deadline counts, and expect the next request."""
         if self._parser.should_upgrade():  # `_parse` begins it again
             return
-        self._requests[-1].received_at_s = self._used_at_s = time.perf_counter()
+        self._used_at_s = time.perf_counter()
+        # The client has also waited while the request lay in the kernel, because the loop was busy.
+        self._requests[-1].received_at_s = self._used_at_s - measure_unread_s(self._fd)
         self._header_bytes = 0
         self._url.clear()
         self._headers = []
@@ -234,6 +239,10 @@ class HttpConnection(asyncio.Protocol):
         part = request.unread
         request.unread = bytearray()
         return part
+
+    def measure_lag_s(self, request: HttpRequest) -> float:
+        """The time for which a complete request has waited, other than for an earlier response."""
+        return time.perf_counter() - max(request.received_at_s, self._answered_at_s)
 
     def _resume_reading(self) -> None:
         if len(self._requests) <= 1 and not self._transport.is_closing():
@@ -254,6 +263,7 @@ class HttpConnection(asyncio.Protocol):
                 await self._respond(request, response if isinstance(response, HttpResponse) else await response)
                 self._requests.popleft()
                 self._is_answered = False
+                self._answered_at_s = time.perf_counter()
         except Exception:
             log.exception("an HTTP request caused an error")
             self.close(HttpResponse(b"Internal Server Error\n", 500))

@@ -10,7 +10,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.latency import Estimate, compute_window_share, estimate_done_s
+from drlctl.runtime.latency import Estimate, compute_surplus_s, compute_window_share, estimate_done_s
 from drlctl.runtime.messages import TIERS, LinkView
 from drlctl.runtime.protocol.identity import CLOUD, EDGE, Identity
 from drlctl.runtime.protocol.peers import link_estimate
@@ -121,8 +121,10 @@ class Estimator:
         return_s = answer_s + link_estimate.estimate_extra_delay_s(link)
         if plan.top == EDGE:
             last_server = edge.load_s, edge.busy_s, arrives_s + return_s, max(0.0, load.edge_s - load.own_edge_s)
+            estimate.surplus_s = compute_surplus_s(load.edge_s - arrives_s, edge.expected_s, edge.busy_s)
         else:
             last_server = cloud.load_s, cloud.busy_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
+            estimate.surplus_s = compute_surplus_s(load.cloud_s - at_cloud_s, cloud.expected_s, cloud.busy_s)
         estimate.window_share = compute_window_share(*last_server, up.num_others)
         estimate.link_share = compute_window_share(answer_s, return_s, computed_s, 0.0, 0)
         return estimate

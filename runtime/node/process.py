@@ -311,17 +311,19 @@ class NodeLoop:
                     if not reply.done():
                         reply.set_exception(PeerLost("the device has stopped"))
 
-    async def submit(self, submit: Submit, payload: Payload, began_at_s: float) -> tuple[Outcome, Payload]:
+    async def submit(self, submit: Submit, payload: Payload, began_at_s: float, lag_s: float) -> tuple[Outcome, Payload]:
         """Hand a request to the state machine, from a task of the node's event loop. Cancelling the task cancels the request.
 
-        The request gets a new id, and its deadline counts from `began_at_s`. Raises PeerLost if the node ends first.
+        The request gets a new id, and its deadline counts from `began_at_s`. Since then, it has waited
+        `lag_s` for the event loop. Raises PeerLost if the node ends first.
         """
         if self._ended.done():
             raise PeerLost("the device has stopped")
         request_id = next(self._request_ids)
         reply = self._replies[request_id] = self._loop.create_future()
         try:
-            self._take_from_front(replace(submit, request_id=request_id, waited_s=time.perf_counter() - began_at_s), payload)
+            waited_s = time.perf_counter() - began_at_s
+            self._take_from_front(replace(submit, request_id=request_id, waited_s=waited_s), payload, lag_s)
             return await reply
         finally:
             del self._replies[request_id]
@@ -355,9 +357,17 @@ class NodeLoop:
             self._delays.flush()
             self._waker.wake()
 
-    def _take_from_front(self, message: Submit | Cancel, payload: Payload) -> None:
-        at_s = time.perf_counter()
-        self._step(events.Received(source="down", peer=self._front_peer, message=message, payload=payload, num_bytes=0, at_s=at_s))
+    def _take_from_front(self, message: Submit | Cancel, payload: Payload, lag_s: float | None = None) -> None:
+        event = events.Received(
+            source="down",
+            peer=self._front_peer,
+            message=message,
+            payload=payload,
+            num_bytes=0,
+            at_s=time.perf_counter(),
+            lag_s=lag_s,
+        )
+        self._step(event)
 
     def _take_from_worker(self, event: Event) -> None:
         self._has_worked = True

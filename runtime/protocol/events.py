@@ -44,6 +44,8 @@ class Received(msgspec.Struct, frozen=True, kw_only=True):
     """Name of the node below or client that sent it; address of the peer or controller."""
     member: str = ""
     """From below: the name of the key that has authenticated the connection; empty without keys."""
+    lag_s: float | None = None
+    """From the HTTP frontend: the time for which the request has waited for the event loop."""
 
 
 class Revoked(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ import math
 import socket
 import struct
 import sys
+import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -36,6 +37,10 @@ SLOWEST_BYTES_PER_S, LONGEST_TRANSFER_S = 16_000, 30.0
 """Without the counters, a message is assumed to be under way for as long as it takes at this rate, up to this time."""
 _TCP_INFO, _TCP_INFO_FORMAT = 11, struct.Struct("=28xI36xI48xQQIII52xQQ8xI")
 """Option and format of Linux's `struct tcp_info`: the fields of `Traffic`. Older systems have a shorter one."""
+_LAST_DATA_FORMAT = struct.Struct("=52xI")
+"""The same for `tcpi_last_data_recv`, in milliseconds."""
+_CLOCK_MONOTONIC_COARSE = 6
+"""The clock of Linux whose resolution that field has."""
 
 
 class Traffic(NamedTuple):
@@ -146,17 +151,30 @@ class ConnectionProgress:
 
 def traffic(fd: int) -> Traffic:
     """The present counts of a connection. `fd`: -1 if there is none."""
+    return Traffic(*_read_info(fd, _TCP_INFO_FORMAT))
+
+
+def measure_unread_s(fd: int) -> float:
+    """The least time since the kernel received a connection's latest data; 0 if it is unknown."""
+    (age_ms,) = _read_info(fd, _LAST_DATA_FORMAT)
+    if not age_ms:
+        return 0.0
+    return max(0.0, age_ms / 1000 - time.clock_getres(_CLOCK_MONOTONIC_COARSE))
+
+
+def _read_info(fd: int, layout: struct.Struct) -> tuple[int, ...]:
+    """Fields of `struct tcp_info`. They are zero where the system has none."""
     if fd < 0 or sys.platform != "linux":
-        return Traffic()
+        return layout.unpack(bytes(layout.size))
     try:
         connection = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, fd)  # `_borrow` would cost more than the system call
         try:
-            info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FORMAT.size)
+            info = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, layout.size)
         finally:
             connection.detach()
     except OSError:
-        return Traffic()  # not TCP, or closed since
-    return Traffic(*_TCP_INFO_FORMAT.unpack(info.ljust(_TCP_INFO_FORMAT.size, b"\0")))
+        info = b""  # not TCP, or closed since
+    return layout.unpack(info.ljust(layout.size, b"\0"))
 
 
 def find_peer(fd: int, port: int) -> tuple[str, int]:

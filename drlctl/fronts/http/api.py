@@ -212,9 +212,11 @@ def _find_model(device: LocalDevice, path: re.Match[str]) -> ServedModel:
 
 async def _infer(device: LocalDevice, path: re.Match[str], request: HttpRequest, body: bytearray) -> HttpResponse:
     """Answer an inference request.  Unless its path names a version, any may answer."""
+    lag_s = request.connection.measure_lag_s(request)
     for _ in range(1 + MAX_REPEATS):  # a release may replace the version while a thread prepares the input
         asked, prepared = await _prepare(device, path, request, body)
-        outcome, outputs = await device.submit(prepared.submit, pack(prepared.input.tensors), request.received_at_s)
+        inputs = pack(prepared.input.tensors)
+        outcome, outputs = await device.submit(prepared.submit, inputs, request.received_at_s, lag_s)
         if outcome.status != "bad_input" or not outcome.next_version or path["version"]:
             break
     if sum(map(len, outputs.frames)) <= QUICK_OUTPUT_BYTES:

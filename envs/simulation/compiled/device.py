@@ -214,8 +214,7 @@ def end(world: World, request: SimulatedRequest) -> None:
         request.joules += constants.computing_watts * attempt.busy_s
         if attempt.has_reply and attempt.end == RESULT:
             request.joules += constants.radio.receive_slope_watts_per_byte_per_s * constants.result_bytes + hops.transmit(env, device, 0.0)
-    if not request.is_answered:
-        hops.retest(world, request.node)
+    hops.note_verdict(world, request.node, not request.is_answered)
     request.duration_s = env.now_s - request.arrival_s
     device.used_at_s = env.now_s
     remove_open(world, request)

@@ -53,7 +53,7 @@ def submit(world: World, request: SimulatedRequest, attempt: SimulatedAttempt) -
         pipeline.end(world, attempt, LOSS)
     elif attempt.estimate.least_s > request.due_at_s - world.env.now_s:
         pipeline.end(world, attempt, REFUSAL)
-    elif not world.devices[request.node].num_queued and not _is_stale(world, attempt) and _may_start(world, attempt):
+    elif _is_next(world, attempt) and _may_start(world, attempt):
         start(world, attempt)
     else:
         estimator.update(world, attempt, sum_waiting(world, request, attempt.hop))
@@ -190,7 +190,8 @@ def _pick(world: World, node: int) -> tuple[int, int]:
                 has_reserve = expected_at_s + _estimate_reserve_s(world, option) <= request.due_at_s
                 if has_reserve and is_safe(expected_at_s - now_s, request.due_at_s - now_s, world.env.constants.deadline_s):
                     return request.place, place
-                if option.estimate.expected_at_s <= request.due_at_s or _may_try_anyway(world, option):
+                may_be_on_time = expected_at_s <= request.due_at_s or _may_try_anyway(world, option)
+                if may_be_on_time and not _is_needless_risk(world, option):
                     risky_request = request.place
                     risky_option = place
             place = attempts.find(world, option.sibling, WAITING)
@@ -213,6 +214,17 @@ def _is_stale(world: World, attempt: SimulatedAttempt) -> bool:
         return False
     left_s = attempt.due_at_s - world.env.now_s
     return congestion.is_stale(hop.estimate.congestion, left_s, world.env.constants.deadline_s)
+
+
+def _is_needless_risk(world: World, attempt: SimulatedAttempt) -> bool:
+    if _may_try_anyway(world, attempt):
+        return False
+    return congestion.is_needless_risk(world.hops[attempt.hop].estimate.congestion, attempt.estimate, attempt.due_at_s)
+
+
+def _is_next(world: World, attempt: SimulatedAttempt) -> bool:
+    should_yield = _is_stale(world, attempt) or _is_needless_risk(world, attempt)
+    return not world.devices[attempt.node].num_queued and not should_yield
 
 
 def _may_try_anyway(world: World, attempt: SimulatedAttempt) -> bool:

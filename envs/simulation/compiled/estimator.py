@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from drlctl.envs.simulation.compiled import attempts, hops, workers
 from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NONE, UPLINK, WAN, Hop, SimulatedAttempt, World
-from drlctl.runtime.latency import compute_window_share, estimate_done_s
+from drlctl.runtime.latency import compute_surplus_s, compute_window_share, estimate_done_s
 from drlctl.runtime.protocol.peers import contention, link_estimate
 from drlctl.runtime.protocol.queue.estimates import SMOOTHING
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
@@ -73,8 +73,10 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     estimate.link_share = compute_window_share(answer_s, return_s, computed_s, 0.0, 0)
     if demand.top == EDGE:
         last_server = estimate.edge_load_s, edge_s, arrives_s + return_s, max(0.0, load.edge_s - load.own_edge_s)
+        estimate.surplus_s = compute_surplus_s(load.edge_s - arrives_s, edge_s, edge_s)
     else:
         last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
+        estimate.surplus_s = compute_surplus_s(load.cloud_s - at_cloud_s, cloud_s, cloud_s)
     estimate.window_share = compute_window_share(*last_server, hop.above.num_others)
 
 

@@ -32,7 +32,7 @@ from drlctl.envs.simulation.compiled.state import (
 )
 from drlctl.runtime import accounts
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S, compute_wake_cost
-from drlctl.runtime.protocol.peers import heartbeat, link_estimate
+from drlctl.runtime.protocol.peers import congestion, heartbeat, link_estimate
 from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
 from drlctl.runtime.transport import tcp_model
 
@@ -208,11 +208,12 @@ def count_attempts(world: World, hop: Hop) -> int:
     return number
 
 
-def retest(world: World, node: int) -> None:
-    """A request has missed its deadline, so the estimates of the unused links are in doubt."""
+def note_verdict(world: World, node: int, is_miss: bool) -> None:
+    """Count a request that has ended. After a miss, the estimates of the unused links are in doubt."""
     for index in list_node_hops(world, node):
         hop = world.hops[index]
-        if hop.first_attempt == NONE and not world.hops[hop.owner].num_transfers:
+        congestion.add_verdict(hop.estimate.congestion, is_miss)
+        if is_miss and hop.first_attempt == NONE and not world.hops[hop.owner].num_transfers:
             heartbeat.retest(hop.heartbeat, hop.estimate, world.env.now_s)
 
 

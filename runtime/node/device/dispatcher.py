@@ -6,6 +6,7 @@
    An attempt that the device's own queue can finish on time needs none, because that queue forms the batches and serves tenants fairly.
    The uplink and the downlink have credits too. Queues of other senders reduce them (peers/congestion.py).
 3. Deadlines. A credit goes to the oldest attempt that is safe, or else to the newest that might be on time. The others are shed.
+   So are new requests while the device's event loop cannot keep up (lag_guard.py).
 4. Late work comes last, and does not count against the credits of other work. It uses only an idle link (late_gate.py).
 
 Sources: Ousterhout et al., Sparrow, SOSP 2013 (1); Cho et al., Breakwater, OSDI 2020 (2); Gujarati et al., Clockwork, OSDI 2020 (3).
@@ -23,6 +24,7 @@ from drlctl.runtime.latency import STALL_S, choose_hedge_at_s, is_device_fast_en
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.node.device.failover import Failover
+from drlctl.runtime.node.device.lag_guard import LagGuard
 from drlctl.runtime.node.device.late_gate import LateGate
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -32,7 +34,7 @@ from drlctl.runtime.node.pipeline import TOO_LATE
 from drlctl.runtime.protocol.admission import fits_queue, refuse_if_late
 from drlctl.runtime.protocol.identity import DEVICE
 from drlctl.runtime.protocol.peers import heartbeat
-from drlctl.runtime.protocol.peers.congestion import estimate_reserve_s, fits_window, is_stale
+from drlctl.runtime.protocol.peers.congestion import add_verdict, estimate_reserve_s, fits_window, is_needless_risk, is_stale
 from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.link_estimate import compute_lead_s
 from drlctl.runtime.protocol.peers.table import Peer
@@ -60,9 +62,10 @@ class Dispatcher:
         self.timers: dict[DeviceRequest, float] = {}
         """When the flow of each request gets the signal `timer`."""
         self.link_free_at_s = math.inf
-        """When a link will have room for a waiting attempt."""
+        """When a link or the event loop will have room for a waiting request."""
         self.link_full_at_s = -math.inf
         """When a link last had no room for an attempt."""
+        self._lag_guard = LagGuard()
         self._late_gate = LateGate()
         self._node = node
         self._pipeline = node.pipeline
@@ -72,9 +75,14 @@ class Dispatcher:
 
     # ------------------------------------------------------------ one request
 
+    def admit(self, request: DeviceRequest, at_s: float) -> bool:
+        """Whether the device's event loop has time for a new request."""
+        return request.lag_s is None or self._lag_guard.admit(request.lag_s, request.deadline_s, at_s)
+
     def hold_undecided(self, request: DeviceRequest, at_s: float) -> bool:
         """Let a request wait for its decision, unless it can be decided now. Returns whether it waits."""
-        if not (request.tenant in self.queues or request.caller.questions) and self._may_decide(request, {}, at_s):
+        is_next = not (request.tenant in self.queues or request.caller.questions)
+        if is_next and not self._awaits_spare_cpu(request, at_s) and self._may_decide(request, {}, at_s):
             return False
         self._enqueue(request, request.due_at_s - LAST_SHARE * request.deadline_s)
         return True
@@ -84,7 +92,8 @@ class Dispatcher:
         peer = self._node.peers.find(attempt.route)
         estimate = self._pipeline.estimator.update(attempt, peer, at_s)
         left_s = request.due_at_s - at_s
-        is_next = request.tenant not in self.queues and not _is_stale(attempt, peer, at_s)
+        should_yield = _is_stale(attempt, peer, at_s) or _is_needless_risk(attempt, peer, at_s)
+        is_next = request.tenant not in self.queues and not should_yield
         if self._needs_no_credit(attempt, at_s):
             self._start(request, attempt, peer, at_s)
         elif _is_unreachable(attempt, peer):
@@ -132,7 +141,11 @@ class Dispatcher:
             return
         if isinstance(end, Failed) or at_s > request.due_at_s:
             self.note_miss(at_s)
-        elif request.computed is not None and request.computed.answered_at_s:
+            return
+
+        for peer in self._node.peers.routes:
+            add_verdict(peer.connection.estimate.congestion, is_miss=False)
+        if request.computed is not None and request.computed.answered_at_s:
             self._late_gate.note_timely_response(at_s)
 
     def note_miss(self, at_s: float) -> None:
@@ -140,6 +153,7 @@ class Dispatcher:
         self._late_gate.note_miss(at_s)
         for peer in self._node.peers.routes:
             up = peer.connection
+            add_verdict(up.estimate.congestion, is_miss=True)
             if not peer.attempts and not up.list_transfers():
                 heartbeat.retest(up.heartbeat, up.estimate, at_s)
 
@@ -217,6 +231,8 @@ class Dispatcher:
         for request in _select_scanned(queue):
             if risky is not None and (request.is_late or _should_go_first(risky[1], request)):
                 break
+            if self._awaits_spare_cpu(request, at_s):
+                break
             if request.caller.questions:  # the client's decision may take the credit
                 continue
             if request.first is None and self._may_decide(request, known, at_s):
@@ -230,7 +246,8 @@ class Dispatcher:
                     has_reserve = estimate.expected_at_s + _estimate_reserve_s(option, peer) <= request.due_at_s
                     if has_reserve and is_safe(estimate.expected_at_s - at_s, request.due_at_s - at_s, request.deadline_s):
                         return request, option
-                    if estimate.expected_at_s <= request.due_at_s or _may_try_anyway(option, peer, at_s):
+                    may_be_on_time = estimate.expected_at_s <= request.due_at_s or _may_try_anyway(option, peer, at_s)
+                    if may_be_on_time and not _is_needless_risk(option, peer, at_s):
                         risky = request, option
         return risky
 
@@ -262,6 +279,14 @@ class Dispatcher:
         return [option.route for option in options if option.plan.top > DEVICE].count(peer.name)
 
     # ------------------------------------------------------------ credits
+
+    def _awaits_spare_cpu(self, request: DeviceRequest, at_s: float) -> bool:
+        """Whether a request is late work on a saturated event loop. If so, a timer is set for it."""
+        until_s = self._lag_guard.saturated_until_s
+        if not request.is_late or at_s >= until_s:
+            return False
+        self.link_free_at_s = min(self.link_free_at_s, until_s)
+        return True
 
     def _may_decide(self, request: DeviceRequest, known: dict[object, bool], at_s: float) -> bool:
         """Whether a machine has a credit for a request. The device's counts only if it is fast enough, or if no server may return.
@@ -369,6 +394,12 @@ def _is_stale(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
         return False
     request = attempt.request
     return is_stale(peer.connection.estimate.congestion, request.due_at_s - at_s, request.deadline_s)
+
+
+def _is_needless_risk(attempt: Attempt, peer: Peer | None, at_s: float) -> bool:
+    if peer is None or not is_needless_risk(peer.connection.estimate.congestion, attempt.estimate, attempt.request.due_at_s):
+        return False
+    return not _may_try_anyway(attempt, peer, at_s)
 
 
 def _should_go_first(risky: Attempt, later: DeviceRequest) -> bool:

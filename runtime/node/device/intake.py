@@ -100,6 +100,7 @@ class Intake:
             due_at_s=event.at_s + min(max(0.0, left_s), LONGEST_S),
             expires_at_s=event.at_s + min(max(0.0, left_s + submit.grace_s), LONGEST_S),
             submit=submit,
+            lag_s=event.lag_s,
             caller=caller,
             policy=assigned.policy,
             turn=assigned.turn,

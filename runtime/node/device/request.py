@@ -34,6 +34,8 @@ class DeviceRequest(Request, kw_only=True):
     """During a canary, the candidate and the release in use take turns. This is the number of the request's turn."""
     gap_s: float = 0.0
     """Time since the arrival of the previous request."""
+    lag_s: float | None = None
+    """The time for which it has waited for the event loop; None if that was not measured."""
     max_similarity: float = 1.0
     """Privacy limit: the largest SSIM with which the image may be rebuilt from the data that is sent.
 

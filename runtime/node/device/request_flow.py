@@ -28,6 +28,7 @@ from drlctl.runtime.protocol.request import Attempt, Failed, Response
 from drlctl.runtime.transport.codecs import PACKED
 
 NO_ROOM = Failed("overload", "no machine had capacity for the request before its deadline")
+TOO_BUSY = Failed("overload", "the device gets more requests than its CPU can handle")
 MAY_BE_LATE = ("deadline", "overload", "peer_lost")
 """The failures that more time may avoid."""
 PROBE_WAIT_S, LONG_TRANSFER_S = 0.1, 0.3
@@ -58,6 +59,11 @@ class RequestFlow:
             return Failed("bad_input", request.inspected.error)
         if pipeline.hooks.answering and (reused := pipeline.recall(request, None, self.now_s)) is not None:
             return self._read(request, None, reused)
+        if not self.dispatcher.admit(request, self.now_s):
+            self.node.counters["refused_wait"] += 1
+            if request.due_at_s == request.expires_at_s:
+                return TOO_BUSY
+            self._demote_to_late_work(request)
         if request.payload.codec == PACKED and not self.node.limits.goals.traffic_bytes:
             yield from self._measure_link(request)
         while True:
@@ -71,12 +77,16 @@ class RequestFlow:
                 escalate(request, pipeline, self.now_s)
             elif isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:
                 return end
-            else:  # An SLO is not a timeout. The request begins again, behind all work that can still be on time.
-                self.dispatcher.note_miss(self.now_s)
-                request.is_late = True
-                request.due_at_s = request.expires_at_s
+            else:
+                self._demote_to_late_work(request)
             self.dispatcher.forget(request)
             request.first = None
+
+    def _demote_to_late_work(self, request: DeviceRequest) -> None:
+        """An SLO is not a timeout. The request goes on, behind all work that can still be on time."""
+        self.dispatcher.note_miss(self.now_s)
+        request.is_late = True
+        request.due_at_s = request.expires_at_s
 
     def _measure_link(self, request: DeviceRequest) -> Flow[None]:
         """Probe the link for a session's large tensors. The policy would avoid an underestimated link, and so never learn its rate."""

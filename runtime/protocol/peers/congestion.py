@@ -5,6 +5,7 @@ link, in either direction. So it also watches what happens to its attempts:
 
     window     If they spend too long on the link, fewer may be in flight.
     reserve    If responses come later than expected, an attempt needs more time to count as safe.
+               It also does while other requests are shed anyway.
 
 Sources: Kumar et al., Swift, SIGCOMM 2020 (a window that follows a target delay); RFC 6298 (mean and
 deviation). The constants were chosen on sites 0 to 399 of `benchmarks.sites`.
@@ -15,6 +16,8 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+
+from drlctl.runtime.latency import Estimate
 
 TARGET_SHARE = 0.4
 """The share of a request's slack that it may spend in the link's queues, on average."""
@@ -36,6 +39,12 @@ LONE_WINDOW = 3
 """The least window of a server's only device, whose link would otherwise idle between attempts."""
 SAFE_DEVIATIONS, MAX_RESERVE_S = 3.0, 0.08
 """Larger deviations come from changes of the link. A reserve for them would shed more than it saves."""
+CLIENT_RESERVE_S = 0.04
+"""The reserve in lasting overload for the time that only the client sees: its own scheduling, and the
+way to the device and back. That took 10 to 30 ms on a busy core. Without the reserve, every request
+would wait until its last moment. Source: Maurer, Fail at scale, ACM Queue 2015 (adaptive LIFO)."""
+MISS_SMOOTHING, OVERLOAD_SHARE = 0.02, 0.05
+"""The weight of a request in the share of misses, and the share from which overload counts as lasting."""
 STALE_SHARE = 0.2
 """A congested link is not worth a request that has waited for more than this share of its time."""
 
@@ -55,13 +64,15 @@ class Congestion:
     error_s: float = 0.0
     """The mean time by which responses come later than expected."""
     deviation_s: float = 0.0
+    miss_share: float = 0.0
+    """The share of the device's recent requests that have missed their deadline."""
 
 
 def forget_congestion(state: Congestion) -> None:
     """Start again, as on a new link."""
     state.window = state.base_s = math.inf
     state.excess = -1.0
-    state.error_s = state.deviation_s = 0.0
+    state.error_s = state.deviation_s = state.miss_share = 0.0
 
 
 def add_link_time(state: Congestion, link_s: float, budget_s: float, jitter_s: float, num_in_flight: int, at_s: float) -> None:
@@ -103,9 +114,23 @@ def add_error(state: Congestion, late_s: float) -> None:
     state.error_s += ERROR_SMOOTHING * (late_s - state.error_s)
 
 
+def add_verdict(state: Congestion, is_miss: bool) -> None:
+    """Note whether a request has missed its deadline."""
+    state.miss_share += MISS_SMOOTHING * ((1.0 if is_miss else 0.0) - state.miss_share)
+
+
 def estimate_reserve_s(state: Congestion) -> float:
     """The time by which a response may well come later than expected."""
-    return state.error_s + min(SAFE_DEVIATIONS * state.deviation_s, MAX_RESERVE_S)
+    spread_s = min(SAFE_DEVIATIONS * state.deviation_s, MAX_RESERVE_S)
+    client_s = CLIENT_RESERVE_S if state.miss_share > OVERLOAD_SHARE else 0.0
+    return state.error_s + max(spread_s, client_s)
+
+
+def is_needless_risk(state: Congestion, estimate: Estimate, due_at_s: float) -> bool:
+    """Whether an attempt would be barely on time, on a server that stays busy without it in overload."""
+    is_overloaded = state.miss_share > OVERLOAD_SHARE
+    lacks_reserve = estimate.expected_at_s + CLIENT_RESERVE_S > due_at_s
+    return is_overloaded and lacks_reserve and estimate.surplus_s > 0
 
 
 def is_stale(state: Congestion, left_s: float, deadline_s: float) -> bool:

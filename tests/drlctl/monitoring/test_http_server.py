@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import logging
 import random
+import sys
+import time
 import urllib.request
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -47,6 +49,25 @@ def test_a_large_body_arrives_whole(certificate: Path, has_tls: bool) -> None:  
     with contextlib.closing(HttpServer("127.0.0.1:0", echo, from_file(used))) as server, connect(server, used) as connection:
         connection.sendall(make_request("/", f"Content-Length: {len(body)}", "Connection: close") + body)
         assert read_all(connection).endswith(b"\r\n\r\n/" + body)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells when data have arrived")
+def test_a_request_is_dated_by_its_arrival_and_not_by_its_reading() -> None:
+    """The loop is stopped for 0.2 s. The kernel's clock has a resolution of 10 ms or better."""
+    requests: list[HttpRequest] = []
+
+    def note(request: HttpRequest) -> HttpResponse:
+        requests.append(request)
+        return HttpResponse(b"%f" % request.connection.measure_lag_s(request))
+
+    with contextlib.closing(HttpServer("127.0.0.1:0", note)) as server, connect(server) as connection:
+        with server.lend_loop():
+            sent_at_s = time.perf_counter()
+            connection.sendall(make_request("/", "Connection: close"))
+            time.sleep(0.2)
+        lag_s = float(read_all(connection).rpartition(b"\n")[2])
+    assert lag_s > 0.1
+    assert requests[0].received_at_s > sent_at_s - 0.05
 
 
 LAST = make_request("/last", "Connection: close")

@@ -6,6 +6,7 @@ import math
 
 import pytest
 
+from drlctl.runtime.latency import Estimate
 from drlctl.runtime.protocol.peers import congestion
 from drlctl.runtime.protocol.peers.congestion import Congestion
 
@@ -46,3 +47,17 @@ def test_a_constant_error_becomes_the_reserve() -> None:
     for _ in range(200):
         congestion.add_error(state, 0.2)
     assert congestion.estimate_reserve_s(state) == pytest.approx(0.2)
+
+
+@pytest.mark.parametrize(("num_on_time", "is_overloaded"), [(4, True), (99, False)])
+def test_lasting_overload_keeps_time_for_the_client(num_on_time: int, is_overloaded: bool) -> None:
+    state = Congestion()
+    for is_miss in [*[False] * num_on_time, True] * 20:
+        congestion.add_verdict(state, is_miss)
+    assert congestion.estimate_reserve_s(state) == (0.04 if is_overloaded else 0.0)
+
+    queued = Estimate(expected_at_s=0.97, surplus_s=0.01)
+    assert congestion.is_needless_risk(state, queued, due_at_s=1.0) == is_overloaded
+    assert not congestion.is_needless_risk(state, queued, due_at_s=1.02)
+    needed = Estimate(expected_at_s=0.97, surplus_s=-0.01)
+    assert not congestion.is_needless_risk(state, needed, due_at_s=1.0)
