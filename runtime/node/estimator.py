@@ -76,12 +76,7 @@ class Estimator:
         estimate = attempt.estimate
         ready_s = estimate.local_s = estimate.least_s = 0.0
         if plan.has_stages[self._tier]:
-            scheduler = self._scheduler
-            pace = scheduler.capacities.find(request.hosted).pace
-            job_s = scheduler.estimate_work_s(request, plan)
-            estimate.local_s = pace.estimate(at_s) * job_s
-            estimate.least_s = pace.estimate_least(at_s) * job_s
-            ready_s = scheduler.estimate_wait_s(request, at_s) + ahead.device_s + estimate.local_s
+            ready_s = self._estimate_own_stages_s(attempt, ahead, at_s)
         estimate.expected_at_s = at_s + ready_s
         if peer is None or plan.top == self._tier:
             return estimate
@@ -128,6 +123,17 @@ class Estimator:
         estimate.window_share = compute_window_share(*last_server, up.num_others)
         estimate.link_share = compute_window_share(answer_s, return_s, computed_s, 0.0, 0)
         return estimate
+
+    def _estimate_own_stages_s(self, attempt: Attempt, ahead: WorkAhead, at_s: float) -> float:
+        """The time until this node has computed its stages. Their own time is stored in the estimate."""
+        scheduler = self._scheduler
+        request = attempt.request
+        estimate = attempt.estimate
+        pace = scheduler.capacities.find(request.hosted).pace
+        job_s = scheduler.estimate_work_s(request, attempt.plan)
+        estimate.local_s = pace.estimate(at_s) * job_s
+        estimate.least_s = pace.estimate_least(at_s) * job_s
+        return scheduler.estimate_wait_s(request, at_s) + ahead.device_s + estimate.local_s
 
     def _estimate_server(self, attempt: Attempt, up: Connection, tier: int) -> ServerWork:
         server = up.servers.get(TIERS[tier])

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.sites.generator import NAMED_SITES, RECOVERY_S, SMALL_GPU, draw_site
+from benchmarks.sites.generator import BATCHING_GPU, NAMED_SITES, RECOVERY_S, SMALL_GPU, draw_site
 from benchmarks.sites.nodes import SiteNodes, play_drlctl
 from benchmarks.sites.physics import SiteWorld
 from benchmarks.sites.rival import RivalSettings, play_rival, tune_rival
@@ -105,3 +105,21 @@ def test_a_fleet_degrades_only_in_overload(rate_per_s: float, usual_variant: str
     variants = [each.decision.variant for each in nodes.outcomes if each.decision]
     assert variants.count(usual_variant) > len(variants) / 2
     assert world.compute_on_time_percent() >= 95
+
+
+def test_a_device_offloads_what_would_take_the_threads_of_a_running_job() -> None:
+    """The device meets the SLO with all four cores, but not if two requests share them."""
+    device = Hardware(3.7, cores=4, thread_exponent=0.8, memory_contention=0.25)
+    site = SiteSpec(
+        rates_per_s=(4,) * 24,
+        slo_s=0.12,
+        edge=BATCHING_GPU._replace(slowdown=0.23),
+        device=device,
+        models=(ModelSpec(0.006), ModelSpec(0.06)),
+        request_bytes=50_000,
+        uplink_mbit=22,
+        round_trip_s=0.018,
+        num_cameras=0,
+        duration_s=3,
+    )
+    assert play_drlctl(site, seed=1).compute_on_time_percent() >= 99

@@ -8,7 +8,7 @@ link, in either direction. So it also watches what happens to its attempts:
                It also does while other requests are shed anyway.
 
 Sources: Kumar et al., Swift, SIGCOMM 2020 (a window that follows a target delay); RFC 6298 (mean and
-deviation). The constants were chosen on sites 0 to 399 of `benchmarks.sites`.
+deviation). The constants were chosen on the development sites of `benchmarks.sites`.
 The compiled simulator compiles this module.
 """
 
@@ -98,7 +98,7 @@ def add_link_time(state: Congestion, link_s: float, budget_s: float, jitter_s: f
         state.window += 1
     state.was_empty = is_empty
     state.window = max(MIN_WINDOW, state.window - GAIN * excess * min(1.0, state.window))
-    state.paused_until_s = at_s + (1 / state.window - 1) * target_s
+    state.paused_until_s = at_s + (1 / state.window - 1) * min(link_s, target_s)
     if state.window > 2 * num_in_flight + 4:  # it limits nothing but a burst
         state.window = math.inf
 
@@ -119,18 +119,22 @@ def add_verdict(state: Congestion, is_miss: bool) -> None:
     state.miss_share += MISS_SMOOTHING * ((1.0 if is_miss else 0.0) - state.miss_share)
 
 
+def _is_overloaded(state: Congestion) -> bool:
+    """Whether requests keep missing their deadlines."""
+    return state.miss_share > OVERLOAD_SHARE
+
+
 def estimate_reserve_s(state: Congestion) -> float:
     """The time by which a response may well come later than expected."""
     spread_s = min(SAFE_DEVIATIONS * state.deviation_s, MAX_RESERVE_S)
-    client_s = CLIENT_RESERVE_S if state.miss_share > OVERLOAD_SHARE else 0.0
+    client_s = CLIENT_RESERVE_S if _is_overloaded(state) else 0.0
     return state.error_s + max(spread_s, client_s)
 
 
 def is_needless_risk(state: Congestion, estimate: Estimate, due_at_s: float) -> bool:
     """Whether an attempt would be barely on time, on a server that stays busy without it in overload."""
-    is_overloaded = state.miss_share > OVERLOAD_SHARE
     lacks_reserve = estimate.expected_at_s + CLIENT_RESERVE_S > due_at_s
-    return is_overloaded and lacks_reserve and estimate.surplus_s > 0
+    return _is_overloaded(state) and lacks_reserve and estimate.surplus_s > 0
 
 
 def is_stale(state: Congestion, left_s: float, deadline_s: float) -> bool:

@@ -33,6 +33,8 @@ UNKNOWN_RATE_BYTES_PER_S = 1e6
 UNKNOWN_AGE_S = 1e3
 DELAY_MEMORY = 0.05
 """How fast the shortest round trip moves towards longer ones, per ping."""
+EMPTY_FACTOR = 1.25
+"""A ping within this multiple of the shortest round trip has met no queue."""
 JITTER_S = 0.05
 """A small payload can take this long on a fast link, so that is no reason for a probe."""
 PACKET_BYTES, SCHEDULING_S = 1500, 0.1
@@ -186,6 +188,8 @@ def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
         link.has_pinged = True
         link.round_trip_s = round_trip_s
         link.delay_s = round_trip_s / 2
+    if round_trip_s < EMPTY_FACTOR * 2 * link.delay_s:  # the queue that a pause should drain has gone
+        link.congestion.paused_until_s = -math.inf
     # The delay falls at once, and rises slowly. A ping behind a payload shows a queue, not a longer way.
     link.delay_s = min(round_trip_s / 2, link.delay_s)
     if was_alone:

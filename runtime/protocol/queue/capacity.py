@@ -81,6 +81,14 @@ class Capacity:
             return self.max_workers
         return max(1, round(self.computing_share * self.num_workers) // HEADROOM)
 
+    def assume(self, speed: Speed) -> None:
+        """Take in a speed that the node has measured over a longer time."""
+        if self.is_cpu and self.speed is UNMEASURED and self.max_workers > 1:
+            # Until jobs have overlapped, expect that they lose their threads when all cores are busy.
+            self.serial_fraction = min(max(0.0, speed.speedup - 1) / (self.max_workers - 1), 1.0)
+        self.speed = speed
+        self.pace.assume(speed.slowdown)
+
     def needs_retest(self, at_s: float) -> bool:
         """Whether the next job should have the machine to itself.
 
@@ -199,8 +207,7 @@ class Capacities:
         # Until a new version is measured, any other one is a better guess than the build host.
         speed = self._speeds.get(hosted.version) or next(iter(self._speeds.values()), UNMEASURED)
         if speed != capacity.speed and not capacity.is_fixed:
-            capacity.speed = speed
-            capacity.pace.assume(speed.slowdown)
+            capacity.assume(speed)
 
         batching = identity.batching
         capacity.max_batch = 1 if provider == BACKEND else batching.max_batch or speed.max_batch

@@ -25,7 +25,7 @@ from drlctl.runtime.messages import TIERS
 from drlctl.runtime.protocol.admission import refuse_if_late
 from drlctl.runtime.protocol.events import CancelRun, Computed, Instruction, Run, RunBatch
 from drlctl.runtime.protocol.identity import HostedModels, Identity, Plan
-from drlctl.runtime.protocol.queue.capacity import Capacities
+from drlctl.runtime.protocol.queue.capacity import Capacities, Capacity
 from drlctl.runtime.protocol.queue.estimates import estimate_work
 from drlctl.runtime.protocol.queue.fair_queue import Waiting
 from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
@@ -349,14 +349,25 @@ class Scheduler:
         return wait_s
 
     def expect_excess_s(self, request: Request, at_s: float) -> float:
-        """Seconds by which a job like the last one may exceed the time at the node's reported speed.
-
-        It is 0 unless that job was recent, and was for this request's model.
-        """
-        last = self._last_measured
-        if last is None or last.capacity.is_fixed or last.capacity is not self.capacities.find(request.hosted):
+        """Seconds by which a job of this request may exceed the time at the node's reported speed."""
+        capacity = self.capacities.find(request.hosted)
+        if capacity.is_fixed:
             return 0.0
-        pace = last.capacity.pace
+        return self._expect_slowness_s(capacity, at_s) + self._expect_sharing_s(capacity, request, at_s)
+
+    def _expect_sharing_s(self, capacity: Capacity, request: Request, at_s: float) -> float:
+        """The time that the full model would lose on a CPU, if it started beside the running jobs."""
+        if not (capacity.is_cpu and self.running and self.pool.has_room):
+            return 0.0
+        work_s = request.hosted.manifest.full_reference_s * request.scale
+        return self.pool.estimate_interference_s(capacity, work_s, at_s)
+
+    def _expect_slowness_s(self, capacity: Capacity, at_s: float) -> float:
+        """The excess of the last job, if that was recent and for the same model."""
+        last = self._last_measured
+        if last is None or last.capacity is not capacity:
+            return 0.0
+        pace = capacity.pace
         if not (self.running or pace.estimate_least(at_s)):
             return 0.0
         return max(0.0, pace.last * (1 + pace.deviation) - pace.usual) * last.work_s

@@ -154,3 +154,12 @@ def test_one_probe_corrects_the_rate_of_an_outage(pause_s: float) -> None:
 def test_a_larger_payload_needs_longer_but_not_a_second_round_trip() -> None:
     link = LinkEstimate(delay_s=0.025, last_bytes=50_000, last_s=0.5, acknowledged_at_s=1.0)
     assert [estimate_sending_s(link, size, 1.0) for size in (25_000, 100_000)] == pytest.approx([0.25, 0.9])
+
+
+@pytest.mark.parametrize(("round_trip_s", "is_paused"), [(0.045, False), (0.1, True)])
+def test_a_ping_that_meets_no_queue_ends_a_pause(round_trip_s: float, is_paused: bool) -> None:
+    link = LinkEstimate()
+    on_pong(link, 0.04, was_alone=True)
+    link.congestion.paused_until_s = 5.0
+    on_pong(link, round_trip_s, was_alone=True)
+    assert (link.congestion.paused_until_s == 5.0) == is_paused
