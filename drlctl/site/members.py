@@ -38,7 +38,7 @@ CONTROLLER_ROLES: tuple[Role, ...] = ("client", "trainer", "operator")
 ROLES_OF_PEERS: dict[tuple[str, str], tuple[Role, ...]] = {
     ("device", "edge"): ("edge",),
     ("edge", "device"): ("peer",),
-    ("cloud", "edge"): ("peer",),
+    ("cloud", "edge"): ("peer", "edge"),
 }
 """(Tier of a machine, tier of a peer) -> the roles that the peer has on that machine."""
 ROLES_ON_DIRECT_ROUTE: dict[tuple[str, str], tuple[Role, ...]] = {("device", "cloud"): ("edge",), ("cloud", "device"): ("peer",)}

@@ -113,6 +113,8 @@ class Inputs:
         self._squared = self._slice_rows("squared_edge", "squared_device")
         self.has_factors = False
         """Whether the states of the last `fill` have machines or input sizes that differ from the cost model's."""
+        self.pressure: FloatArray | None = None
+        """`RawState.pressure` of the last `fill`."""
         self._raw = self._slice_rows(RAW_FIELDS[0], RAW_FIELDS[-1])
         self._backlogs = self._slice_rows("cloud_backlog_s", "edge_backlog_s")
         self._busy = self._slice_rows("cloud_busy", "device_busy")

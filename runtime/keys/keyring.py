@@ -41,7 +41,7 @@ MIN_TOKEN_CHARS = 12
 Role = Literal["client", "trainer", "peer", "edge", "operator", "invited"]
 """`client`: sends requests. `trainer`: starts and signs training jobs.
 `peer`: a node, which passes requests and training messages on, and fetches models.
-`edge`: a node to which a device may send its requests.
+`edge`: a node to which a device may send its requests, and which names its devices to a cloud.
 `operator`: the controller's host, which signs releases and moves services between edges.
 `invited`: a token or a removed machine, which may only ask a controller to be admitted."""
 ROLES: tuple[Role, ...] = get_args(Role)

@@ -11,8 +11,10 @@ import time
 from itertools import islice
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
-from drlctl.runtime.messages import Refused
+from drlctl.runtime.messages import Refused, Work
 from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, NotUnderstood, Received, Rejected, Send, Source
 from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -162,6 +164,8 @@ class NodeSockets:
         sender = self.router.sender if source == "down" else None
         refusal = self._permissions.find_refusal(source, message, sender)
         if not refusal:
+            if isinstance(message, Work) and message.member and sender and "edge" not in sender.roles:
+                message = replace(message, member="")  # a device must not claim the shares of many
             return Received(
                 source=source,
                 message=message,

@@ -123,3 +123,16 @@ def test_a_device_offloads_what_would_take_the_threads_of_a_running_job() -> Non
         duration_s=3,
     )
     assert play_drlctl(site, seed=1).compute_on_time_percent() >= 99
+
+
+@pytest.mark.parametrize(
+    ("edge", "uplink_mbit"),
+    [(SMALL_GPU._replace(slowdown=0.7), 100), (SMALL_GPU, 3.5)],
+    ids=["accelerator", "link"],
+)
+def test_long_late_work_does_not_starve_on_a_lightly_loaded_site(edge: Hardware, uplink_mbit: float) -> None:
+    """A late request needs about 45 ms, which is over a quarter of the other requests' slack."""
+    stall = Disturbance("stall", 1, 3)
+    site = SiteSpec((2,), 0.15, edge, Hardware(1000), uplink_mbit=uplink_mbit, num_cameras=1, disturbance=stall, duration_s=25)
+    world = play_drlctl(site, seed=1)
+    assert 1 < max(world.latencies_s) < 15

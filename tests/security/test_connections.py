@@ -10,9 +10,10 @@ from unittest.mock import Mock
 
 import pytest
 import zmq
+from msgspec.structs import replace
 
 from drlctl.runtime.keys.identity import OwnKey, generate_seed, insert_key
-from drlctl.runtime.keys.keyring import Keyring, make_keys
+from drlctl.runtime.keys.keyring import Keyring, Role, make_keys
 from drlctl.runtime.messages import Refused, Result, Span
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.protocol.permissions import Permissions
@@ -96,6 +97,22 @@ def test_a_devices_answer_is_refused_counted_and_logged(keys: Path, caplog: pyte
     edge.handle(event)
     assert edge.node.counters["malformed"] == 1
     assert "refused a message: pi is peer" in caplog.text
+
+
+@pytest.mark.parametrize(("roles", "believed"), [(("peer",), ""), (("peer", "edge"), "camera")])
+def test_a_cloud_believes_only_an_edge_that_names_a_device(tmp_path: Path, roles: tuple[Role, ...], believed: str) -> None:
+    make_keys(tmp_path)
+    allow(tmp_path, "sender", PEER.public, roles)
+    claim = replace(work(1, 1.0, (0, 0), 0).message, member="camera")
+    with (
+        Context(str(tmp_path)) as context,
+        closing(NodeSockets(context, "tcp://127.0.0.1:*", Permissions("cloud", context.keyring), 30.0)) as sockets,
+        closing(context.open_dealer(sockets.router.address, own=PEER)) as sender,
+    ):
+        wait_until(lambda: sender.send(to_frames(claim, [LOGITS])), "a connection")
+        assert sockets.poller.wait(30.0)
+        (event,) = sockets.read(sockets.router)
+    assert (event.member, event.message.member) == ("sender", believed)
 
 
 def test_a_device_gets_no_answer_of_another_by_using_its_request_id() -> None:

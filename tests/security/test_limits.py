@@ -67,12 +67,16 @@ def test_checks_are_rarer_while_all_peers_are_trusted(tmp_path: Path, monkeypatc
     assert watching.pause_s == guard.CHECK_S
 
 
+def make_transport() -> Mock:
+    return Mock(get_extra_info={"peername": ("127.0.0.1", 1), "socket": Mock(fileno=lambda: -1)}.get)
+
+
 def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 8)
     connections: set[http_connection.HttpConnection] = set()
     for is_trusted in [True] * 8 + [False] * 8:
         connection = http_connection.HttpConnection(Mock(), None, connections)
-        connection.connection_made(Mock(get_extra_info=lambda _: ("127.0.0.1", 1)))
+        connection.connection_made(make_transport())
         connection.is_trusted = is_trusted
     assert sorted(connection.is_trusted for connection in connections) == [False] * 2 + [True] * 6
 
@@ -82,7 +86,7 @@ def test_overload_ends_a_stalled_upload_and_then_the_newest_request(monkeypatch:
     connections: set[http_connection.HttpConnection] = set()
     opened = [http_connection.HttpConnection(Mock(), None, connections) for _ in range(6)]
     for connection, body in zip(opened, [b"ab", b"a", b"ab", b"ab", b"ab", b"ab"], strict=True):
-        connection.connection_made(Mock(get_extra_info=lambda _: ("127.0.0.1", 1)))
+        connection.connection_made(make_transport())
         connection.is_trusted = True
         connection.task = Mock()
         connection.data_received(b"POST / HTTP/1.1\r\nContent-Length: 2\r\n\r\n" + body)

@@ -31,7 +31,7 @@ from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.estimator import WorkAhead
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.pipeline import TOO_LATE
-from drlctl.runtime.protocol.admission import fits_queue, refuse_if_late
+from drlctl.runtime.protocol.admission import ROUNDING_S, fits_queue, refuse_if_late
 from drlctl.runtime.protocol.identity import DEVICE
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.peers.congestion import add_verdict, estimate_reserve_s, fits_window, is_needless_risk, is_stale
@@ -155,7 +155,7 @@ class Dispatcher:
             up = peer.connection
             add_verdict(up.estimate.congestion, is_miss=True)
             if not peer.attempts and not up.list_transfers():
-                heartbeat.retest(up.heartbeat, up.estimate, at_s)
+                heartbeat.retest(up.heartbeat, up.estimate, at_s + ROUNDING_S)  # with the next Tick
 
     def _await_credit(self, request: DeviceRequest, options: list[Attempt], at_s: float) -> None:
         """Queue a request until the first of its options passes its last moment."""
@@ -181,8 +181,7 @@ class Dispatcher:
                 self._pipeline.end(attempt, obstacle, at_s)
                 return
             self.timers[request] = request.hedge_at_s = self._choose_hedge_at_s(request, attempt, peer, at_s)
-            if not request.is_late:
-                self._late_gate.note_offload(attempt, peer.connection.num_others, at_s)
+            self._late_gate.note_offload(attempt, peer.connection.num_others, at_s)
         self._pipeline.start(attempt, peer, at_s)
 
     def _find_obstacle(self, attempt: Attempt, peer: Peer) -> Failed | None:

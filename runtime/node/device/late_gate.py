@@ -20,7 +20,10 @@ PROTECTED_S = 10.0
 SLACK_SHARE = 0.25
 """A late transfer may delay the next request by this share of its slack."""
 QUIET_S = 2.0
-"""A longer transfer waits until no other request has been offloaded for this time."""
+"""A longer transfer waits until no other request has been offloaded for this time, or else none
+has missed its SLO."""
+TRICKLE_SHARE = 0.05
+"""In the second case, such transfers take at most this share of the link's time."""
 
 
 class LateGate:
@@ -30,13 +33,19 @@ class LateGate:
         self._paused_until_s = -math.inf
         self._protected_until_s = -math.inf
         self._offloaded_at_s = -math.inf
+        self._trickle_at_s = -math.inf
         self._pause_s = 0.0
         self._slack_s = math.inf
 
     def note_offload(self, attempt: Attempt, num_others: int, at_s: float) -> None:
-        """An attempt that can be on time goes to a server. Its `num_others` other devices may share the link."""
+        """An attempt goes to a server, whose `num_others` other devices may share the link."""
+        shared_s = attempt.estimate.link_s * (1 + num_others)
+        if attempt.request.is_late:
+            self._trickle_at_s = max(self._trickle_at_s, at_s + shared_s / TRICKLE_SHARE)
+            return
+
         self._offloaded_at_s = at_s
-        self._pause_s = PAUSE_FACTOR * attempt.estimate.link_s * (1 + num_others)
+        self._pause_s = PAUSE_FACTOR * shared_s
         self._slack_s = attempt.request.deadline_s - attempt.estimate.least_s
 
     def note_timely_response(self, at_s: float) -> None:
@@ -47,6 +56,7 @@ class LateGate:
         """A request has missed its SLO."""
         until_s = max(self._paused_until_s, at_s) + self._pause_s
         self._paused_until_s = min(until_s, at_s + LONGEST_PAUSE_S)
+        self._trickle_at_s = max(self._trickle_at_s, at_s + QUIET_S)
 
     def is_protecting(self, at_s: float) -> bool:
         """Whether late work shares the link with requests that can be on time."""
@@ -54,7 +64,7 @@ class LateGate:
 
     def find_open_at_s(self, link_s: float) -> float:
         """From when late work may be sent that occupies the link for this long."""
-        open_at_s = min(self._paused_until_s, self._protected_until_s)
+        open_at_s = self._paused_until_s
         if link_s > SLACK_SHARE * self._slack_s:
-            return max(open_at_s, self._offloaded_at_s + QUIET_S)
-        return open_at_s
+            open_at_s = max(open_at_s, min(self._offloaded_at_s + QUIET_S, self._trickle_at_s))
+        return min(open_at_s, self._protected_until_s)

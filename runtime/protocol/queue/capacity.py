@@ -210,7 +210,7 @@ class Capacities:
             capacity.assume(speed)
 
         batching = identity.batching
-        capacity.max_batch = 1 if provider == BACKEND else batching.max_batch or speed.max_batch
+        capacity.max_batch = 1 if provider == BACKEND else _choose_max_batch(batching.max_batch, speed)
         profiled = identity.fixed_fractions.get(hosted.key, {}).values()
         capacity.fixed_fraction = min(profiled, default=speed.fixed_fraction)
         if batching.fixed_fraction is not None:
@@ -225,3 +225,10 @@ class Capacities:
         if BACKEND in used:
             return BACKEND
         return min(set(used) - {CPU, "openvino:CPU"}, default=CPU)
+
+
+def _choose_max_batch(setting: int | None, speed: Speed) -> int:
+    """The setting, unless the measurement has stopped at a smaller batch for lack of memory."""
+    if setting is None:
+        return speed.max_batch
+    return min(setting, speed.max_batch) if speed.max_batch > 1 else setting

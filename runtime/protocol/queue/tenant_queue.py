@@ -76,7 +76,7 @@ class TenantQueue:
         refusal = self._check_time(item, overtaken) or self._make_room(item, is_late=is_late)
         if refusal is not None:
             if refusal.reason == "wait" and not is_late:
-                self.late.note_overload()
+                self.late.note_overload(at_s)
             return refusal
 
         self._quotas[item.tenant].take(alone_s, at_s)
@@ -225,15 +225,15 @@ class TenantQueue:
         victim = max(reversed(own), key=lambda each: counts[each.member], default=item)
         if is_late or counts[victim.member] <= counts[item.member] + 1:
             return refusal
-        self._discard(victim)
+        self._discard(victim, item.offered_at_s)
         return None
 
     # ------------------------------------------------------------ starting
 
-    def _discard(self, item: Waiting) -> None:
+    def _discard(self, item: Waiting, at_s: float) -> None:
         self._fair.remove(item)
         self.dropped.append(item.job)
-        self.late.note_overload()
+        self.late.note_overload(at_s)
 
     def _choose_batch(self, at_s: float) -> list[Waiting]:
         """The next jobs that can be on time. Those before them are dropped without a charge."""
@@ -243,7 +243,7 @@ class TenantQueue:
                 break
             if not self._is_too_late(lead, at_s) and (batch := self._gather(lead, at_s)):
                 return batch
-            self._discard(lead)
+            self._discard(lead, at_s)
         return []
 
     def _is_crowded_out(self, item: Waiting, at_s: float) -> bool:
@@ -315,7 +315,7 @@ class TenantQueue:
                 self.pool.start(item.capacity, item.work_s, at_s)
                 return [item.job]
         if self.late.jobs:
-            self.next_start_at_s = self.late.quiet_at_s
+            self.next_start_at_s = self.late.find_next_start_s(self.pool)
         return []
 
 

@@ -171,7 +171,7 @@ def test_each_machine_gets_only_its_peers_and_the_keys_of_people(site: Site) -> 
     told = {peer.decode(): peers(membership) for peer, membership in site.registry.take_changes()}
     assert told["d1"] == {"ada": ("client",), "e1": ("edge",), "e2": ("edge",)}
     assert told["e1"] == {"ada": ("client",), "d1": ("peer",), "d2": ("peer",)}
-    assert told["c"] == {"ada": ("client",), "e1": ("peer",), "e2": ("peer",)}
+    assert told["c"] == {"ada": ("client",), "e1": ("peer", "edge"), "e2": ("peer", "edge")}
     assert site.registry.take_changes() == []
     site.registry.follow(SiteFacts(has_direct_route=True))
     direct = told | {peer.decode(): peers(membership) for peer, membership in site.registry.take_changes()}
