@@ -34,6 +34,17 @@ NAMED_SITES = {
     "full-uplink": SiteSpec((50,), 0.15, GPU, uplink_mbit=5, round_trip_s=0.04),
     "full-downlink": SiteSpec((50,), 0.2, GPU, models=(ModelSpec(0.06, 50_000),), downlink_mbit=15, round_trip_s=0.02),
     "shared-uplink": SiteSpec((12,) * 4, 0.3, GPU, uplink_mbit=5, shares_link=True),
+    "slow-shared-uplink": SiteSpec(
+        (5,) * 4,
+        0.24,
+        GPU,
+        request_bytes=67_000,
+        uplink_mbit=5.4,
+        shares_link=True,
+        round_trip_s=0.012,
+        num_cameras=0,
+        duration_s=20,
+    ),
     "uplink-dip": SiteSpec(
         (15,),
         0.15,

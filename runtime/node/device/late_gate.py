@@ -2,7 +2,7 @@
 
 Each new miss closes the link to late work for a while. So in lasting overload no late work is sent,
 and late work that causes misses slows itself down. If the servers have answered no request on time
-lately, there is nothing to protect, and the link stays open.
+lately, there is nothing to protect, and the link stays open for short transfers.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ class LateGate:
 
     def find_open_at_s(self, link_s: float) -> float:
         """From when late work may be sent that occupies the link for this long."""
-        open_at_s = self._paused_until_s
+        open_at_s = min(self._paused_until_s, self._protected_until_s)
         if link_s > SLACK_SHARE * self._slack_s:
-            open_at_s = max(open_at_s, min(self._offloaded_at_s + QUIET_S, self._trickle_at_s))
-        return min(open_at_s, self._protected_until_s)
+            # This holds even without timely responses, because such transfers may be what prevents them.
+            return max(open_at_s, min(self._offloaded_at_s + QUIET_S, self._trickle_at_s))
+        return open_at_s

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import gymnasium
+import msgspec
 import pytest
 
 from drlctl.agents.learned.bundle import load_bundle
@@ -17,6 +18,7 @@ from drlctl.client.client import Client
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.records import read_records
 from drlctl.operate.founding import issue_token
+from drlctl.runtime.messages import Speed
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.training.measured_site import read_timelines
 from tests.drlctl.conftest import RunHere
@@ -85,7 +87,8 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
     site = tmp_path / "site"
     profile = json.loads(run("profile --site --out measured --json"))["profile"]
     assert not profile["has_cloud"]
-    assert [len(dict(stage_percents)["fp32"]) for *_, stage_percents, _ in profile["speeds"]] == [7] * 3
+    speeds = [msgspec.convert(each, Speed) for each in profile["speeds"]]
+    assert [len(dict(speed.stage_percents)["fp32"]) for speed in speeds] == [7] * 3
     run("evaluate measured/scenario.toml --simulated --episodes 2 --requests 10 --policy greedy")
     play_with_a_late_agent(site)
     assert not count_recorded(site)
