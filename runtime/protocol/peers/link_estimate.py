@@ -103,6 +103,8 @@ class LinkEstimate:
     clock_read_at_s: float = 0.0
     down_s: float = 0.0
     """The time that the last receipt has spent on the downlink, beyond the delay."""
+    mean_down_s: float = 0.0
+    """Its mean. The responses of a batch leave together, and wait there for each other."""
     congestion: Congestion = field(default_factory=Congestion)
 
 
@@ -118,6 +120,7 @@ def date_receipt(link: LinkEstimate, clock_s: float, num_bytes: float, at_s: flo
     if num_bytes < PROBE_BYTES and not may_have_queued:
         empty_at_s = at_s
     link.down_s = at_s - empty_at_s
+    link.mean_down_s += MEAN_SMOOTHING * (link.down_s - link.mean_down_s)
     return empty_at_s
 
 
@@ -202,7 +205,7 @@ def forget_rate(link: LinkEstimate) -> None:
     """The link has other rates from now on, so the next sample alone counts."""
     link.is_current = link.has_dropped = False
     link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
-    link.last_s = link.answer_s = 0.0
+    link.last_s = link.answer_s = link.mean_down_s = 0.0
     forget_congestion(link.congestion)
 
 
@@ -315,7 +318,7 @@ def convert_deadline_s(link: LinkEstimate, due_at_s: float, answer_s: float, sla
     The offset between the clocks includes the delay back. The reserve for the downlink is at most
     half of the request's slack, because a peer that gives up too early wastes the upload.
     """
-    reserve_s = min(answer_s, max(0.0, slack_s) / 2)
+    reserve_s = min(max(answer_s, link.mean_down_s), max(0.0, slack_s) / 2)
     return due_at_s - link.clock_offset_s - reserve_s
 
 

@@ -163,3 +163,12 @@ def test_a_ping_that_meets_no_queue_ends_a_pause(round_trip_s: float, is_paused:
     link.congestion.paused_until_s = 5.0
     on_pong(link, round_trip_s, was_alone=True)
     assert (link.congestion.paused_until_s == 5.0) == is_paused
+
+
+def test_responses_that_queue_on_the_downlink_must_leave_earlier() -> None:
+    """An empty message takes 2 s by the difference of the clocks, and each response 30 ms more."""
+    link = measured()
+    date_receipt(link, 0.0, 0, 2.0)
+    for _ in range(100):
+        date_receipt(link, 0.0, 5000, 2.03)
+    assert convert_deadline_s(link, 3.0, answer_s=0.005, slack_s=0.5) == pytest.approx(0.97, abs=1e-4)
