@@ -204,8 +204,8 @@ class SiteWorld:
 
     def record_response(self, index: int) -> None:
         request = self.requests[index]
-        luck = random.Random(request.at_s).expovariate(1)  # the same for drlctl and its rivals
-        seen_at_s = self.clock.now_s - START_S + luck * self.site.client_delay_s
+        delay_factor = random.Random(request.at_s).expovariate(1)  # the same for drlctl and its rivals
+        seen_at_s = self.clock.now_s - START_S + delay_factor * self.site.client_delay_s
         self.latencies_s[index] = seen_at_s - request.at_s
 
     def compute_on_time_percent(self, from_s: float = 0.0, device: int | None = None) -> float:

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import math
 
+from drlctl.runtime.protocol.admission import STALL_S
+
 TARGET_SHARE = 0.1
 """The share of its deadline for which a request may wait for the loop, each time that it passes."""
 MIN_TARGET_S = 0.01
@@ -19,8 +21,6 @@ STANDING_SHARE = 0.7
 """A queue is a standing one if requests have waited in it for this share of the recent time."""
 MIN_MEMORY_S = 0.5
 """The recent time is this long, or one deadline if that is longer."""
-STALL_S = 0.05
-"""A single pause of the loop counts as this long at most."""
 SATURATED_S = 2.0
 """The loop counts as saturated for this long after a request was shed."""
 
@@ -40,7 +40,7 @@ class LagGuard:
         gap_s = at_s - self._last_at_s
         self._last_at_s = at_s
         self._queued_share *= math.exp(-gap_s / memory_s)
-        self._queued_share += min(lag_s, gap_s, STALL_S) / memory_s
+        self._queued_share += min(lag_s, gap_s, STALL_S) / memory_s  # one long pause is no queue
 
         is_quick = lag_s <= max(TARGET_SHARE * deadline_s, MIN_TARGET_S)
         if is_quick or self._queued_share < STANDING_SHARE:
