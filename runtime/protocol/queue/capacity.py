@@ -61,6 +61,8 @@ class Capacity:
         """The time in which the CPU prepares a job's input, while an accelerator is free for others."""
         self.computing_share = 1.0
         """The share of a job's time that remains."""
+        self._lone_pace = 1.0
+        """The pace that lone jobs have measured. Overlapping jobs can push `pace` above it."""
         self._retest_at_s = math.inf
         self._stalled_at_s = -math.inf
 
@@ -88,6 +90,7 @@ class Capacity:
             self.serial_fraction = min(max(0.0, speed.speedup - 1) / (self.max_workers - 1), 1.0)
         self.speed = speed
         self.pace.assume(speed.slowdown)
+        self._lone_pace = speed.slowdown
 
     def needs_retest(self, at_s: float) -> bool:
         """Whether the next job should have the machine to itself.
@@ -100,6 +103,8 @@ class Capacity:
     def add_lone(self, took_s: float, work_s: float, at_s: float) -> None:
         """Learn from a job that had the machine to itself."""
         self.pace.add(took_s, work_s, at_s)
+        lone_pace = self._lone_pace + SMOOTHING * (took_s / work_s - self._lone_pace)
+        self._lone_pace = min(lone_pace, self.pace.last)
         self._retest_at_s = at_s + max(RETEST_S, RETEST_JOBS * self.parallelism * self.pace.last * work_s)
 
     def add_overlapping(self, took_s: float, work_s: float, competing_s: float, at_s: float) -> None:
@@ -119,12 +124,17 @@ class Capacity:
         scale = max(competing_s**2, max(1, self.num_workers - 1) * alone_s**2)
         step = SMOOTHING * error_s * competing_s / scale
         fraction = self.serial_fraction + step
-        self.serial_fraction = min(max(fraction, 0.0), 1.0)
 
-        if fraction == self.serial_fraction:
-            self.pace.confirm(error_s / expected_s, at_s)
-        else:  # no amount of waiting explains this time
+        # The pace takes the errors that no amount of waiting explains. Fast jobs first take back
+        # what slow ones have added to it. Otherwise noise alone would keep raising the pace, and a
+        # serial accelerator would look like a slow parallel one.
+        has_excess = self.serial_fraction == 1 and self.pace.estimate(at_s) > self._lone_pace
+        if has_excess or not 0 <= fraction <= 1:
             self.pace.add(alone_s * took_s / expected_s, work_s, at_s)
+        else:
+            self.pace.confirm(error_s / expected_s, at_s)
+        if not has_excess:
+            self.serial_fraction = min(max(fraction, 0.0), 1.0)
         if self._retest_at_s == math.inf:
             self._retest_at_s = at_s + RETEST_S
 
