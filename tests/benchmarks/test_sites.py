@@ -94,6 +94,24 @@ def test_a_site_recovers_and_then_serves_its_late_work(disturbance: Disturbance)
     assert max(world.latencies_s) < math.inf
 
 
+def test_a_fleet_does_not_fill_its_shared_link_during_a_dip() -> None:
+    """Each upload takes 15 ms. If each of 24 devices has added one, they are gone after 0.4 s."""
+    dip = Disturbance("uplink dip", 1, 3, 0.02)
+    site = SiteSpec(
+        rates_per_s=(2,) * 24,
+        slo_s=0.25,
+        edge=SMALL_GPU,
+        request_bytes=50_000,
+        uplink_mbit=27,
+        shares_link=True,
+        num_cameras=0,
+        disturbance=dip,
+        has_hard_deadlines=True,
+        duration_s=5,
+    )
+    assert play_drlctl(site, seed=1).compute_on_time_percent(dip.end_s + 1) >= 75
+
+
 @pytest.mark.parametrize(("rate_per_s", "usual_variant"), [(1, "fp32"), (3, "int8")])
 def test_a_fleet_degrades_only_in_overload(rate_per_s: float, usual_variant: str) -> None:
     edge = SMALL_GPU._replace(slowdown=1.0)

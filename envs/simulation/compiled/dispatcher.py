@@ -317,7 +317,7 @@ def _has_idle_worker(world: World, node: int) -> bool:
 
 def _has_open_window(world: World, index: int, tier: int) -> bool:
     hop = world.hops[index]
-    if not hop.heartbeat.is_reachable:
+    if not hop.heartbeat.is_reachable or _is_link_stuck(world, index):
         return False
     if hop.estimate.congestion.window < math.inf and not _fits_congested_link(world, hop):
         return False
@@ -341,6 +341,13 @@ def _has_open_window(world: World, index: int, tier: int) -> bool:
         device = world.devices[hop.lower]
         device.link_free_at_s = min(device.link_free_at_s, world.env.now_s + wait_s - lead_s / 2)
     return wait_s <= lead_s and overdue_s < STALL_S
+
+
+def _is_link_stuck(world: World, index: int) -> bool:
+    if not world.hops[index].above.num_others:
+        return False
+    _, overdue_s = hops.expect_queue(world, index)
+    return overdue_s >= min(STALL_S, world.env.constants.deadline_s)
 
 
 def _fits_congested_link(world: World, hop: Hop) -> bool:

@@ -326,6 +326,8 @@ class Dispatcher:
         return not any(each.request.is_late for each in peer.attempts.values())
 
     def _has_credit(self, request: DeviceRequest, peer: Peer | None, tier: int, known: dict[object, bool], at_s: float) -> bool:
+        if peer is not None and _is_link_stuck(peer.connection, request, at_s):
+            return False
         if peer is not None and not peer.attempts and not peer.connection.is_congested:
             return peer.connection.takes_work
         key = peer, tier, request.is_late, request.deadline_s
@@ -376,6 +378,17 @@ def may_return(peer: Peer | None, at_s: float) -> bool:
     if peer is None or not peer.connection.servers:
         return False
     return peer.connection.takes_work or at_s - peer.connection.heartbeat.heard_at_s < LONG_OUTAGE_S
+
+
+def _is_link_stuck(up: Connection, request: Request, at_s: float) -> bool:
+    """Whether an earlier upload is long overdue on a link that other devices may share.
+
+    It may have been cancelled, but it still has to cross the link. If every device added more,
+    the queue would outlast the dip that has caused it.
+    """
+    if not (up.num_others and up.list_transfers()):
+        return False
+    return up.view_link(at_s).overdue_s >= min(STALL_S, request.deadline_s)
 
 
 def _is_unreachable(attempt: Attempt, peer: Peer | None) -> bool:

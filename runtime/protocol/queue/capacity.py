@@ -62,7 +62,7 @@ class Capacity:
         self.computing_share = 1.0
         """The share of a job's time that remains."""
         self._lone_pace = 1.0
-        """The pace that lone jobs have measured. Overlapping jobs can push `pace` above it."""
+        """The best recent pace of lone jobs. Overlapping jobs can push `pace` above it."""
         self._retest_at_s = math.inf
         self._stalled_at_s = -math.inf
 
@@ -103,8 +103,7 @@ class Capacity:
     def add_lone(self, took_s: float, work_s: float, at_s: float) -> None:
         """Learn from a job that had the machine to itself."""
         self.pace.add(took_s, work_s, at_s)
-        lone_pace = self._lone_pace + SMOOTHING * (took_s / work_s - self._lone_pace)
-        self._lone_pace = min(lone_pace, self.pace.last)
+        self._lone_pace = min(took_s / work_s, self.pace.last, (1 + SMOOTHING) * self._lone_pace)
         self._retest_at_s = at_s + max(RETEST_S, RETEST_JOBS * self.parallelism * self.pace.last * work_s)
 
     def add_overlapping(self, took_s: float, work_s: float, competing_s: float, at_s: float) -> None:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import random
+from collections import deque
+from statistics import fmean
+
 import pytest
 
 from benchmarks.sites.generator import BATCHING_GPU, SMALL_GPU
@@ -10,7 +14,8 @@ from benchmarks.sites.physics import SiteWorld
 from benchmarks.sites.spec import Disturbance, Hardware, SiteSpec
 from drlctl.runtime.errors import OutOfMemory
 from drlctl.runtime.inference.batch_cost import BatchCost, measure_batches
-from drlctl.runtime.protocol.queue.capacity import Capacity
+from drlctl.runtime.messages import Speed
+from drlctl.runtime.protocol.queue.capacity import Capacity, _choose_max_batch
 from drlctl.runtime.protocol.queue.worker_pool import WorkerPool
 
 
@@ -46,6 +51,34 @@ def test_a_stall_is_forgotten_within_two_seconds() -> None:
     assert capacity.pace.last == pytest.approx(BATCHING_GPU.slowdown, rel=0.25)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_a_serial_accelerator_on_a_busy_host_does_not_look_parallel(seed: int) -> None:
+    """A job takes 10 ms on the accelerator. Before that, it decodes and sometimes waits for a core."""
+    rng = random.Random(seed)
+    capacity = Capacity(16, "cuda", is_fixed=False)
+    capacity.assume(Speed((("fp32", 1.0),)))
+    pool = WorkerPool()
+    work_s = 0.014
+    now_s = free_at_s = 0.0
+    running = deque[tuple[int, float, float]]()
+    fractions = []
+    for _ in range(2000):
+        while pool.has_room:
+            decoding_s = 0.003 + rng.expovariate(1 / 0.002) + 0.04 * (rng.random() < 0.02)
+            free_at_s = max(free_at_s, now_s + decoding_s) + 0.01
+            running.append((pool.idle_worker, decoding_s, free_at_s))
+            pool.start(capacity, work_s, now_s)
+
+        worker, decoding_s, done_at_s = running.popleft()
+        now_s = max(now_s, done_at_s + rng.expovariate(1 / 0.001))
+        capacity.add_decoding(decoding_s, work_s)
+        pool.measure(worker, now_s - pool.busy[worker].started_at_s, now_s)
+        pool.finish(worker, now_s)
+        fractions.append(capacity.serial_fraction)
+
+    assert fmean(fractions[1000:]) > 0.8
+
+
 def test_decoding_overlaps_the_wait_for_an_accelerator() -> None:
     """Jobs decode for 4 ms, and then compute for 6 ms. Two that start at 0 end at 10 and 16 ms."""
     capacity = Capacity(8, "cuda", is_fixed=False)
@@ -63,6 +96,14 @@ def test_decoding_overlaps_the_wait_for_an_accelerator() -> None:
 def test_batches_grow_while_that_pays(fixed_fraction: float, expected: tuple[int, float]) -> None:
     found = measure_batches(lambda size: fixed_fraction + (1 - fixed_fraction) * size)
     assert found == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("setting", "measured", "expected"),
+    [(None, 8, 8), (4, 8, 4), (16, 8, 8), (16, 1, 16), (1, 8, 1)],
+)
+def test_a_setting_limits_or_forces_batches(setting: int | None, measured: int, expected: int) -> None:
+    assert _choose_max_batch(setting, Speed(max_batch=measured)) == expected
 
 
 def test_batches_stay_within_the_setting_and_the_memory() -> None:
