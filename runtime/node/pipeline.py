@@ -84,9 +84,14 @@ class Pipeline:
         return None
 
     def find_greedy(self, new: Request) -> Request | None:
-        """The newest request of the member that holds the most memory, if it should give a new one room."""
+        """The newest request of the member that holds the most memory, if it should give a new one room.
+
+        A late request displaces only other late ones.
+        """
         used = self.usage.get_usage(new.tenant)
         rivals = [each for each in self.requests.values() if self.usage.get_usage(each.tenant) is used]
+        if new.is_late:
+            rivals = [each for each in rivals if each.is_late]
         held_bytes = Counter[str]()
         for each in (*rivals, new):
             held_bytes[each.member] += each.input_bytes

@@ -110,8 +110,9 @@ class ServerMachine:
             return
         while (no_room := node.pipeline.explain_no_room(work.tenant, request.input_bytes)) is not None:
             node.counters["refused_memory"] += 1
-            victim = node.pipeline.find_late(request) or node.pipeline.find_greedy(request)
-            if work.is_late or victim is None:
+            late = None if request.is_late else node.pipeline.find_late(request)
+            victim = late or node.pipeline.find_greedy(request)
+            if victim is None:
                 self._send_failure(request_id, event.peer, event.member, work, Failed("overload", no_room), at_s)
                 return
             self._reply(victim, Failed("overload", no_room), at_s)

@@ -205,7 +205,10 @@ class TenantQueue:
         return refuse_if_late(wait_s, pace * item.work_s, left_s)
 
     def _make_room(self, item: Waiting, *, is_late: bool) -> Refusal | None:
-        """If a limit on waiting jobs is reached, drop a job of a member that has more, or refuse."""
+        """If a limit on waiting jobs is reached, drop a job of a member that has more, or refuse.
+
+        A late job displaces only other late jobs.
+        """
         jobs = [*self._fair.jobs.values(), *(self.late.jobs if is_late else ())]
         bound = self._bounds[item.tenant]
         if len(jobs) < bound:
@@ -221,11 +224,17 @@ class TenantQueue:
         else:
             return None
 
-        counts = Counter(each.member for each in own)
-        victim = max(reversed(own), key=lambda each: counts[each.member], default=item)
-        if is_late or counts[victim.member] <= counts[item.member] + 1:
+        rivals = [each for each in self.late.jobs if each.tenant == item.tenant] if is_late else own
+        counts = Counter(each.member for each in rivals)
+        victim = max(reversed(rivals), key=lambda each: counts[each.member], default=item)
+        if counts[victim.member] <= counts[item.member] + 1:
             return refusal
-        self._discard(victim, item.offered_at_s)
+
+        if is_late:
+            self.late.jobs.remove(victim)
+            self.dropped.append(victim.job)
+        else:
+            self._discard(victim, item.offered_at_s)
         return None
 
     # ------------------------------------------------------------ starting

@@ -20,20 +20,21 @@ def make_edge(**limits: float) -> ServerMachine:
     return server_of(identity, HostedModels([tiny_manifest()]), None, Downstream())
 
 
-def send(edge: ServerMachine, member: str, request_id: int) -> list[Instruction]:
+def send(edge: ServerMachine, member: str, request_id: int, *, is_late: bool = False) -> list[Instruction]:
     """Each request comes over a new connection, and claims to be from another device."""
     event = work(request_id, 1.0, (0, 3), 0, budget_s=30, peer=f"{member} {request_id}".encode())
-    claim = replace(event.message, member=f"device-{request_id}")
+    claim = replace(event.message, member=f"device-{request_id}", is_late=is_late)
     return edge.handle(replace(event, member=member, message=claim))
 
 
+@pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("limit", [{"max_waiting": 6}, {"max_input_bytes": 24}], ids=str)
-def test_a_full_server_makes_room_at_the_cost_of_the_busy_member(limit: dict[str, float]) -> None:
+def test_a_full_server_makes_room_at_the_cost_of_the_busy_member(limit: dict[str, float], is_late: bool) -> None:
     edge = make_edge(**limit)
     for request_id in range(10):
-        send(edge, "busy", request_id)
+        send(edge, "busy", request_id, is_late=is_late)
 
-    (reply,) = [each for each in send(edge, "light", 0) if isinstance(each, Send)]
+    (reply,) = [each for each in send(edge, "light", 0, is_late=is_late) if isinstance(each, Send)]
     assert isinstance(reply.message, Failure)
     assert reply.peer.startswith(b"busy")
     assert edge.list_members() == {"busy", "light"}

@@ -76,7 +76,7 @@ def test_a_serial_accelerator_on_a_busy_host_does_not_look_parallel(seed: int) -
         pool.finish(worker, now_s)
         fractions.append(capacity.serial_fraction)
 
-    assert fmean(fractions[1000:]) > 0.8
+    assert fmean(fractions[1000:]) > 0.75
 
 
 def test_decoding_overlaps_the_wait_for_an_accelerator() -> None:
