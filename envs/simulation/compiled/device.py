@@ -189,8 +189,8 @@ def find_next_tick_at_s(world: World, node: int) -> float:
     device = world.devices[node]
     if not device.num_open:
         return math.inf
-    link_free_at_s = device.link_free_at_s if device.num_queued else math.inf
-    return min(world.requests[device.first_open].due_at_s, _find_first_timer(world, device)[1], link_free_at_s)
+    retry_at_s = device.retry_at_s if device.num_queued else math.inf
+    return min(world.requests[device.first_open].due_at_s, _find_first_timer(world, device)[1], retry_at_s)
 
 
 def expire(world: World, node: int) -> None:

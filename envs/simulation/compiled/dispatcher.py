@@ -153,7 +153,7 @@ def _choose_hedge_at_s(world: World, request: SimulatedRequest, attempt: Simulat
 def advance(world: World, node: int) -> int:
     """Start the attempts that have credits, until a request should be decided. Returns that request, or NONE."""
     device = world.devices[node]
-    device.link_free_at_s = math.inf
+    device.retry_at_s = math.inf
     while device.num_queued and not device.num_questions:
         request, option = _pick(world, node)
         if option == NONE:
@@ -339,7 +339,7 @@ def _has_open_window(world: World, index: int, tier: int) -> bool:
     lead_s = link_estimate.compute_lead_s(hop.estimate)
     if wait_s > lead_s:
         device = world.devices[hop.lower]
-        device.link_free_at_s = min(device.link_free_at_s, world.env.now_s + wait_s - lead_s / 2)
+        device.retry_at_s = min(device.retry_at_s, world.env.now_s + wait_s - lead_s / 2)
     return wait_s <= lead_s and overdue_s < STALL_S
 
 
@@ -354,7 +354,7 @@ def _fits_congested_link(world: World, hop: Hop) -> bool:
     state = hop.estimate.congestion
     if hop.above.num_others and world.env.now_s < state.paused_until_s:
         device = world.devices[hop.lower]
-        device.link_free_at_s = min(device.link_free_at_s, state.paused_until_s)
+        device.retry_at_s = min(device.retry_at_s, state.paused_until_s)
         return False
     num_in_flight = max(hops.count_attempts(world, hop), world.hops[hop.owner].num_transfers)
     return congestion.fits_window(state, num_in_flight, hop.above.num_others)

@@ -456,7 +456,7 @@ class DeviceState:
     """The place of the oldest open request. `SimulatedRequest.following` leads to the others."""
     num_queued: int = 0
     num_questions: int = 0
-    link_free_at_s: float = math.inf
+    retry_at_s: float = math.inf
     """When a link will have room for a waiting attempt."""
     num_uncharged: int = 0
     """Heartbeats of the present event whose radio energy is not charged yet."""

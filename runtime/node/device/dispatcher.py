@@ -61,7 +61,7 @@ class Dispatcher:
         """Tenant -> its requests that wait for a credit, in the order of their priority. No queue is empty."""
         self.timers: dict[DeviceRequest, float] = {}
         """When the flow of each request gets the signal `timer`."""
-        self.link_free_at_s = math.inf
+        self.retry_at_s = math.inf
         """When a link or the event loop will have room for a waiting request."""
         self.link_full_at_s = -math.inf
         """When a link last had no room for an attempt."""
@@ -213,7 +213,7 @@ class Dispatcher:
 
     def advance(self, at_s: float) -> DeviceRequest | None:
         """Start the attempts that have credits, until a request should be decided. Returns that request; call again after that."""
-        self.link_free_at_s = math.inf
+        self.retry_at_s = math.inf
         for queue in sorted(self.queues.values(), key=lambda each: _PRIORITY(each[0])):  # tenants share the credits for late work
             while queue and (picked := self._pick(queue, at_s)) is not None:
                 request, option = picked
@@ -284,7 +284,7 @@ class Dispatcher:
         until_s = self._lag_guard.saturated_until_s
         if not request.is_late or at_s >= until_s:
             return False
-        self.link_free_at_s = min(self.link_free_at_s, until_s)
+        self.retry_at_s = min(self.retry_at_s, until_s)
         return True
 
     def _may_decide(self, request: DeviceRequest, known: dict[object, bool], at_s: float) -> bool:
@@ -317,7 +317,7 @@ class Dispatcher:
     def _may_send_late(self, attempt: Attempt, peer: Peer, at_s: float) -> bool:
         open_at_s = self._late_gate.find_open_at_s(attempt.estimate.link_s)
         if at_s < open_at_s:
-            self.link_free_at_s = min(self.link_free_at_s, open_at_s)
+            self.retry_at_s = min(self.retry_at_s, open_at_s)
             return False
         if not self._late_gate.is_protecting(at_s):
             return True
@@ -361,13 +361,13 @@ class Dispatcher:
         lead_s = compute_lead_s(peer.connection.estimate)
         if wait_s > lead_s:
             self.link_full_at_s = at_s
-            self.link_free_at_s = min(self.link_free_at_s, at_s + wait_s - lead_s / 2)
+            self.retry_at_s = min(self.retry_at_s, at_s + wait_s - lead_s / 2)
         return wait_s <= lead_s and link.overdue_s < STALL_S
 
     def _fits_congested_link(self, up: Connection, num_ahead: int, at_s: float) -> bool:
         congestion = up.estimate.congestion
         if up.num_others and at_s < congestion.paused_until_s:
-            self.link_free_at_s = min(self.link_free_at_s, congestion.paused_until_s)
+            self.retry_at_s = min(self.retry_at_s, congestion.paused_until_s)
             return False
         num_in_flight = max(num_ahead, len(up.list_transfers()))  # a cancelled upload still takes room
         return fits_window(congestion, num_in_flight, up.num_others)

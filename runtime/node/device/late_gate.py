@@ -3,12 +3,16 @@
 Each new miss closes the link to late work for a while. So in lasting overload no late work is sent,
 and late work that causes misses slows itself down. If the servers have answered no request on time
 lately, there is nothing to protect, and the link stays open for short transfers.
+
+A transfer that would take too much of the other requests' slack follows the same rule as a long
+late job on an accelerator (queue/late_queue.py). It waits for a quiet time, or goes at a low rate.
 """
 
 from __future__ import annotations
 
 import math
 
+from drlctl.runtime.protocol.queue.late_queue import QUIET_S, SLACK_SHARE, TRICKLE_SHARE
 from drlctl.runtime.protocol.request import Attempt
 
 PAUSE_FACTOR = 50
@@ -17,13 +21,6 @@ LONGEST_PAUSE_S = 3.0
 """The link opens this long after the last miss at the latest."""
 PROTECTED_S = 10.0
 """How long a timely response shows that the SLO can be met. It outlasts a dip or a stall."""
-SLACK_SHARE = 0.25
-"""A late transfer may delay the next request by this share of its slack."""
-QUIET_S = 2.0
-"""A longer transfer waits until no other request has been offloaded for this time, or else none
-has missed its SLO."""
-TRICKLE_SHARE = 0.05
-"""In the second case, such transfers take at most this share of the link's time."""
 
 
 class LateGate:

@@ -391,7 +391,7 @@ class DeviceMachine:
     def next_tick_at_s(self) -> float:
         """When a Tick is due."""
         dispatcher = self.dispatcher
-        return min(self.node.next_tick_at_s, dispatcher.link_free_at_s if dispatcher.queues else math.inf, *dispatcher.timers.values())
+        return min(self.node.next_tick_at_s, dispatcher.retry_at_s if dispatcher.queues else math.inf, *dispatcher.timers.values())
 
     def status(self, request_id: int, at_s: float) -> StatusReport:
         """The node's status, with the ended requests and the edges. `request_id`: the id of the status query."""
