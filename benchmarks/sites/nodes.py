@@ -23,7 +23,7 @@ from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.generalist import SCENARIO, make_general_policy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, SegmentFile, VariantInfo, name_segment
-from drlctl.runtime.inference.batch_cost import measure_batches
+from drlctl.runtime.inference.batch_cost import ON_ACCELERATOR, ON_CPU, measure_batches
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
 from drlctl.runtime.messages import ANSWERED, Outcome, Speed, Submit, TensorSpec, Tier
 from drlctl.runtime.node.build import Equipment, build_machine
@@ -142,7 +142,9 @@ class SimulatedHost(VirtualNode):
         speed = Speed(tuple(slowdowns), speedup=speedup)
         if processor.hardware.provider == "backend":
             return speed
-        batches = measure_batches(partial(processor.draw_s, manifest.full_reference_s))
+        effort = ON_CPU if processor.hardware.provider == "cpu" else ON_ACCELERATOR
+        time_batch_s = partial(processor.draw_s, manifest.full_reference_s)
+        batches = measure_batches(time_batch_s, effort=effort)
         return replace(speed, max_batch=batches.max_batch, fixed_fraction=batches.fixed_fraction)
 
     def _start(self, upstream: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from statistics import median_low
 from timeit import timeit
 from typing import NamedTuple
 
@@ -23,9 +24,26 @@ MIN_GAIN = 1.1
 """The batch size doubles while that raises the throughput by this factor."""
 MIN_FIXED_FRACTION = 0.25
 """A smaller fraction is within the noise of a busy host, and not worth the longer latency."""
-MIN_RUNS, MAX_RUNS, MEASURING_S = 2, 7, 0.1
-"""The runs for each size, and the time after which no further one begins. The fastest run counts,
-because the first one allocates memory, and other processes interrupt some."""
+MIN_RUNS, MAX_RUNS = 2, 7
+"""The runs for each size. The first one allocates memory, so it never counts alone."""
+
+
+class Effort(NamedTuple):
+    """How thoroughly batches are measured."""
+
+    least_size: int
+    """Sizes up to this one are timed even if they seem to gain nothing."""
+    size_s: float
+    """After this time, no further run of a size begins."""
+    summarise: Callable[[list[float]], float]
+    """The time of a size, from those of its runs."""
+
+
+ON_CPU = Effort(least_size=2, size_s=0.1, summarise=min)
+"""Batches seldom pay on a CPU, and measuring delays a node's start. Other processes interrupt runs."""
+ON_ACCELERATOR = Effort(least_size=8, size_s=1.0, summarise=median_low)
+"""If noise hid the gain here, the node would lose much of its throughput for good.
+The fastest run would favour the small sizes, which get more runs."""
 
 
 class BatchCost(NamedTuple):
@@ -35,25 +53,30 @@ class BatchCost(NamedTuple):
     fixed_fraction: float = 0.0
 
 
-def measure_batches(time_batch_s: Callable[[int], float], max_batch: int | None = None) -> BatchCost:
+def measure_batches(
+    time_batch_s: Callable[[int], float],
+    max_batch: int | None = None,
+    effort: Effort = ON_ACCELERATOR,
+) -> BatchCost:
     """Time batches of 1, 2, 4 ... requests: up to `max_batch`, or by default for as long as it pays."""
-    times_s = {1: _time_fastest_s(time_batch_s, 1)}
+    time_size_s = partial(_time_size_s, time_batch_s, effort)
+    times_s = {1: time_size_s(1)}
     size = 1
     while size < (max_batch or MAX_BATCH):
         larger = min(2 * size, max_batch or MAX_BATCH)
         try:
-            times_s[larger] = _time_fastest_s(time_batch_s, larger)
+            times_s[larger] = time_size_s(larger)
         except OutOfMemory:
             break
         gain = (times_s[size] / size) / (times_s[larger] / larger)
         size = larger
-        if max_batch is None and gain < MIN_GAIN:
+        if max_batch is None and size >= effort.least_size and gain < MIN_GAIN:
             break
 
     if size == 1:
         return BatchCost()
     if size > 2:  # a slow start must not pass for a gain
-        times_s[1] = min(times_s[1], _time_fastest_s(time_batch_s, 1))
+        times_s[1] = min(times_s[1], time_size_s(1))
     every_s = np.interp(np.arange(1, size + 1), list(times_s), list(times_s.values()))
     fraction = fit_fixed_fraction(every_s.tolist())
     if max_batch is None and fraction < MIN_FIXED_FRACTION:
@@ -71,11 +94,12 @@ def measure_engine_batches(engine: Engine, variant: str, max_batch: int | None) 
     def time_batch_s(size: int) -> float:
         return timeit(partial(engine.run_batch, *whole, [row] * size), number=1)
 
-    return measure_batches(time_batch_s, max_batch)
+    effort = ON_CPU if engine.is_on_cpu(variant) else ON_ACCELERATOR
+    return measure_batches(time_batch_s, max_batch, effort)
 
 
-def _time_fastest_s(time_batch_s: Callable[[int], float], size: int) -> float:
+def _time_size_s(time_batch_s: Callable[[int], float], effort: Effort, size: int) -> float:
     runs_s = [time_batch_s(size) for _ in range(MIN_RUNS)]
-    while len(runs_s) < MAX_RUNS and sum(runs_s) < MEASURING_S:
+    while len(runs_s) < MAX_RUNS and sum(runs_s) < effort.size_s:
         runs_s.append(time_batch_s(size))
-    return min(runs_s)
+    return effort.summarise(runs_s)

@@ -94,6 +94,13 @@ def test_a_site_recovers_and_then_serves_its_late_work(disturbance: Disturbance)
     assert max(world.latencies_s) < math.inf
 
 
+def test_an_overloaded_server_leaves_time_for_the_clients_of_a_fleet() -> None:
+    """The server computes 100 of 130 requests a second. Clients see a response 10 ms later."""
+    site = SiteSpec((16.25,) * 8, 0.15, SMALL_GPU, client_delay_s=0.01, num_cameras=0, duration_s=6)
+    world = play_drlctl(site._replace(has_hard_deadlines=True), seed=1)
+    assert world.compute_on_time_percent() >= 100 / 1.3 - 3
+
+
 def test_a_fleet_does_not_fill_its_shared_link_during_a_dip() -> None:
     """Each upload takes 15 ms. If each of 24 devices has added one, they are gone after 0.4 s."""
     dip = Disturbance("uplink dip", 1, 3, 0.02)

@@ -22,6 +22,7 @@ from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, Tenancy
 from drlctl.runtime.messages import TenantBacklog
 from drlctl.runtime.protocol.admission import ROUNDING_S, refuse_if_late
 from drlctl.runtime.protocol.events import Run
+from drlctl.runtime.protocol.peers.congestion import CLIENT_RESERVE_S, MISS_SMOOTHING
 from drlctl.runtime.protocol.queue import batcher
 from drlctl.runtime.protocol.queue.capacity import Capacity
 from drlctl.runtime.protocol.queue.fair_queue import Waiting
@@ -38,6 +39,8 @@ BATCH_DEVIATIONS = 0.5
 RESERVE_DEVIATIONS = 2.0
 """The same for a job that takes capacity which others need. In overload, every job would otherwise
 start at its last moment, and half would be late."""
+OVERLOAD_SHARE = 0.1
+"""Overload counts as lasting while more than this share of the recent jobs are shed."""
 
 
 class TenantQueue:
@@ -76,7 +79,7 @@ class TenantQueue:
         refusal = self._check_time(item, overtaken) or self._make_room(item, is_late=is_late)
         if refusal is not None:
             if refusal.reason == "wait" and not is_late:
-                self.late.note_overload(at_s)
+                self._note_shed(at_s)
             return refusal
 
         self._quotas[item.tenant].take(alone_s, at_s)
@@ -121,6 +124,7 @@ class TenantQueue:
             self.next_start_at_s = until_s
             return []
 
+        self._shed_share *= (1 - MISS_SMOOTHING) ** len(batch)
         work_s = batcher.sum_work_s(batch)
         pace = lead.capacity.pace.estimate(at_s)
         self._fair.serve(batch, pace * work_s * lead.capacity.contention)
@@ -136,6 +140,7 @@ class TenantQueue:
     def clear_waiting(self) -> None:
         """Remove all waiting jobs, and reset rate limits and shares. Running jobs continue."""
         self._fair = MemberQueue(self._tenancy)
+        self._shed_share = 0.0
         self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
         self.next_start_at_s = math.inf
         """When a job that is held back starts at the latest; infinite if there is none."""
@@ -242,7 +247,11 @@ class TenantQueue:
     def _discard(self, item: Waiting, at_s: float) -> None:
         self._fair.remove(item)
         self.dropped.append(item.job)
+        self._note_shed(at_s)
+
+    def _note_shed(self, at_s: float) -> None:
         self.late.note_overload(at_s)
+        self._shed_share += MISS_SMOOTHING * (1 - self._shed_share)
 
     def _choose_batch(self, at_s: float) -> list[Waiting]:
         """The next jobs that can be on time. Those before them are dropped without a charge."""
@@ -301,6 +310,8 @@ class TenantQueue:
             return False
         capacity = item.capacity
         if self.num_waiting > 1 and not capacity.is_fixed:
+            if self._is_needless_risk(item, at_s):
+                return True
             if self._estimate_end_s(capacity, at_s, RESERVE_DEVIATIONS, item.work_s) <= item.due_at_s:
                 return False
             if self._is_overbooked(at_s):
@@ -308,6 +319,18 @@ class TenantQueue:
         least_s = capacity.pace.estimate_least(at_s) * item.work_s
         interference_s = self.pool.estimate_interference_s(capacity, item.work_s, at_s)
         return at_s + least_s + interference_s > item.due_at_s + ROUNDING_S
+
+    def _is_needless_risk(self, item: Waiting, at_s: float) -> bool:
+        """Whether a job would be barely on time in lasting overload, and newer ones can take its place.
+
+        Its client might see it late. A device applies the same rule to its own requests
+        (peers/congestion.py), but does not know the wait behind those of other devices.
+        """
+        if self._shed_share <= OVERLOAD_SHARE or self.num_waiting <= item.capacity.max_batch:
+            return False
+        left_s = item.due_at_s - self._estimate_end_s(item.capacity, at_s, 0.0, item.work_s)
+        waited_s = at_s - item.offered_at_s
+        return left_s < min(CLIENT_RESERVE_S, waited_s)
 
     def _is_overbooked(self, at_s: float) -> bool:
         """Whether the job with the latest deadline is at risk if all others run before it."""

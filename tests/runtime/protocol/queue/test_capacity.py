@@ -98,6 +98,17 @@ def test_batches_grow_while_that_pays(fixed_fraction: float, expected: tuple[int
     assert found == pytest.approx(expected)
 
 
+@pytest.mark.parametrize(("fixed_fraction", "pays"), [(0.0, False), (0.5, True)])
+def test_noise_does_not_decide_whether_an_accelerator_batches(fixed_fraction: float, pays: bool) -> None:
+    rng = random.Random(0)
+
+    def time_batch_s(size: int) -> float:
+        return 0.05 * (fixed_fraction + (1 - fixed_fraction) * size) * rng.lognormvariate(0, 0.15)
+
+    is_right = [(measure_batches(time_batch_s).max_batch > 1) == pays for _ in range(500)]
+    assert fmean(is_right) >= 0.99
+
+
 @pytest.mark.parametrize(
     ("setting", "measured", "expected"),
     [(None, 8, 8), (4, 8, 4), (16, 8, 8), (16, 1, 16), (1, 8, 1)],
