@@ -7,6 +7,7 @@ import math
 import subprocess
 import sys
 from pathlib import Path
+from statistics import fmean
 
 import pytest
 
@@ -61,9 +62,9 @@ def test_drlctl_is_close_to_the_rival_on_the_named_sites(tmp_path: Path) -> None
 def test_a_light_device_is_served_beside_a_busy_one(is_hard: bool) -> None:
     edge = SMALL_GPU._replace(slowdown=1.0)
     site = SiteSpec((50, 3), 0.3, edge, num_cameras=0, has_hard_deadlines=is_hard, duration_s=12)
-    world = play_drlctl(site, seed=1)
-    assert world.compute_on_time_percent(device=1) >= 95
-    assert 20 < world.compute_on_time_percent(device=0) < 35
+    worlds = [play_drlctl(site, seed) for seed in (1, 2, 3)]  # one has only about 36 light requests
+    assert fmean(world.compute_on_time_percent(device=1) for world in worlds) >= 95
+    assert 20 < fmean(world.compute_on_time_percent(device=0) for world in worlds) < 35
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,9 @@ from drlctl.runtime.protocol.queue.fair_queue import FairQueue, Lane, Waiting
 YIELD_SHARE, MAX_YIELD_S = 0.75, 0.1
 """A job lets more urgent ones of other members pass for this share of its slack, and at most this long.
 Strict turns would make requests late even when there is capacity for all of them."""
+OVERLOAD_SHARE, SHED_SMOOTHING = 0.1, 0.05
+"""A member is in lasting overload while more than this share of its jobs are shed. The second
+number is the weight of one job in that share."""
 MAX_MEMBERS = 4096
 """The most members whose past service is remembered, because an edge names devices to its cloud."""
 
@@ -24,6 +27,7 @@ MAX_MEMBERS = 4096
 class _Share:
     tenants: FairQueue
     tag_s: float
+    shed_share: float = 0.0
 
 
 class MemberQueue:
@@ -84,8 +88,18 @@ class MemberQueue:
             share = self._backlogged[item.member]
             share.tenants.charge(item.tenant, duration_s / len(batch))
             share.tag_s += duration_s / len(batch)
+            share.shed_share *= 1 - SHED_SMOOTHING
             self._last_tag_s = max(self._last_tag_s, share.tag_s)
             self.remove(item)
+
+    def note_shed(self, member: str) -> None:
+        """Count a job that was refused or dropped because it would have waited too long."""
+        share = self._find_share(member)
+        share.shed_share += SHED_SMOOTHING * (1 - share.shed_share)
+
+    def is_overloaded(self, member: str) -> bool:
+        """Whether a member's jobs keep being shed."""
+        return self._find_share(member).shed_share > OVERLOAD_SHARE
 
     def has_credit(self, member: str) -> bool:
         """Whether a member has lately used clearly less than its share."""

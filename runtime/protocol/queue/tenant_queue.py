@@ -22,7 +22,7 @@ from drlctl.runtime.inference.tenancy import ONE_TENANT, Quota, Refusal, Tenancy
 from drlctl.runtime.messages import TenantBacklog
 from drlctl.runtime.protocol.admission import ROUNDING_S, refuse_if_late
 from drlctl.runtime.protocol.events import Run
-from drlctl.runtime.protocol.peers.congestion import CLIENT_RESERVE_S, MISS_SMOOTHING
+from drlctl.runtime.protocol.peers.congestion import CLIENT_RESERVE_S
 from drlctl.runtime.protocol.queue import batcher
 from drlctl.runtime.protocol.queue.capacity import Capacity
 from drlctl.runtime.protocol.queue.fair_queue import Waiting
@@ -39,8 +39,6 @@ BATCH_DEVIATIONS = 0.5
 RESERVE_DEVIATIONS = 2.0
 """The same for a job that takes capacity which others need. In overload, every job would otherwise
 start at its last moment, and half would be late."""
-OVERLOAD_SHARE = 0.1
-"""Overload counts as lasting while more than this share of the recent jobs are shed."""
 
 
 class TenantQueue:
@@ -79,7 +77,7 @@ class TenantQueue:
         refusal = self._check_time(item, overtaken) or self._make_room(item, is_late=is_late)
         if refusal is not None:
             if refusal.reason == "wait" and not is_late:
-                self._note_shed(at_s)
+                self._note_shed(item, at_s)
             return refusal
 
         self._quotas[item.tenant].take(alone_s, at_s)
@@ -124,7 +122,6 @@ class TenantQueue:
             self.next_start_at_s = until_s
             return []
 
-        self._shed_share *= (1 - MISS_SMOOTHING) ** len(batch)
         work_s = batcher.sum_work_s(batch)
         pace = lead.capacity.pace.estimate(at_s)
         self._fair.serve(batch, pace * work_s * lead.capacity.contention)
@@ -140,7 +137,6 @@ class TenantQueue:
     def clear_waiting(self) -> None:
         """Remove all waiting jobs, and reset rate limits and shares. Running jobs continue."""
         self._fair = MemberQueue(self._tenancy)
-        self._shed_share = 0.0
         self._quotas = {name: Quota(tenant) for name, tenant in self._tenants.items()}
         self.next_start_at_s = math.inf
         """When a job that is held back starts at the latest; infinite if there is none."""
@@ -247,11 +243,11 @@ class TenantQueue:
     def _discard(self, item: Waiting, at_s: float) -> None:
         self._fair.remove(item)
         self.dropped.append(item.job)
-        self._note_shed(at_s)
+        self._note_shed(item, at_s)
 
-    def _note_shed(self, at_s: float) -> None:
+    def _note_shed(self, item: Waiting, at_s: float) -> None:
         self.late.note_overload(at_s)
-        self._shed_share += MISS_SMOOTHING * (1 - self._shed_share)
+        self._fair.note_shed(item.member)
 
     def _choose_batch(self, at_s: float) -> list[Waiting]:
         """The next jobs that can be on time. Those before them are dropped without a charge."""
@@ -326,7 +322,7 @@ class TenantQueue:
         Its client might see it late. A device applies the same rule to its own requests
         (peers/congestion.py), but does not know the wait behind those of other devices.
         """
-        if self._shed_share <= OVERLOAD_SHARE or self.num_waiting <= item.capacity.max_batch:
+        if not self._fair.is_overloaded(item.member) or self.num_waiting <= item.capacity.max_batch:
             return False
         left_s = item.due_at_s - self._estimate_end_s(item.capacity, at_s, 0.0, item.work_s)
         waited_s = at_s - item.offered_at_s
