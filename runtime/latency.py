@@ -53,7 +53,7 @@ class Estimate:
     window_share: float = 0.0
     """The share of its last server's credits that it takes."""
     surplus_s: float = 0.0
-    """The part of its wait at that server which is not needed to keep the server busy."""
+    """The part of its wait for that server, or for the downlink, which is not needed to keep it busy."""
 
 
 def estimate_done_s(ready_s: float, backlog_s: float, work_s: float) -> float:

@@ -120,6 +120,8 @@ class Estimator:
         else:
             last_server = cloud.load_s, cloud.busy_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
             estimate.surplus_s = compute_surplus_s(load.cloud_s - at_cloud_s, cloud.expected_s, cloud.busy_s)
+        downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, answer_s, answer_s)
+        estimate.surplus_s = max(estimate.surplus_s, downlink_surplus_s)
         estimate.window_share = compute_window_share(*last_server, up.num_others)
         estimate.link_share = compute_window_share(answer_s, return_s, computed_s, 0.0, 0)
         return estimate

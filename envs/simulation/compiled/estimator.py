@@ -77,6 +77,8 @@ def update(world: World, attempt: SimulatedAttempt, ahead: Ahead) -> None:
     else:
         last_server = estimate.cloud_load_s, cloud_s, at_cloud_s + return_s, max(0.0, load.cloud_s - load.own_cloud_s)
         estimate.surplus_s = compute_surplus_s(load.cloud_s - at_cloud_s, cloud_s, cloud_s)
+    downlink_surplus_s = compute_surplus_s(load.downlink_s - computed_s, answer_s, answer_s)
+    estimate.surplus_s = max(estimate.surplus_s, downlink_surplus_s)
     estimate.window_share = compute_window_share(*last_server, hop.above.num_others)
 
 

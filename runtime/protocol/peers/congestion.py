@@ -132,7 +132,7 @@ def estimate_reserve_s(state: Congestion) -> float:
 
 
 def is_needless_risk(state: Congestion, estimate: Estimate, due_at_s: float) -> bool:
-    """Whether an attempt would be barely on time, on a server that stays busy without it in overload."""
+    """Whether an attempt would be barely on time, on a route that stays busy without it in overload."""
     lacks_reserve = estimate.expected_at_s + CLIENT_RESERVE_S > due_at_s
     return _is_overloaded(state) and lacks_reserve and estimate.surplus_s > 0
 
