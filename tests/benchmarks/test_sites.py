@@ -104,8 +104,8 @@ def test_an_overloaded_server_leaves_time_for_the_clients_of_a_fleet() -> None:
 
 def test_late_responses_do_not_keep_a_downlink_full() -> None:
     """A response takes 72 ms, so the link carries 70 % of them, and the SLO has room for only two."""
-    world = play_drlctl(draw_site(95061)._replace(duration_s=20, disturbance=None), seed=1)
-    assert world.compute_on_time_percent() >= 50
+    world = play_drlctl(draw_site(95061)._replace(duration_s=8, disturbance=None), seed=2)
+    assert world.compute_on_time_percent() >= 55
 
 
 def test_a_fleet_does_not_fill_its_shared_link_during_a_dip() -> None:

@@ -317,7 +317,7 @@ def _has_idle_worker(world: World, node: int) -> bool:
 
 def _has_open_window(world: World, index: int, tier: int) -> bool:
     hop = world.hops[index]
-    if not hop.heartbeat.is_reachable or _is_link_stuck(world, index):
+    if _awaits_downlink(world, hop) or _is_link_stuck(world, index) or not hop.heartbeat.is_reachable:
         return False
     if hop.estimate.congestion.window < math.inf and not _fits_congested_link(world, hop):
         return False
@@ -341,6 +341,15 @@ def _has_open_window(world: World, index: int, tier: int) -> bool:
         device = world.devices[hop.lower]
         device.retry_at_s = min(device.retry_at_s, world.env.now_s + wait_s - lead_s / 2)
     return wait_s <= lead_s and overdue_s < STALL_S
+
+
+def _awaits_downlink(world: World, hop: Hop) -> bool:
+    until_s = hop.estimate.abandoned_until_s
+    if world.env.now_s >= until_s:
+        return False
+    device = world.devices[hop.lower]
+    device.retry_at_s = min(device.retry_at_s, until_s)
+    return True
 
 
 def _is_link_stuck(world: World, index: int) -> bool:

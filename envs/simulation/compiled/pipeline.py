@@ -153,6 +153,7 @@ def cancel(world: World, attempt: SimulatedAttempt) -> None:
         workers.cancel_job(world, attempt)
     else:
         _note_end(world, attempt, has_response=False)
+        link_estimate.on_abandon(world.hops[attempt.hop].estimate, attempt.estimate.answer_s, world.env.now_s)
         heartbeat.hurry(world.hops[attempt.hop].heartbeat, world.env.now_s)
         hops.send_control(world, attempt.hop, CANCEL, attempt.request).attempt = attempt.place
     _unbind(world, attempt)

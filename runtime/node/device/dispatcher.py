@@ -326,7 +326,7 @@ class Dispatcher:
         return not any(each.request.is_late for each in peer.attempts.values())
 
     def _has_credit(self, request: DeviceRequest, peer: Peer | None, tier: int, known: dict[object, bool], at_s: float) -> bool:
-        if peer is not None and _is_link_stuck(peer.connection, request, at_s):
+        if peer is not None and (self._awaits_downlink(peer, at_s) or _is_link_stuck(peer.connection, request, at_s)):
             return False
         if peer is not None and not peer.attempts and not peer.connection.is_congested:
             return peer.connection.takes_work
@@ -334,6 +334,14 @@ class Dispatcher:
         if key not in known:
             known[key] = self._has_idle_worker(request, at_s) if peer is None else self._has_open_window(request, peer, tier, at_s)
         return known[key]
+
+    def _awaits_downlink(self, peer: Peer, at_s: float) -> bool:
+        """Whether the responses of abandoned attempts may still fill the downlink. If so, a timer is set."""
+        until_s = peer.connection.estimate.abandoned_until_s
+        if at_s >= until_s:
+            return False
+        self.retry_at_s = min(self.retry_at_s, until_s)
+        return True
 
     def _has_idle_worker(self, request: DeviceRequest, at_s: float) -> bool:
         scheduler = self._pipeline.scheduler

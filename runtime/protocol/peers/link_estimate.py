@@ -98,6 +98,8 @@ class LinkEstimate:
     answer_s: float = 0.0
     """Mean sending time of the large answers."""
     answered_at_s: float = -math.inf
+    abandoned_until_s: float = -math.inf
+    """Until when the answers of abandoned attempts keep their credits for the downlink."""
     clock_offset_s: float = math.inf
     """The least recent difference between the arrival of a receipt and the peer's clock in it."""
     clock_read_at_s: float = 0.0
@@ -182,6 +184,15 @@ def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: flo
     link.answered_at_s = at_s
 
 
+def on_abandon(link: LinkEstimate, answer_s: float, at_s: float) -> None:
+    """An attempt is given up, but its answer may already be on the way.
+
+    If the next attempt took its place at once, a queue on the downlink that makes every answer
+    late would hardly drain.
+    """
+    link.abandoned_until_s = max(link.abandoned_until_s, at_s) + answer_s
+
+
 def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
     """A ping was answered. `was_alone`: whether no payload was on the link before it."""
     round_trip_s = max(round_trip_s, 0.0)
@@ -206,6 +217,7 @@ def forget_rate(link: LinkEstimate) -> None:
     link.is_current = link.has_dropped = False
     link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
     link.last_s = link.answer_s = link.mean_down_s = 0.0
+    link.abandoned_until_s = -math.inf
     forget_congestion(link.congestion)
 
 

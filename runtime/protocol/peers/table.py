@@ -204,6 +204,7 @@ class Peer:
         """Stop waiting for a reply that may still come, and tell the peer."""
         request_id = attempt.request.request_id
         self._note_end(attempt, at_s, has_response=False)
+        link_estimate.on_abandon(self.connection.estimate, attempt.estimate.answer_s, at_s)
         self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
         if len(self.abandoned) > MAX_ABANDONED:
             del self.abandoned[next(iter(self.abandoned))]
