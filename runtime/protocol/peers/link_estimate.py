@@ -99,7 +99,7 @@ class LinkEstimate:
     """Mean sending time of the large answers."""
     answered_at_s: float = -math.inf
     abandoned_until_s: float = -math.inf
-    """Until when the answers of abandoned attempts keep their credits for the downlink."""
+    """Until when the responses of abandoned attempts may occupy the downlink."""
     clock_offset_s: float = math.inf
     """The least recent difference between the arrival of a receipt and the peer's clock in it."""
     clock_read_at_s: float = 0.0
@@ -185,9 +185,9 @@ def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: flo
 
 
 def on_abandon(link: LinkEstimate, answer_s: float, at_s: float) -> None:
-    """An attempt is given up, but its answer may already be on the way.
+    """Reserve the downlink for the response of an abandoned attempt, which may be on its way.
 
-    If the next attempt took its place at once, a queue on the downlink that makes every answer
+    If the next attempt took its place at once, a queue on the downlink that makes every response
     late would hardly drain.
     """
     link.abandoned_until_s = max(link.abandoned_until_s, at_s) + answer_s

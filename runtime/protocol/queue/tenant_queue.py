@@ -319,7 +319,7 @@ class TenantQueue:
     def _is_needless_risk(self, item: Waiting, at_s: float) -> bool:
         """Whether a job would be barely on time in lasting overload, and newer ones can take its place.
 
-        Its client might see it late. A device applies the same rule to its own requests
+        Its client might see it late. A device applies a similar rule to its own requests
         (peers/congestion.py), but does not know the wait behind those of other devices.
         """
         if not self._fair.is_overloaded(item.member) or self.num_waiting <= item.capacity.max_batch:
