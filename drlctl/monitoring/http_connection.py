@@ -37,7 +37,7 @@ MAX_UNREAD_BYTES = 1 << 16
 """A connection stops reading while more bytes than this wait for the application."""
 MAX_UNSENT_BYTES = 128 << 20
 """Most unsent bytes of responses on all connections together, not counting the connection with the newest response."""
-MAX_CONNECTIONS = 200
+MAX_CONNECTIONS = 400
 """Beyond this number, a new connection ends an old one, so that silent clients neither use up files nor lock others out."""
 
 

@@ -13,6 +13,7 @@ from drlctl.monitoring.http_connection import MAX_CONNECTIONS, Handler, HttpConn
 from drlctl.monitoring.tls import LoadCertificate, make_tls_context
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.event_loop import make_event_loop
+from drlctl.runtime.host.limits import allow_open_files
 
 CLOSING_S = 1.0
 """Time that requests in progress have left when the server closes."""
@@ -25,6 +26,7 @@ class HttpServer:
     def __init__(self, address: str, app: Handler, certificate: LoadCertificate | None = None) -> None:
         host, port = parse_host_port(address)
         tls = make_tls_context(certificate) if certificate is not None else None
+        allow_open_files()  # macOS allows 256 by default, which is less than MAX_CONNECTIONS
         is_ipv6 = ":" in host
         try:
             family = socket.AF_INET6 if is_ipv6 else socket.AF_INET

@@ -12,6 +12,7 @@ import math
 import os
 import platform
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -97,7 +98,9 @@ def read_peak_memory_bytes() -> int:
 
 
 def allow_open_files() -> None:
-    """Raise this process's limit of open files to OPEN_FILES, or as far as it may. The usual one is 1,024. Needs POSIX."""
+    """Raise this process's limit of open files to OPEN_FILES, or as far as it may. The usual one is 1,024."""
+    if sys.platform == "win32":
+        return  # sockets are no files there
     import resource
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

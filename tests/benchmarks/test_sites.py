@@ -45,6 +45,8 @@ def test_the_latency_of_an_idle_site_by_hand() -> None:
 def test_generated_sites_repeat_and_differ() -> None:
     sites = [draw_site(seed) for seed in range(50)]
     assert sites[7] == draw_site(7)
+    site = draw_site(95080)  # tests and results name sites by their numbers
+    assert (site.request_bytes, round(site.slo_s, 3), site.num_cameras) == (20_559, 0.196, 4)
     assert {site.edge.provider for site in sites} == {"cpu", "cuda", "backend"}
 
 
@@ -168,3 +170,29 @@ def test_long_late_work_does_not_starve_on_a_lightly_loaded_site(edge: Hardware,
     site = SiteSpec((2,), 0.15, edge, Hardware(1000), uplink_mbit=uplink_mbit, num_cameras=1, disturbance=stall, duration_s=25)
     world = play_drlctl(site, seed=1)
     assert 1 < max(world.latencies_s) < 15
+
+
+@pytest.mark.parametrize(
+    ("number", "rival", "max_gap"),
+    [
+        pytest.param(70021, RivalSettings("edge", 160, 0.4), 2, id="requests wait through a stall"),
+        pytest.param(95148, RivalSettings("edge", 3, threads=4), 3, id="jobs need several threads"),
+        pytest.param(95080, RivalSettings("edge", 160, 0.4), 4, id="bursts on a GPU with spare capacity"),
+    ],
+)
+def test_drlctl_stays_close_to_the_rival_on_hard_sites(number: int, rival: RivalSettings, max_gap: float) -> None:
+    site = draw_site(number)
+    rival_percent = play_rival(site, rival, seed=1).compute_on_time_percent()
+    assert play_drlctl(site, seed=1).compute_on_time_percent() >= rival_percent - max_gap
+
+
+def test_a_small_model_does_not_make_a_backend_look_full() -> None:
+    edge = Hardware(0.07, 16, "backend", instances=5, launch_s=0.001)
+    site = SiteSpec((200,), 0.086, edge, models=(ModelSpec(0.06), ModelSpec(0.48)), num_cameras=0, duration_s=5)
+    assert play_drlctl(site, seed=1).compute_on_time_percent() >= 96
+
+
+def test_the_http_api_has_room_for_a_high_rate_on_a_long_link() -> None:
+    """By Little's law, over 200 requests are pending."""
+    site = SiteSpec((250,), 2.0, Hardware(0.5, cores=32), Hardware(1000), round_trip_s=0.8, duration_s=2)
+    assert play_drlctl(site, seed=1).compute_on_time_percent() == 100

@@ -160,6 +160,8 @@ def cancel(world: World, attempt: SimulatedAttempt) -> None:
 
 
 def _note_end(world: World, attempt: SimulatedAttempt, has_response: bool) -> None:
+    if not world.hops[attempt.hop].heartbeat.is_reachable:
+        return
     late_s = world.env.now_s - attempt.estimate.expected_at_s
     if has_response or late_s > 0:
         state = world.hops[attempt.hop].estimate.congestion

@@ -195,9 +195,14 @@ class Peer:
         return self.attempts.pop(request_id)
 
     def _note_end(self, attempt: Attempt, at_s: float, *, has_response: bool) -> None:
-        """Measure the error of an attempt's estimate. Without a response, only a delay is certain."""
+        """Measure the error of an attempt's estimate. Without a response, only a delay is certain.
+
+        An outage does not count, or the requests that have waited through it would seem too risky.
+        """
+        if attempt.request.is_late or not self.connection.is_reachable:
+            return
         late_s = at_s - attempt.estimate.expected_at_s
-        if not attempt.request.is_late and (has_response or late_s > 0):
+        if has_response or late_s > 0:
             congestion.add_error(self.connection.estimate.congestion, min(late_s, attempt.request.deadline_s))
 
     def abandon(self, attempt: Attempt, at_s: float) -> Send:

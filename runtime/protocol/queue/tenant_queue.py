@@ -34,6 +34,10 @@ LATE_RESERVE = 1.25
 """While others wait, a late job starts only with this multiple of its duration left. In overload, each would otherwise time out midway."""
 INTERFERENCE_SHARE = 0.9
 """A job that would lose more of its slack to the running ones waits for one of them to end."""
+CPU_INTERFERENCE_SHARE = 0.6
+"""The same on a CPU. There the jobs that start later slow it down too, and it delays the running ones."""
+LASTING_FACTOR = 3.0
+"""Overload is a mere burst if the machine had spare capacity within this many of a job's time budgets."""
 BATCH_DEVIATIONS = 0.5
 """A batch must be on time even if it takes this many mean deviations longer."""
 RESERVE_DEVIATIONS = 2.0
@@ -63,6 +67,7 @@ class TenantQueue:
         self._tenancy = tenancy
         self._tenants = {tenant.name: tenant for tenant in tenancy.tenants}
         self._order = count()
+        self._had_spare_at_s = -math.inf
         self.clear_waiting()
 
     def offer(self, item: Waiting, overtaken: Container[int] = (), *, is_late: bool = False) -> Refusal | None:
@@ -86,6 +91,8 @@ class TenantQueue:
         if is_late:
             self.late.jobs.append(item)
         else:
+            if not self._fair.jobs and len(self.pool.busy) < item.capacity.parallelism:
+                self._had_spare_at_s = at_s
             self.late.protect(max(0.0, item.due_at_s - at_s - alone_s), at_s)
             self._fair.push(item, overtaken, is_node_idle=not self._fair.jobs and self.pool.has_room)
         return None
@@ -267,7 +274,8 @@ class TenantQueue:
             return False
         latest_at_s = item.due_at_s - item.capacity.pace.estimate(at_s) * item.work_s
         slack_s = latest_at_s - item.offered_at_s
-        return at_s < latest_at_s and interference_s > INTERFERENCE_SHARE * slack_s
+        share = CPU_INTERFERENCE_SHARE if item.capacity.is_cpu else INTERFERENCE_SHARE
+        return at_s < latest_at_s and interference_s > share * slack_s
 
     def _gather(self, lead: Waiting, at_s: float) -> list[Waiting]:
         """The batch of the job whose turn it is; empty if more jobs are on time without that one."""
@@ -324,6 +332,9 @@ class TenantQueue:
         """
         if not self._fair.is_overloaded(item.member) or self.num_waiting <= item.capacity.max_batch:
             return False
+        if at_s - self._had_spare_at_s < LASTING_FACTOR * (item.due_at_s - item.offered_at_s):
+            return False
+
         left_s = item.due_at_s - self._estimate_end_s(item.capacity, at_s, 0.0, item.work_s)
         waited_s = at_s - item.offered_at_s
         return left_s < min(CLIENT_RESERVE_S, waited_s)

@@ -162,7 +162,7 @@ class WorkerPool:
     def estimate_wait_s(self, ahead_s: float, num_waiting: int, at_s: float) -> float:
         """The wait of a job behind others that will occupy workers for `ahead_s` in total."""
         num_idle = max(0, self.num_workers - len(self.busy))
-        accelerated = [job.capacity for job in self.busy.values() if not job.capacity.is_cpu]
+        accelerated = [job for job in self.busy.values() if not job.capacity.is_cpu]
         if num_waiting < num_idle and not accelerated:
             return 0.0
 
@@ -170,7 +170,9 @@ class WorkerPool:
         overrun = min([_estimate_overrun(job, at_s) for job in self.busy.values()], default=1.0)
         ahead_s *= overrun
         if accelerated:  # even with a worker, the job waits for those inside the accelerator
-            inner_s = overrun * self.estimate_interference_s(accelerated[-1], 0.0, at_s)
+            # A small model's serial fraction is the noisier one, and says little about large jobs.
+            largest = max(accelerated, key=lambda job: job.work_s)
+            inner_s = overrun * self.estimate_interference_s(largest.capacity, 0.0, at_s)
             return inner_s + ahead_s / self.num_workers
 
         free_in_s = [_estimate_rest_s(job, overrun, at_s) for job in self.busy.values()]
