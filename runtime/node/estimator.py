@@ -106,6 +106,7 @@ class Estimator:
         estimate.arrives_at_s = at_s + arrives_s
         computed_s = estimate_done_s(at_cloud_s, load.cloud_s + ahead.cloud_s, cloud.expected_s)
         estimate.expected_at_s = at_s + estimate_done_s(computed_s, load.downlink_s, answer_s)
+        estimate.answer_bytes = answer_bytes
         estimate.answer_s = answer_s
         estimate.link_s = max(sending_s, answer_s)
 

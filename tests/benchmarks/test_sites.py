@@ -178,6 +178,7 @@ def test_long_late_work_does_not_starve_on_a_lightly_loaded_site(edge: Hardware,
         pytest.param(70021, RivalSettings("edge", 160, 0.4), 2, id="requests wait through a stall"),
         pytest.param(95148, RivalSettings("edge", 3, threads=4), 3, id="jobs need several threads"),
         pytest.param(95080, RivalSettings("edge", 160, 0.4), 4, id="bursts on a GPU with spare capacity"),
+        pytest.param(100002, RivalSettings("cloud", 1, max_batch=16), 10, id="a fleet reports over a slow link"),
     ],
 )
 def test_drlctl_stays_close_to_the_rival_on_hard_sites(number: int, rival: RivalSettings, max_gap: float) -> None:
@@ -196,3 +197,17 @@ def test_the_http_api_has_room_for_a_high_rate_on_a_long_link() -> None:
     """By Little's law, over 200 requests are pending."""
     site = SiteSpec((250,), 2.0, Hardware(0.5, cores=32), Hardware(1000), round_trip_s=0.8, duration_s=2)
     assert play_drlctl(site, seed=1).compute_on_time_percent() == 100
+
+
+def test_large_responses_return_after_a_dip_although_small_ones_keep_the_route_busy() -> None:
+    site = draw_site(100099)
+    assert site.disturbance is not None
+    from_s = site.disturbance.end_s + RECOVERY_S
+    calm = play_drlctl(site._replace(disturbance=None), seed=1)
+    assert play_drlctl(site, seed=1).compute_on_time_percent(from_s) >= calm.compute_on_time_percent(from_s) - 3
+
+
+def test_refusals_do_not_hide_how_late_an_overloaded_server_is() -> None:
+    site = draw_site(100175)
+    hard, soft = (play_drlctl(site._replace(has_hard_deadlines=is_hard), seed=6) for is_hard in (True, False))
+    assert soft.compute_on_time_percent() >= hard.compute_on_time_percent() - 3

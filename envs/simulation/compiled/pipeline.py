@@ -163,8 +163,8 @@ def _note_end(world: World, attempt: SimulatedAttempt, has_response: bool) -> No
     if not world.hops[attempt.hop].heartbeat.is_reachable:
         return
     late_s = world.env.now_s - attempt.estimate.expected_at_s
-    if has_response or late_s > 0:
-        state = world.hops[attempt.hop].estimate.congestion
+    state = world.hops[attempt.hop].estimate.congestion
+    if has_response or late_s > max(0.0, state.error_s):
         congestion.add_error(state, min(late_s, world.env.constants.deadline_s))
 
 

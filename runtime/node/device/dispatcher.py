@@ -36,7 +36,7 @@ from drlctl.runtime.protocol.identity import DEVICE
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.peers.congestion import add_verdict, estimate_reserve_s, fits_window, is_needless_risk, is_stale
 from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.link_estimate import compute_lead_s
+from drlctl.runtime.protocol.peers.link_estimate import compute_lead_s, doubt_downlink
 from drlctl.runtime.protocol.peers.table import Peer
 from drlctl.runtime.protocol.request import Attempt, Failed, Request, Response
 
@@ -156,6 +156,8 @@ class Dispatcher:
             add_verdict(up.estimate.congestion, is_miss=True)
             if not peer.attempts and not up.list_transfers():
                 heartbeat.retest(up.heartbeat, up.estimate, at_s + ROUNDING_S)  # with the next Tick
+            elif _awaits_only_small_responses(peer):
+                doubt_downlink(up.estimate, at_s)
 
     def _await_credit(self, request: DeviceRequest, options: list[Attempt], at_s: float) -> None:
         """Queue a request until the first of its options passes its last moment."""
@@ -397,6 +399,12 @@ def _is_link_stuck(up: Connection, request: Request, at_s: float) -> bool:
     if not (up.num_others and up.list_transfers()):
         return False
     return up.view_link(at_s).overdue_s >= min(STALL_S, request.deadline_s)
+
+
+def _awaits_only_small_responses(peer: Peer) -> bool:
+    """Whether a route is busy with attempts that will not measure its downlink, such as another model's."""
+    least_bytes = peer.connection.estimate.answer_bytes / 2
+    return bool(peer.attempts) and all(each.estimate.answer_bytes < least_bytes for each in peer.attempts.values())
 
 
 def _is_unreachable(attempt: Attempt, peer: Peer | None) -> bool:

@@ -50,6 +50,7 @@ from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import Extension, Notice, RequestHook, RestChanged
 from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import ConnectionChanged, Instruction, Received, ReleaseLoaded, Send, Tick
+from drlctl.runtime.protocol.peers.connection import Connection
 from drlctl.runtime.protocol.peers.heartbeat import find_next_multiple
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
@@ -63,9 +64,14 @@ MAX_HELD, MAX_AT_ONCE = 256, 4
 FREE_DEBT = 0.05
 """While the traffic's debt is below this limit, reports include all requests. The debt, 0..1, grows while traffic exceeds its goal."""
 SCARCE_S = 30.0
-"""The uplink counts as scarce for this long after a request had to wait for it."""
+"""The uplink counts as scarce for this long after it was congested, or a request had to wait for it."""
 SCARCE_SHARE = 0.01
 """The share of a scarce uplink that reports of all requests may take. Beyond it, they have a sample."""
+FLEET_PERIOD_S = 6.0
+"""The time between two reports on a scarce uplink that other devices may share. With the usual period,
+24 devices took 14 % of 3 Mbit/s. The controller forgets a device after 10 s."""
+SLOW_BYTES_PER_S = 2.5e6
+"""From this rate on, such a fleet needs only 2 % of its link for the usual period."""
 RECORD_BYTES = 1100
 """The usual size of one request in a report."""
 ANSWER_S = 0.9
@@ -384,12 +390,14 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
         Returns None if the report is left out. A canary needs all requests, so it gets them.
         """
+        up = self._node.peers.up
         is_exempt = self._is_free or self._releases.rollout.candidate or not report.ended
-        if is_exempt or not self._is_link_scarce(at_s):
+        if up is None or is_exempt or not self._is_link_scarce(up, at_s):
             return report
 
-        due_at_s = self._sampled_at_s + REPORT_PERIOD_S
-        if len(report.ended) > MAX_ENDED / 2 and at_s < due_at_s:
+        is_shared = _is_slow_and_shared(up)
+        due_at_s = self._sampled_at_s + (FLEET_PERIOD_S if is_shared else REPORT_PERIOD_S)
+        if at_s < due_at_s and (is_shared or len(report.ended) > MAX_ENDED / 2):
             self._num_omitted += len(report.ended)
             self.report_at(due_at_s)
             return None
@@ -400,9 +408,10 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         origin = report.origins_by_id.get(sample.request_id)
         return replace(report, ended=(sample,), origins=(origin,) if origin else ())
 
-    def _is_link_scarce(self, at_s: float) -> bool:
-        up = self._node.peers.up
-        if up is None or at_s > self._device.dispatcher.link_full_at_s + SCARCE_S:
+    def _is_link_scarce(self, up: Connection, at_s: float) -> bool:
+        if _is_slow_and_shared(up) and at_s < up.estimate.congestion.queued_at_s + SCARCE_S:
+            return True
+        if at_s > self._device.dispatcher.link_full_at_s + SCARCE_S:
             return False
         needed_bytes_per_s = RECORD_BYTES * self._rate_per_s
         return up.is_congested or needed_bytes_per_s > SCARCE_SHARE * up.estimate.rate_bytes_per_s
@@ -431,3 +440,8 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             return None
         self._state_at_s = at_s + min(accounts.compute_pause_s(balance, accounts.HEARTBEAT_BYTES), IDLE_PERIOD_S)
         return replace(report, ended=(), origins=())
+
+
+def _is_slow_and_shared(up: Connection) -> bool:
+    has_other_users = up.num_others > 0 or any(up.others_shares[:1])  # a resting device is rarely counted
+    return has_other_users and up.estimate.rate_bytes_per_s < SLOW_BYTES_PER_S

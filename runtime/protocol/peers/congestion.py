@@ -60,6 +60,8 @@ class Congestion:
     """The time on the link, there and back, with empty queues."""
     excess: float = -1.0
     """The mean share by which the time on the link exceeds its target."""
+    queued_at_s: float = -math.inf
+    """When an attempt last exceeded its target."""
     was_empty: bool = False
     error_s: float = 0.0
     """The mean time by which responses come later than expected."""
@@ -90,6 +92,8 @@ def add_link_time(state: Congestion, link_s: float, budget_s: float, jitter_s: f
     usual_s = min(state.base_s + jitter_s, (state.base_s + budget_s) / 2)
     target_s = usual_s + TARGET_SHARE * (budget_s - usual_s)
     excess = min(link_s / target_s - 1, 1.0)
+    if excess > 0:
+        state.queued_at_s = at_s
     state.excess += SMOOTHING * (excess - state.excess)
     if state.excess > 0 and state.window > num_in_flight + 1:
         state.window = num_in_flight / (1 + max(0.0, excess))

@@ -238,13 +238,15 @@ def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
     target.busy_until_s = source.busy_until_s
 
 
-def doubt(link: LinkEstimate, at_s: float) -> bool:
-    """Distrust the rates that no recent transfer confirms. Returns whether a probe has become due.
-
-    Only a response can measure the downlink, so its estimate improves until one is tried.
-    """
+def doubt_downlink(link: LinkEstimate, at_s: float) -> None:
+    """Only a large response can measure the downlink, so an old estimate improves until one is tried."""
     if _is_outdated(link.answer_s, link.answered_at_s, at_s):
         link.answer_s /= 2
+
+
+def doubt(link: LinkEstimate, at_s: float) -> bool:
+    """Distrust the rates that no recent transfer confirms. Returns whether a probe has become due."""
+    doubt_downlink(link, at_s)
     is_due = link.is_current and _is_outdated(link.last_s, link.acknowledged_at_s, at_s)
     if is_due:
         link.is_current = False

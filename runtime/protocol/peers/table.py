@@ -195,15 +195,16 @@ class Peer:
         return self.attempts.pop(request_id)
 
     def _note_end(self, attempt: Attempt, at_s: float, *, has_response: bool) -> None:
-        """Measure the error of an attempt's estimate. Without a response, only a delay is certain.
+        """Measure the error of an attempt's estimate. Without a response, that is only a lower bound.
 
         An outage does not count, or the requests that have waited through it would seem too risky.
         """
         if attempt.request.is_late or not self.connection.is_reachable:
             return
         late_s = at_s - attempt.estimate.expected_at_s
-        if has_response or late_s > 0:
-            congestion.add_error(self.connection.estimate.congestion, min(late_s, attempt.request.deadline_s))
+        state = self.connection.estimate.congestion
+        if has_response or late_s > max(0.0, state.error_s):
+            congestion.add_error(state, min(late_s, attempt.request.deadline_s))
 
     def abandon(self, attempt: Attempt, at_s: float) -> Send:
         """Stop waiting for a reply that may still come, and tell the peer."""
