@@ -1,9 +1,9 @@
 """Other makers' libraries on a slow device, with plain ONNX Runtime and after `drlctl.patch_onnxruntime()`.
 
-    pip install rapidocr-onnxruntime piper-tts silero-vad ultralytics
-    python -m benchmarks.libraries WORK VOICE YOLO
+    pip install rapidocr-onnxruntime piper-tts silero-vad ultralytics magika fastembed skl2onnx ddddocr
+    python -m benchmarks.libraries WORK --voice VOICE.onnx --yolo YOLO.onnx
 
-VOICE is a voice of Piper, and YOLO a pose or segmentation model, both as ONNX files.  WORK keeps the added models and the logs.
+VOICE is a voice of Piper, and YOLO a pose or segmentation model.  WORK keeps the added models and the logs.
 The application and its device share a quota of one core, which needs root, and the server has another core.  The kernel limits their link
 in both directions.  Plain and patched calls take turns, and their mean times include pre- and postprocessing.  Each row has new
 sessions, whose first call is not timed.  The run fails if any result differs.
@@ -25,11 +25,12 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from itertools import cycle
 from logging.handlers import BufferingHandler
 from pathlib import Path
+from pydoc_data.topics import topics
 from typing import Any
 
 import numpy as np
@@ -53,6 +54,7 @@ LINKS_MBIT = {"LAN": 1000, "slow": 1, "killed": 1000}
 """Situation -> the rate of the link."""
 LEAST_S, LONGEST_S = 3.0, 25.0
 """The plain calls of a row take between these times, whatever --calls says."""
+PLAIN_RUN = onnxruntime.InferenceSession.run
 
 Call = Callable[[], list[Any]]
 """Runs a library on its next input, and returns the results as arrays."""
@@ -66,13 +68,71 @@ class OneThread(onnxruntime.SessionOptions):  # type: ignore[misc]  # ONNX Runti
         self.intra_op_num_threads = 1
 
 
-def load_rapidocr() -> Call:
+def draw_page() -> bytes:
     page = Image.new("RGB", (736, 736), "white")
     ImageDraw.Draw(page).text((40, 40), TEXT, "black", font_size=44, spacing=90)
     file = io.BytesIO()
     page.save(file, "jpeg")
+    return file.getvalue()
+
+
+def load_magika() -> Call:
+    magika = import_module("magika").Magika()
+    files = cycle(sorted(Path(__file__).parent.glob("[a-z]*.py")))
+
+    def call() -> list[Any]:
+        found = magika.identify_path(next(files))
+        return [list(found.output.label.encode()), found.score]
+
+    return call
+
+
+def load_text_embedder(folder: Path | None) -> Call:
+    model = import_module("fastembed").TextEmbedding("sentence-transformers/all-MiniLM-L6-v2", specific_model_path=folder)
+    return lambda: list(model.embed(TEXT.splitlines()))
+
+
+def load_image_embedder(folder: Path | None) -> Call:
+    model = import_module("fastembed").ImageEmbedding("Qdrant/resnet50-onnx", specific_model_path=folder)
+    page = Image.open(io.BytesIO(draw_page()))
+    return lambda: list(model.embed([page]))
+
+
+@cache
+def train_pipeline() -> bytes:
+    """A text classifier of scikit-learn.  Its graph takes strings, and returns strings and maps."""
+    from sklearn.ensemble import RandomForestClassifier
+    from sklearn.feature_extraction.text import TfidfVectorizer
+    from sklearn.pipeline import make_pipeline
+
+    rows = [(line, topic) for topic in ("assignment", "execmodel", "import") for line in topics[topic].splitlines() if line.isascii()]
+    pipeline = make_pipeline(TfidfVectorizer(), RandomForestClassifier(random_state=0)).fit(*zip(*rows, strict=True))
+    texts = import_module("skl2onnx.common.data_types").StringTensorType([None, 1])
+    model = import_module("skl2onnx").convert_sklearn(pipeline, "topics", [("texts", texts)], options={TfidfVectorizer: {"locale": "C"}})
+    return bytes(model.SerializeToString())
+
+
+def load_scikit_learn() -> Call:
+    session = onnxruntime.InferenceSession(train_pipeline())
+    lines = [[line] for line in topics["types"].splitlines()[:500] if line.isascii()]
+
+    def call() -> list[Any]:
+        labels, maps = session.run(None, {"texts": lines})
+        return [list("".join([*labels, *maps[0]]).encode()), [list(each.values()) for each in maps]]
+
+    return call
+
+
+def load_ddddocr() -> Call:
+    detector = import_module("ddddocr").DdddOcr(det=True, ocr=False, show_ad=False)
+    page = draw_page()
+    return lambda: [detector.detection(page)]
+
+
+def load_rapidocr() -> Call:
+    page = draw_page()
     engine = import_module("rapidocr_onnxruntime").RapidOCR()
-    return lambda: [part for box, text, score in engine(file.getvalue())[0] for part in (box, list(text.encode()), score)]
+    return lambda: [part for box, text, score in engine(page)[0] for part in (box, list(text.encode()), score)]
 
 
 def load_piper(file: Path) -> Call:
@@ -83,9 +143,10 @@ def load_piper(file: Path) -> Call:
     return lambda: [chunk.audio_float_array for chunk in voice.synthesize(TEXT.replace("\n", " "), config)]
 
 
-def load_silero(speech: np.ndarray) -> Call:
+def load_silero(voice: Path) -> Call:
     """A call takes 512 samples, and the state of the call before."""
     model = import_module("silero_vad").load_silero_vad(onnx=True)
+    speech = load_piper(voice)()[0]
     chunks = cycle(import_module("torch").from_numpy(speech).split(512)[:-1])
     return lambda: [model(next(chunks), 16_000).numpy()]
 
@@ -102,17 +163,27 @@ def load_yolo(file: Path) -> Call:
     return call
 
 
+def call_unpatched(call: Call) -> list[Any]:
+    """The patch also reaches the sessions that existed before it."""
+    patched_run = onnxruntime.InferenceSession.run
+    onnxruntime.InferenceSession.run = PLAIN_RUN
+    try:
+        return call()
+    finally:
+        onnxruntime.InferenceSession.run = patched_run
+
+
 def add_models(loaders: dict[str, Callable[[], Call]], work: Path) -> list[Path]:
     """Run the commands that the sessions advise, and return the models' folders."""
     os.environ["DRLCTL_CAPTURE"] = str(work / "captured")
     advice = BufferingHandler(100)
-    logging.getLogger("drlctl.client.onnx_session").addHandler(advice)
+    logging.getLogger("drlctl").addHandler(advice)
     for load in loaders.values():
         load()()
     folders = []
     for record in advice.buffer:
         command = shlex.split(record.getMessage().split("`")[1])
-        name = Path(command[3]).stem
+        name = command[-1]
         if not any(work.glob(f"models/{name}-*")):
             subprocess.run([sys.executable, "-m", *command], check=True, stdout=sys.stderr)
         folders.append(ensure_model(name))
@@ -202,8 +273,10 @@ def compare(plain: Call, patched: Call, num_calls: int, share: float) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name in ("work", "voice", "yolo"):
+    for name in ("work", "--voice", "--yolo"):
         parser.add_argument(name, type=lambda text: Path(text).absolute())
+    for name in ("--text-embedder", "--image-embedder"):
+        parser.add_argument(name, type=Path, help="a folder with fastembed's model; by default it downloads one")
     parser.add_argument("--share", type=float, default=0.25, help="the device's share of a core")
     parser.add_argument("--cgroup", type=Path, default=CGROUPS / "cpu" if (CGROUPS / "cpu").exists() else CGROUPS, help="parent group")
     parser.add_argument("--calls", type=int, default=30, help="timed calls in each row")
@@ -220,11 +293,19 @@ def main() -> None:
     loaders: dict[str, Callable[[], Call]] = {
         "RapidOCR": load_rapidocr,
         "Piper": partial(load_piper, args.voice),
-        "Silero VAD": partial(load_silero, load_piper(args.voice)()[0]),
+        "Silero VAD": partial(load_silero, args.voice),
         "YOLO": partial(load_yolo, args.yolo),
+        "Magika": load_magika,
+        "fastembed text": partial(load_text_embedder, args.text_embedder),
+        "fastembed image": partial(load_image_embedder, args.image_embedder),
+        "scikit-learn": load_scikit_learn,
+        "ddddocr": load_ddddocr,
     }
     loaders = {name: loaders[name] for name in args.libraries or loaders}
-    plain = {(situation, name): load() for situation in args.situations for name, load in loaders.items()}
+    for name, file in {"Piper": "voice", "Silero VAD": "voice", "YOLO": "yolo"}.items():
+        if name in loaders and not vars(args)[file]:
+            parser.error(f"{name} needs --{file}; give it, or choose other --libraries")
+    plain = {(situation, name): partial(call_unpatched, load()) for situation in args.situations for name, load in loaders.items()}
     for (_, name), call in plain.items():
         if name == "YOLO":
             call()  # it creates its session at the first call

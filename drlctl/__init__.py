@@ -9,6 +9,7 @@ The names in `__all__` are the public API (docs/reference/python.md).  All modul
 
 Nodes, the daemon and the command line import this package too, but not Gymnasium, because that takes 0.2 s.  If Gymnasium is not imported
 yet, the environments are therefore registered when it is.
+In the same way, it begins to watch ONNX Runtime's options for `InferenceSession`.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import importlib.machinery
 import importlib.util
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from drlctl.api import add_model, evaluate, fit, load_policy, load_summary, simulate, train, up
     from drlctl.client.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
     from drlctl.client.client import AsyncClient, Client
-    from drlctl.client.onnx_session import InferenceSession, patch_onnxruntime
+    from drlctl.client.onnx.session import InferenceSession, patch_onnxruntime
     from drlctl.envs.cost.model import CostModel
     from drlctl.envs.cost.predictor import Predictor
     from drlctl.envs.features.encoder import Encoder
@@ -59,7 +60,7 @@ _MODULES = {
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),
     "drlctl.client.answers": ("Answer", "DeadlineMissed", "Overloaded", "RequestFailed"),
     "drlctl.client.client": ("AsyncClient", "Client"),
-    "drlctl.client.onnx_session": ("InferenceSession", "patch_onnxruntime"),
+    "drlctl.client.onnx.session": ("InferenceSession", "patch_onnxruntime"),
 }
 """The public names by the module that defines them."""
 
@@ -82,12 +83,16 @@ def __dir__() -> list[str]:
     return [*__all__, "__version__"]
 
 
-class _AfterGymnasium(importlib.abc.MetaPathFinder, importlib.abc.Loader):
-    """An import hook that registers the environments after Gymnasium is imported."""
+class _AfterImport(importlib.abc.MetaPathFinder, importlib.abc.Loader):
+    """An import hook that calls a function after a package is imported."""
+
+    def __init__(self, package: str, call: Callable[[], None]) -> None:
+        self._package = package
+        self._call = call
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> importlib.machinery.ModuleSpec | None:
-        """Replace Gymnasium's loader by this one.  The hook stays until the import, because a caller may only look for the package."""
-        if name != "gymnasium":
+        """Replace the package's loader by this one.  The hook stays until the import, because a caller may only look for it."""
+        if name != self._package:
             return None
         sys.meta_path.remove(self)  # or else the search would call this method again
         try:
@@ -100,17 +105,17 @@ class _AfterGymnasium(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         return spec
 
     def create_module(self, spec: importlib.machinery.ModuleSpec) -> ModuleType | None:
-        """Call Gymnasium's own loader."""
+        """Call the package's own loader."""
         return self._loader.create_module(spec)
 
     def exec_module(self, module: ModuleType) -> None:
-        """Run Gymnasium's code, then register the environments."""
+        """Run the package's code, then the function."""
         if module.__spec__ is not None:
             module.__spec__.loader = self._loader
         self._loader.exec_module(module)
         if self in sys.meta_path:
             sys.meta_path.remove(self)
-        _register()
+        self._call()
 
 
 def _register() -> None:
@@ -119,7 +124,18 @@ def _register() -> None:
     register_envs()
 
 
-if "gymnasium" in sys.modules:
-    _register()
-else:
-    sys.meta_path.insert(0, _AfterGymnasium())
+def _watch_options() -> None:
+    from drlctl.client.onnx.options import watch_options
+
+    watch_options(sys.modules["onnxruntime"])
+
+
+def _call_after_import(package: str, call: Callable[[], None]) -> None:
+    if sys.modules.get(package):
+        call()
+    else:
+        sys.meta_path.insert(0, _AfterImport(package, call))
+
+
+_call_after_import("gymnasium", _register)
+_call_after_import("onnxruntime", _watch_options)

@@ -18,7 +18,7 @@ from drlctl.runtime.inference.answers import read_class_probabilities
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import ANSWERED, Decision, Outcome, Status
-from drlctl.runtime.messages.common import WantsObjects
+from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.placement import describe_placement
 
 NUM_CLASSES = 5
@@ -127,6 +127,7 @@ def read_answer(
     emulated: bool,
     *,
     has_objects: WantsObjects = False,
+    omitted: OmittedOutputs = (),
 ) -> Answer:
     """The answer in a device's message.  Raises RequestFailed if it has none, and MalformedMessage if it does not fit the model.
 
@@ -139,7 +140,7 @@ def read_answer(
             confidence=outcome.confidence,
             classes=_list_most_likely(outputs, manifest) if is_read else (),
             objects=_read_objects(outputs, manifest, sent, has_objects) if is_read and manifest.reading.boxes else (),
-            tensors={} if has_objects else _name_outputs(outputs, manifest),
+            tensors={} if has_objects else _name_outputs(outputs, manifest, omitted),
             notes=sent.notes,
             model=manifest.model,
             exact=outcome.status in ANSWERED and not outcome.losses,
@@ -204,8 +205,9 @@ def _read_objects(
     return tuple(FoundObject(names.get(int(kind), str(int(kind))), int(kind), share, tuple(box)) for *box, kind, share in found.tolist())
 
 
-def _name_outputs(outputs: Sequence[np.ndarray], manifest: Manifest) -> dict[str, np.ndarray]:
-    named = dict(zip(manifest.output_names, outputs, strict=False))
+def _name_outputs(outputs: Sequence[np.ndarray], manifest: Manifest, omitted: OmittedOutputs) -> dict[str, np.ndarray]:
+    pairs = zip(manifest.output_names, outputs, strict=False)
+    named = dict(pair for index, pair in enumerate(pairs) if index not in omitted)
     for own in manifest.own_outputs:
         if own.dtype == TEXT and own.name in named:
             named[own.name] = to_texts(named[own.name])

@@ -64,7 +64,7 @@ class Client:
         """Send a request and wait for the response.
 
         `data`: a path, the bytes of a file, a PIL image, a camera's array uint8 [height, width, 3] of any size, the model's own
-        tensor, or a dict of such tensors by name.
+        tensor, or a dict of such tensors by name.  A model with a tokenizer takes a text, or a dict with `text` and `text_pair`.
         Raises InvalidInput for invalid data or options, DeadlineMissed, Overloaded, RequestFailed for other failed
         requests, and PeerLost if the device is unreachable.
         """

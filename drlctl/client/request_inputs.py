@@ -16,6 +16,7 @@ from PIL import Image
 from drlctl.client.pictures import load_drawing
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
+from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, tokenize
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.models.datasets.arrays import has_dtype, is_array_file, order_inputs, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
@@ -39,6 +40,8 @@ class RequestInput(msgspec.Struct, frozen=True):
     """Width and height of a picture before it was resized."""
     notes: tuple[str, ...] = ()
     """The parts of the data that the model does not get."""
+    is_text: bool = False
+    """Whether the tensors are the tokens of a plain text."""
 
 
 def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None, bgr: bool = False) -> RequestInput:
@@ -48,6 +51,11 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
     `bgr`: the channels of a camera's array are in OpenCV's order.
     Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit, and InvalidInput for a wrong index.
     """
+    if manifest.text is not None and (texts := _find_texts(data)):
+        tokens = tokenize(manifest.text, texts, manifest.own_inputs)
+        notes = (f"the text was truncated to {tokens.tensors[0].size} tokens",) if tokens.is_truncated else ()
+        return RequestInput(tokens.tensors, notes=notes, is_text=True)
+
     is_drawing = takes_drawing(manifest, ink)
     # For a model whose only input is text, a str is that text.  For all others it is a path.
     if isinstance(data, str) and [own.dtype for own in manifest.own_inputs] == [TEXT]:
@@ -102,6 +110,35 @@ def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
     if ink is None:
         return manifest.dataset == DRAWINGS
     return ink
+
+
+# ---------------------------------------------------------------- texts
+
+
+def _find_texts(data: Data) -> list[str]:
+    """The text or the pair of texts in the data for a model with a tokenizer; none if they are tokens."""
+    if isinstance(data, os.PathLike) and not is_array_file(Path(data)):
+        data = read_file(Path(data)).tobytes()
+    if isinstance(data, bytes | bytearray | memoryview):
+        try:
+            return [bytes(data).decode("utf-8-sig")]
+        except UnicodeError as exc:
+            raise InvalidTensor(f"the model takes text, which must be UTF-8: {exc}") from exc
+    if isinstance(data, str):
+        return [data]
+    if isinstance(data, os.PathLike):
+        return []
+
+    named = data if isinstance(data, Mapping) else {TEXT_FIELDS[0]: data}
+    arrays = {name: _as_array(value) for name, value in named.items()}
+    if not any(array.dtype.kind in "OU" for array in arrays.values()):
+        return []
+    fields = TEXT_FIELDS[: len(arrays)]
+    if arrays.keys() != set(fields) or not all(array.size == 1 and array.dtype.kind in "OU" for array in arrays.values()):
+        raise InvalidTensor(
+            'a request has one text, or a pair like {"text": QUERY, "text_pair": PASSAGE}; send several as several requests'
+        )
+    return [arrays[name].item() for name in fields]
 
 
 # ---------------------------------------------------------------- files

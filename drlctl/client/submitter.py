@@ -30,8 +30,9 @@ from drlctl.runtime.artifacts.fetch import fetch_manifest
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.source import HASH_PREFIX
 from drlctl.runtime.errors import InvalidInput, PeerLost, UnknownModel, describe_unknown_name
+from drlctl.runtime.inference.answers import list_optional_outputs
 from drlctl.runtime.messages import Outcome, Submit
-from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
+from drlctl.runtime.messages.common import Fraction, NotNegative, OmittedOutputs, Positive
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, pack
 from drlctl.runtime.transport.multiplexer import Multiplexer, Reply
 from drlctl.runtime.transport.session import Session
@@ -70,7 +71,10 @@ class RequestOptions(TypedDict, total=False):
     fresh: bool
     """Bypass the caches."""
     tensors: bool
-    """Return a detector's raw output tensors too.  They can take megabytes, so by default an image gets only its objects."""
+    """Return all raw output tensors.  They can take megabytes, so by default an image gets only a detector's objects, and a text only
+    the outputs with its prediction or embedding."""
+    outputs: list[str]
+    """The names of the output tensors that you need. Others do not cross the network, unless the prediction is read from them."""
     duplicates: bool
     """Return all confident boxes of an image, unclipped and without non-maximum suppression."""
     label: str
@@ -110,7 +114,9 @@ class PreparedRequest(msgspec.Struct, frozen=True):
 
     def read(self, reply: Reply) -> Answer:
         """The answer in the device's reply.  Raises as `read_answer`."""
-        return read_answer(*reply, self.model.manifest, self.input, self.model.emulated, has_objects=self.submit.wants_objects)
+        return read_answer(
+            *reply, self.model.manifest, self.input, self.model.emulated, has_objects=self.submit.wants_objects, omitted=self.submit.omitted
+        )
 
 
 def check_options(options: RequestOptions) -> RequestOptions:
@@ -131,9 +137,15 @@ def prepare_request(
     manifest = model.manifest
     decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
     sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
-    wants_objects = manifest.is_detector and sent.picture_size is not None and not options.get("tensors")
+    wants_tensors = options.get("tensors") or options.get("outputs")
+    wants_objects = manifest.is_detector and sent.picture_size is not None and not wants_tensors
     if options.get("duplicates") and not wants_objects:
-        raise InvalidInput("`duplicates` needs a detector and an image, and excludes `tensors`")
+        raise InvalidInput("`duplicates` needs a detector and an image, and excludes `tensors` and `outputs`")
+
+    wanted = options.get("outputs", [])
+    if sent.is_text and not wants_tensors:
+        wanted = [manifest.output_names[index] for index in manifest.reading.outputs]
+    omitted = _list_omitted(manifest, wanted) if wanted else ()
     try:
         submit = Submit(
             request_id=0,
@@ -152,10 +164,17 @@ def prepare_request(
             wants_objects="all" if options.get("duplicates") else wants_objects,
             label=options.get("label", ""),
             is_second_choice=is_second_choice,
+            omitted=omitted,
         )
     except ValueError as exc:
         raise InvalidInput(f"invalid option of a request: {exc}") from exc
     return PreparedRequest(model, submit, sent, began_at_s)
+
+
+def _list_omitted(manifest: Manifest, wanted: list[str]) -> OmittedOutputs:
+    if unknown := set(wanted).difference(manifest.output_names):
+        raise InvalidInput(describe_unknown_name("output", min(unknown), manifest.output_names))
+    return tuple(index for index in list_optional_outputs(manifest) if manifest.output_names[index] not in wanted)
 
 
 class Submitter:

@@ -37,7 +37,7 @@ def command(
         str,
         typer.Argument(
             metavar="INPUT",
-            help="An image, a WAV file, an .npz file with an array for each input, a video file, a stream like rtsp://HOST/PATH,"
+            help="An image, a WAV or text file, an .npz file with an array for each input, a video file, a stream like rtsp://HOST/PATH,"
             " a camera like /dev/video0, or a folder of images, which gives one JSON line for each.",
         ),
     ],

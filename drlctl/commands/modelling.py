@@ -58,12 +58,12 @@ def add_command(
     unlabelled: Annotated[
         str,
         typer.Option(
-            help="Unlabelled data: a folder of images or WAV files, or arrays in an .npz file. Lossy optimisations are"
-            " tested on them [default: none]."
+            help="Unlabelled data: a folder of images or WAV files, a .txt file with one text on each line, or arrays in an .npz file."
+            " Lossy optimisations are tested on them [default: none]."
         ),
     ] = "",
     example: Annotated[
-        str, typer.Option(help="Example inputs in an .npz or .npy file, used only to find partition points and timings [default: none].")
+        str, typer.Option(help="Example inputs in an .npz, .npy or .txt file, only for partition points and timings [default: none].")
     ] = "",
     shape: Annotated[
         str,
@@ -122,6 +122,8 @@ def add_command(
     The network is split into stages, quantised and profiled, but not trained.  Each partition point is verified against your
     original model.  Preprocessing and the meaning of the outputs come from the options, else from the model's configuration and
     metadata, else they are assumed.  The command prints each setting with its origin.
+
+    A model remembers its options, so adding it again changes only those that you give.
     """
     from drlctl.commands import model_text
     from drlctl.runtime.models.spec.options import ModelOptions, parse_inputs

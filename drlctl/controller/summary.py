@@ -13,6 +13,7 @@ from drlctl.monitoring.health import shorten_problems
 from drlctl.monitoring.route_map import build_route_map
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import ControllerReport
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.messages.route_map import RouteMap
 
 REPORTED_DEVICES = 8
@@ -31,10 +32,14 @@ def add_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -
     """The report with the summary of the nodes added."""
     software = [(device.name, device.report.software) for device in supervisor.devices.values()]
     routes = map_routes(supervisor, supervisor.history.list_recent()[0])
+    own = ((device.name, node) for device in supervisor.devices.values() for node in device.report.nodes[:1])
+    gaps = [(name, "; ".join(found)[:MAX_ERROR_CHARS]) for name, node in own if (found := node.list_gaps())]
     return replace(
         report,
         problems=shorten_problems(supervisor.find_problems(at_s)),
         device_software=dict([(name, version) for name, version in software if version != SOFTWARE_VERSION][:REPORTED_DEVICES]),
+        device_gaps=dict(gaps[:REPORTED_DEVICES]),
+        num_with_gaps=len(gaps),
         rollout=supervisor.view,
         goals=supervisor.goals,
         num_devices=len(supervisor.devices),

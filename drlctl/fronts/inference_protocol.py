@@ -25,6 +25,7 @@ import numpy as np
 from drlctl.client.request_inputs import Data
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYPES, TensorType
+from drlctl.runtime.artifacts.text_input import TEXT_FIELDS
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, describe_unknown_name
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
@@ -136,8 +137,9 @@ def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tu
         if wanted.parameters is not None and wanted.parameters.shared_memory_region:
             raise InvalidInput("shared memory is not supported; ask for binary outputs")
     names = [given.name for given in request.inputs]
-    # A model's only input may have any name.
-    if sorted(names) != sorted(manifest.input_names) and not len(names) == len(manifest.input_names) == 1:
+    is_only_input = len(names) == len(manifest.input_names) == 1  # it may have any name
+    are_texts = manifest.text is not None and tuple(sorted(names)) == TEXT_FIELDS[: len(names)]
+    if not (is_only_input or are_texts) and sorted(names) != sorted(manifest.input_names):
         raise InvalidInput(f"the inputs of {manifest.model} are {', '.join(manifest.input_names)}; got {', '.join(names)}")
     inputs: dict[str, Any] = {}
     for given in request.inputs:
@@ -149,6 +151,26 @@ def read_request(text: memoryview, binary: memoryview, manifest: Manifest) -> tu
     if binary:
         raise InvalidInput(f"the body has {len(binary)} bytes more than its inputs")
     return request, inputs if len(inputs) > 1 else inputs[names[0]]
+
+
+class _JsonKeys(msgspec.Struct, frozen=True):
+    inputs: msgspec.Raw = msgspec.Raw()
+
+
+class _Texts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    text: str
+    text_pair: str | None = None
+
+
+def read_plain_texts(body: bytearray) -> dict[str, str] | None:
+    """The texts in JSON like {"text": ..., "text_pair": ...}; None if it has the protocol's `inputs`.  Raises InvalidInput."""
+    try:
+        if msgspec.json.decode(body, type=_JsonKeys).inputs:
+            return None
+        texts = msgspec.json.decode(body, type=_Texts)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
+        raise InvalidInput(f"expected JSON with `text` and perhaps `text_pair`, or a body of the type text/plain: {exc}") from exc
+    return {name: text for name, text in msgspec.structs.asdict(texts).items() if text is not None}
 
 
 def takes_files(manifest: Manifest) -> bool:

@@ -43,7 +43,7 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
         blocks += [_tabulate_edges(status.routes), _describe_routes(status.routes)]
     blocks += [
         [line for node in nodes for line in _describe_edges(node, is_alone=status.routes.num_devices <= 1)],
-        [*_describe_models(status), *_describe_software(status)],
+        [*_describe_models(status), *_describe_autonomy(status), *_describe_software(status)],
         _describe_answers(devices, since) if devices else [],
         _tabulate_decisions([one for device in devices for one in device.decisions]),
         *(_tabulate_releases(report.rollout) for report in status.controllers.values()),
@@ -118,12 +118,28 @@ def _describe_edges(node: StatusReport, *, is_alone: bool) -> list[str]:
 
 
 def _describe_models(status: SystemStatus) -> list[str]:
-    """The models in memory, with the nodes that have them."""
+    """The models, with the nodes that serve them."""
     nodes = {**{name: node.telemetry[0] for name, node in status.nodes.items()}, **_find_unasked(status)}
     holders: dict[str, list[str]] = {}
     for name, node in nodes.items():
         holders.setdefault(", ".join(node.versions) or "no model", []).append(name)
-    return [f"in memory of {_join_names(names)}: {loaded}" for loaded, names in holders.items()]
+    return [f"models of {_join_names(names)}: {loaded}" for loaded, names in holders.items()]
+
+
+def _describe_autonomy(status: SystemStatus) -> list[str]:
+    """What the devices can compute while they reach no server."""
+    controllers = status.controllers.values()
+    asked = {name: "; ".join(node.telemetry[0].list_gaps()) for name, node in status.nodes.items() if node.tier == "device"}
+    gaps = {name: gap for report in controllers for name, gap in report.device_gaps.items()} | asked
+    lines = [f"alone, {name} {gap} (too little memory)" for name, gap in gaps.items() if gap]
+
+    num_with_gaps = max([len(lines), *(report.num_with_gaps for report in controllers)])
+    num_devices = max([len(gaps), *(report.num_devices for report in controllers)])
+    if num_with_gaps > len(lines):
+        lines.append(f"{num_with_gaps - len(lines)} more devices lack memory; run `drlctl status` on them")
+    if num_devices > num_with_gaps:
+        lines.append(f"alone, every {'other ' if lines else ''}device can run all models")
+    return lines
 
 
 def _describe_software(status: SystemStatus) -> list[str]:

@@ -68,6 +68,9 @@ def write_example_request(model: str, url: str, site: Path) -> str:
     if manifest.pictures:
         file = site / "example.jpg"
         Image.radial_gradient("L").save(file)
+    elif manifest.text:
+        file = site / "example.txt"
+        file.write_text("What a wonderful day!")
     else:
         file = site / "example.json"
         tensors = name_inputs(load_examples(directory, "test").inputs(0), manifest)

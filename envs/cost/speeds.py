@@ -39,7 +39,7 @@ def read_reported_speeds(nodes: Sequence[NodeTelemetry], version: str) -> dict[T
     speeds = {}
     for node in nodes:
         if node.speeds:
-            speed = node.speeds.get(version) or replace(next(iter(node.speeds.values())), stage_percents=(), parts_factor=1.0)
+            speed = node.speeds.get(version) or replace(next(iter(node.speeds.values())), stage_percents=(), parts_factor=1.0, absent=())
             speeds[node.tier] = TierSpeed(speed, node.cores)
     return speeds
 

@@ -25,6 +25,7 @@ import numpy as np
 from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.artifacts.text_input import TextInput
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION, compute_version
 from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, describe_unknown_name
 from drlctl.runtime.files import resolve_below, write_json
@@ -136,9 +137,13 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
         is_whole = stop - start == len(self.stage_reference_s)
         return is_whole and self.weights.num_bytes - shared_bytes < LARGE_WEIGHTS_BYTES
 
-    def list_sessions(self, start: int, stop: int, exit: int | None) -> list[tuple[int, int, int | None]]:
-        """The segments whose sessions a node needs to compute stages [start, stop) and the head of `exit`, if any."""
-        if self.is_worth_a_session(start, stop):
+    def list_sessions(self, start: int, stop: int, exit: int | None, *, is_compact: bool = False) -> list[tuple[int, int, int | None]]:
+        """The segments whose sessions a node needs to compute stages [start, stop) and the head of `exit`, if any.
+
+        `is_compact`: whether to save memory with a chain of single stages, even if one session would be faster.
+        """
+        must_chain = is_compact and stop - start > 1 and not self.is_small
+        if self.is_worth_a_session(start, stop) and not must_chain:
             return [(start, stop, exit)]
         return [*((stage, stage + 1, None) for stage in range(start, stop - 1)), (stop - 1, stop, exit)]
 
@@ -181,6 +186,8 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Whether the samples of a sound get the mean 0 and the variance 1."""
     pictures: PictureInput | None = None
     """None: requests of this model cannot be picture files."""
+    text: TextInput | None = None
+    """None: requests of this model cannot be plain text."""
     output_names: tuple[str, ...] = ()
     """Names of the tensors of the last exit's answer, such as the keys of a dictionary."""
     own_inputs: tuple[TensorType, ...] = ()

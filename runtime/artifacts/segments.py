@@ -7,6 +7,8 @@ large weights.  A node may run a segment as a chain of single stages, and `list_
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, name_segment
@@ -23,10 +25,10 @@ class Segment(msgspec.Struct, frozen=True, kw_only=True):
     exit: int | None
 
 
-def list_files(manifest: Manifest, tier: Tier) -> list[StoredFile]:
-    """The files that a tier needs for any decision, each once: graphs, and the weights that they use."""
+def list_files(manifest: Manifest, tier: Tier, absent: Container[str] = ()) -> list[StoredFile]:
+    """The files that a tier needs for all variants but the absent ones, each once: graphs, and the weights that they use."""
     files: dict[str, StoredFile] = {}
-    for info in manifest.variants.values():
+    for info in (info for name, info in manifest.variants.items() if name not in absent):
         segments = manifest.list_segments(tier, early_exit=bool(info.exit_thresholds))
         keys = {name_segment(*part) for segment in segments for part in info.list_sessions(*segment)}
         keys.add(name_segment(*manifest.whole_segment))  # faster than its stages, if it can share their weights

@@ -22,13 +22,15 @@ DATATYPES = {
 DATATYPE_NAMES = {dtype: name for name, dtype in DATATYPES.items()}
 
 
-class TensorType(msgspec.Struct, frozen=True, kw_only=True):
+class TensorType(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An input or output of a model."""
 
     name: str
     dtype: DType | Literal["text"]
     shape: tuple[int | None, ...] | None
     """None for an axis: it may have any length.  None for the whole shape: the number of axes is not declared."""
+    map_keys: tuple[int | str, ...] = ()
+    """The key of each column, if the file returns this output as a list of maps, as scikit-learn's classifiers do."""
 
     def __str__(self) -> str:
         if self.shape is None:

@@ -14,17 +14,31 @@ from collections.abc import Sequence
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
+from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
 from drlctl.runtime.artifacts.tensor_types import TEXT
+from drlctl.runtime.messages.common import OmittedOutputs
 
 
-def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
+def list_optional_outputs(manifest: Manifest) -> list[int]:
+    """The indices of the outputs that a request may omit, because no prediction is read from them."""
+    needed = () if manifest.answer == TENSORS else manifest.reading.outputs
+    return [index for index in range(len(manifest.own_outputs)) if index not in needed]
+
+
+def omit_outputs(outputs: Sequence[np.ndarray], omitted: OmittedOutputs) -> Sequence[np.ndarray]:
+    """The outputs, with an empty tensor in place of each omitted one."""
+    if not omitted:
+        return outputs
+    return [np.empty(0, each.dtype) if index in omitted else each for index, each in enumerate(outputs)]
+
+
+def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray], omitted: OmittedOutputs = ()) -> bool:
     """Whether tensors can be the outputs of an exit.
 
     A user's network may return NaN and infinity, except in the outputs from which classes or objects are read.  These can
     have minus infinity, for a class that is impossible.
     """
-    if not _fits(manifest, variant, exit, outputs):
+    if not _fits(manifest, variant, exit, outputs, omitted):
         return False
     if not manifest.own_outputs:
         return all(np.isfinite(tensor).all() for tensor in outputs)
@@ -35,16 +49,17 @@ def is_answer(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.
     return True
 
 
-def has_declared_types(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
+def has_declared_types(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray], omitted: OmittedOutputs = ()) -> bool:
     """Whether tensors have the types and shapes of an exit's outputs, also where shapes vary.  Their values do not matter."""
-    if not _fits(manifest, variant, exit, outputs):
+    if not _fits(manifest, variant, exit, outputs, omitted):
         return False
     if not manifest.variants[variant].varying:
         return True
-    return all(own.dtype == TEXT or own.allows(tensor.shape) for own, tensor in zip(manifest.output_types, outputs, strict=False))
+    pairs = enumerate(zip(manifest.output_types, outputs, strict=False))
+    return all(index in omitted or own.dtype == TEXT or own.allows(tensor.shape) for index, (own, tensor) in pairs)
 
 
-def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray]) -> bool:
+def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndarray], omitted: OmittedOutputs = ()) -> bool:
     """Whether tensors have the dtypes and the fixed shapes of an exit's outputs.
 
     Shapes that vary are not compared, because many files declare them wrongly, and ONNX Runtime runs these files.
@@ -53,8 +68,9 @@ def _fits(manifest: Manifest, variant: str, exit: int, outputs: Sequence[np.ndar
         return False
     info = manifest.variants[variant]
     expected = info.outputs[exit]
-    for tensor, spec in zip(outputs, expected, strict=False):
-        if tensor.dtype != spec.dtype or not (info.varying or tensor.shape == spec.shape):
+    for index, (tensor, spec) in enumerate(zip(outputs, expected, strict=False)):
+        has_shape = info.varying or tensor.shape == spec.shape or index in omitted
+        if tensor.dtype != spec.dtype or not has_shape:
             return False
     return len(outputs) == len(expected)
 

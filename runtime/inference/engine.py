@@ -46,6 +46,7 @@ from drlctl.runtime.errors import InvalidTensor, MissingFile, OutOfMemory, Unkno
 from drlctl.runtime.host.limits import return_free_memory
 from drlctl.runtime.inference.backend import BackendSession
 from drlctl.runtime.inference.batching import stack, unstack
+from drlctl.runtime.inference.merged_shapes import merge_shapes
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.inference.providers import BACKEND, CPU, BackendConfig, append_cpu
 from drlctl.runtime.inference.sessions import Graph, ProviderSession, list_accelerators, raise_if_cancelled, rank_providers
@@ -72,7 +73,7 @@ class _Weights(NamedTuple):
 
     by_name: dict[str, ort.OrtValue]
     optimised: dict[bytes, OptimisedGraph] | None
-    """A cache of optimised graphs by their original bytes. None for a small variant, whose sessions do not share weights."""
+    """A cache of optimised graphs by their original bytes. None if sessions share no weights, as for a small variant."""
 
 
 class Engine:
@@ -93,6 +94,10 @@ class Engine:
         self._store = None if isinstance(source, Path) else source.store
         self.variants: Sequence[str] = tuple(self.manifest.variants)
         """The variants that are loaded and measured in advance. Others are loaded when a request needs them."""
+        self.compact: Sequence[str] = ()
+        """The variants with one copy of their weights: only single stages have sessions, and these have all threads."""
+        self.absent: Sequence[str] = ()
+        """The variants that do not fit the memory. Running one raises OutOfMemory."""
         self.num_threads = 1
         self._backend_config = backend if backend is not None and backend.find_url(self.manifest.model) else None
         self.backend: BackendSession | None = None
@@ -103,14 +108,25 @@ class Engine:
         """The loaded segments by (variant, start, stop, exit)."""
         self._sessions: WeakValueDictionary[tuple[str, SegmentFile], _Runner] = WeakValueDictionary()
         """All sessions in memory, by variant and file. The runners keep them."""
+        self._merged: dict[tuple[SegmentFile, ...], ProviderSession] = {}
         self._loading = threading.Lock()
         self._twin = Engine(source) if max_threads > 1 else None
         if self._twin is not None:
             self._twin.num_threads = max_threads
             self._twin._weights = self._weights
 
+    @property
+    def best_variant(self) -> str | None:
+        """The full model, or else the first of the variants in memory; None if there is none."""
+        if self.manifest.full_variant in self.absent:
+            return next(iter(self.variants), None)
+        return self.manifest.full_variant
+
     def get_threaded(self, variant: str) -> Engine | None:
-        """The engine that computes a loaded variant with several threads; None if the variant is too quick, or is not on the CPU."""
+        """The engine that computes a loaded variant with several threads; None if it is too quick, is compact, or is not on the CPU."""
+        return None if variant in self.compact else self._find_useful_twin(variant)
+
+    def _find_useful_twin(self, variant: str) -> Engine | None:
         if self._twin is None or self._providers.get(variant, ())[:1] != (CPU,):
             return None
         if self._backend_config is not None and variant == self.manifest.full_variant:
@@ -159,9 +175,9 @@ class Engine:
             early_exit = bool(self._get_info(name).exit_thresholds)
             for segment in self.manifest.list_segments(tier, early_exit=early_exit):
                 self.load(name, *segment)
-        with self._loading:
-            self._weights.clear()  # the sessions have copies
-        return_free_memory()
+            with self._loading:
+                self._weights.clear()  # the sessions have copies
+            return_free_memory()
 
     def load(self, variant: str, start: int, stop: int, exit: int | None) -> None:
         """Load one segment. Raises UnknownModel, for example MissingFile for a file that cannot be read."""
@@ -206,7 +222,9 @@ class Engine:
 
     def _load(self, variant: str, start: int, stop: int, exit: int | None) -> _Runner | _Chain:
         info = self._get_info(variant)
-        parts = info.list_sessions(start, stop, exit)
+        if variant in self.absent:
+            raise OutOfMemory(f"{self.manifest.model}/{variant} does not fit this machine's memory")
+        parts = info.list_sessions(start, stop, exit, is_compact=variant in self.compact)
         if len(parts) == 1:
             return self._get_session(variant, start, stop, exit)
         if len(parts) == self.manifest.num_stages:  # the segment has all stages, for which one session may still be better
@@ -224,6 +242,8 @@ class Engine:
         # An accelerator always gets the whole network. So does a backend, which can replace only that session.
         if self._providers[variant][0] != CPU or (self._backend_config and variant == self.manifest.full_variant):
             return self._get_session(variant, 0, stop, exit)
+        if variant in self.compact:
+            return None
         kept = self._find_kept(variant, info.segments.get(name_segment(0, stop, exit)))
         is_kept = kept is not None and kept.exists()
         if not is_kept and not info.is_worth_a_session(0, stop, count_shareable(self._read_weights(variant, info).by_name)):
@@ -250,7 +270,7 @@ class Engine:
                 self._providers[variant] = self._rank_providers(variant)
             except MissingFile:  # the largest segment is not here, so this one is timed
                 self._providers[variant] = rank_providers(graph)
-        session = ProviderSession(graph, self._providers[variant])
+        session = self._find_merged(variant, segment, graph) or ProviderSession(graph, self._providers[variant])
         if session.missing:  # so that no later session tries a provider that this host lacks
             orders = self._providers.items()
             self._providers = {name: tuple(one for one in order if one not in session.missing) for name, order in orders}
@@ -259,6 +279,22 @@ class Engine:
         if self._backend_config and variant == self.manifest.full_variant and segment == self._find_whole(variant):
             runner.session = self.backend = BackendSession(session, self.manifest, self._backend_config, graph.example())
         return runner
+
+    def _find_merged(self, variant: str, segment: SegmentFile, graph: Graph) -> ProviderSession | None:
+        """One session for this segment of all compact variants with the same weights; None if they need their own."""
+        info = self._get_info(variant)
+        if variant not in self.compact or not segment.weights or self._providers[variant] != (CPU,):
+            return None
+        name = next(name for name, file in info.segments.items() if file == segment)
+        siblings = [each for each in map(self._get_info, self.compact) if each.weights == info.weights]
+        files = tuple(each.segments[name] for each in siblings)
+        if len(files) == 1:
+            return None
+
+        session = self._merged.get(files)
+        if session is None and (data := merge_shapes(list(map(self._read, files)))) is not None:
+            session = self._merged[files] = ProviderSession(graph._replace(data=data, kept=None), (CPU,))
+        return session
 
     def _find_whole(self, variant: str) -> SegmentFile:
         return self._get_info(variant).segments[name_segment(*self.manifest.whole_segment)]
@@ -297,12 +333,14 @@ class Engine:
         return Graph(f"{name}/{Path(segment.path).stem}", data, weights, example, num_threads, optimised, is_exact, kept)
 
     def _choose_threads(self, variant: str, file: SegmentFile) -> int:
-        if self.num_threads <= USUAL_THREADS:
-            return self.num_threads
+        twin = self._find_useful_twin(variant) if variant in self.compact else None
+        max_threads = (twin or self).num_threads
+        if max_threads <= USUAL_THREADS:
+            return max_threads
         files = self._get_info(variant).segments
         segments = [each for each in self.manifest.list_segments() if files.get(name_segment(*each)) == file]
         reference_s = max((self.manifest.sum_reference_s(variant, *each) for each in segments), default=0.0)
-        return min(self.num_threads, max(USUAL_THREADS, int(reference_s / THREADED_FROM_S)))
+        return min(max_threads, max(USUAL_THREADS, int(reference_s / THREADED_FROM_S)))
 
     def _read_weights(self, variant: str, info: VariantInfo) -> _Weights:
         """The weights of a variant, read and verified once for all its sessions."""
@@ -313,7 +351,8 @@ class Engine:
             except SafetensorError as exc:
                 raise UnknownModel(f"the weights of {self.manifest.model}/{variant} are not safetensors: {exc}; rebuild the model") from exc
             values = {name: ort.OrtValue.ortvalue_from_numpy(array) for name, array in arrays.items()}
-            self._weights[info.weights] = _Weights(values, None if info.is_small else {})
+            is_tight = self.manifest.full_variant in (*self.compact, *self.absent)  # optimising takes further copies
+            self._weights[info.weights] = _Weights(values, None if info.is_small or is_tight else {})
         return self._weights[info.weights]
 
     def _get_info(self, variant: str) -> VariantInfo:

@@ -56,11 +56,15 @@ class Timing(NamedTuple):
 def measure_speed(engine: Engine) -> Speed:
     """Run each of the engine's `variants`, with one thread and with all.  Raises like `Engine.run`."""
     manifest = engine.manifest
+    full = engine.best_variant
+    if full is None:
+        return Speed()
+
     # Slowdowns by variant.  `single`: with one thread.  `alone`: with one thread or all, whichever is faster.
     # `in_stages`: when the stages run one by one.  `percents`: that of each stage, in percent of `in_stages`.
     single, alone = dict[str, float](), dict[str, float]()
     percents, in_stages = dict[str, tuple[int, ...]](), dict[str, float]()
-    for variant in sorted(engine.variants, key=lambda name: name != manifest.full_variant)[:MAX_MEASURED_VARIANTS]:
+    for variant in sorted(engine.variants, key=lambda name: name != full)[:MAX_MEASURED_VARIANTS]:
         single[variant] = alone[variant] = _measure_slowdown(engine, variant)
         threaded = engine.get_threaded(variant)
         fastest = engine
@@ -71,7 +75,6 @@ def measure_speed(engine: Engine) -> Speed:
                 fastest = threaded
         if manifest.num_stages > 1:
             percents[variant], in_stages[variant] = _compare_stages(fastest, variant)
-    full = manifest.full_variant
     is_on_cpu = engine.list_providers().get(full) == (CPU,)
     speed = Speed(
         tuple(alone.items()),
@@ -88,8 +91,10 @@ def measure_speed(engine: Engine) -> Speed:
 
 
 def check_speed(engine: Engine, measured: Speed) -> Speed:
-    """An earlier measurement, corrected by one run of the full model on one thread.  Raises like `Engine.run`."""
-    slowdown = _measure_slowdown(engine, engine.manifest.full_variant, most_runs=0)  # no runs after the first
+    """An earlier measurement, corrected by one run of the best variant on one thread.  Raises like `Engine.run`."""
+    if engine.best_variant is None:
+        return measured
+    slowdown = _measure_slowdown(engine, engine.best_variant, most_runs=0)  # no runs after the first
     # `measured.slowdown` is that of the best number of threads, and `speedup` converts it to one thread.
     return slow_down(measured, slowdown / (measured.slowdown * measured.speedup))
 
@@ -242,6 +247,8 @@ def _is_news(before: Speed, now: Speed, since_s: float, decoding_share: float) -
     A change of decoding alone always waits for SMALL_CHANGE_S.  Decoding is so short that a CPU quota changes its time severalfold.
     Unless it is large, it counts only by its share of a request's time.
     """
+    if len(before.slowdowns) != len(now.slowdowns):  # further variants were loaded
+        return True
     of_stages = _compare_speeds(before, now)
     if since_s < SMALL_CHANGE_S:
         return of_stages >= LARGE_CHANGE

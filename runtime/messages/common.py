@@ -15,6 +15,8 @@ WIRE_VERSION = 11
 
 WantsObjects = bool | Literal["all"]
 """Whether a request wants a detector's objects in place of its tensors.  `all` keeps the duplicates."""
+OmittedOutputs = Annotated[tuple[int, ...], msgspec.Meta(max_length=128)]
+"""The indices of the outputs that a request does not need. Empty tensors travel in their place."""
 Tier = Literal["device", "edge", "cloud"]
 TIERS: tuple[Tier, Tier, Tier] = ("device", "edge", "cloud")
 

@@ -200,6 +200,9 @@ class ControllerReport(Tagged, kw_only=True):
     software: Software = ""
     device_software: dict[str, Software] = {}
     """Device name -> its drlctl version, for the first few devices whose version differs from the controller's."""
+    device_gaps: dict[str, str] = {}
+    """Device name -> `NodeTelemetry.list_gaps` as one text, for the first few devices that have any."""
+    num_with_gaps: Count = 0
     rollout: RolloutView = RolloutView()
     num_devices: Count = 0
     """Number of devices that the controller follows."""

@@ -16,6 +16,7 @@ from drlctl.runtime.messages.common import (
     Finite,
     Fraction,
     NotNegative,
+    OmittedOutputs,
     RequestId,
     Reused,
     Status,
@@ -111,6 +112,8 @@ class Submit(Tagged, kw_only=True):
     """Whether the input did not fit the version that the device had asked for, so that `version` is another one."""
     exact: bool = False
     """Use no lossy technique, whatever the owner allows. It implies `fresh`."""
+    omitted: OmittedOutputs = ()
+    """The outputs that the client does not need. An older node sends them all the same."""
 
     def __post_init__(self) -> None:
         # The fast comparison runs for every message. The slower call only names the wrong field.
@@ -181,6 +184,8 @@ class Work(Tagged, kw_only=True, omit_defaults=True):
     due_at_s: Finite | None = None
     """The end of the budget on the receiver's clock, which the sender knows from receipts.
     It replaces `budget_s`, because it stays right however long this message takes."""
+    omitted: OmittedOutputs = ()
+    """As in Submit."""
 
 
 class Ack(Tagged, kw_only=True):

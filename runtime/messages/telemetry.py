@@ -48,6 +48,8 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     """The largest batch that is worth forming (runtime/inference/batch_cost.py)."""
     fixed_fraction: Fraction = 0.0
     """The share of the full model's time that a batch pays only once."""
+    absent: Annotated[tuple[Name, ...], msgspec.Meta(max_length=256)] = ()
+    """The variants that do not fit the node's memory.  Without the full model, the first of `slowdowns` stands in for it."""
 
     @property
     def slowdown(self) -> float:
@@ -57,7 +59,9 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
         return 1.0
 
     def get_slowdown(self, variant: str) -> float:
-        """The slowdown of a variant.  One that was not measured counts as the full model."""
+        """The slowdown of a variant.  One that was not measured counts as the full model, and an absent one as hopelessly slow."""
+        if variant in self.absent:
+            return MAX_SLOWDOWN
         return dict(self.slowdowns).get(variant, self.slowdown)
 
     def find_parts_factor(self, variant: str, is_whole: bool) -> float:
@@ -150,6 +154,16 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
         if own and usual:
             return self.time_factor * own / usual
         return self.time_factor
+
+    def list_gaps(self) -> list[str]:
+        """For each model that does not fit the node's memory completely, what the node has of it."""
+        gaps = []
+        for model, version in self.versions.items():
+            speed = self.speeds.get(version)
+            if speed is not None and speed.absent:
+                held = "/".join(variant for variant, _ in speed.slowdowns if variant not in speed.absent)
+                gaps.append(f"runs {model} only as {held}" if held else f"cannot run {model}")
+        return gaps
 
     def lacks(self, model: str, version: str) -> bool:
         """Whether it has the model, but not in this version."""

@@ -27,7 +27,7 @@ from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.added.imported_files import import_file
 from drlctl.runtime.models.folders import TRAINED_NAME, ensure_folder, is_whole, name_folder, write_new_folder
-from drlctl.runtime.models.registry import ModelSource, check_name, find_folder, find_spec, register
+from drlctl.runtime.models.registry import Addition, ModelSource, check_name, find_folder, find_spec, register
 from drlctl.runtime.models.spec.zoo import ZOO, ZOO_VERSION, ModelSpec
 from drlctl.runtime.progress import Progress, ignore_progress
 
@@ -72,14 +72,16 @@ def build_spec(spec: ModelSpec, cache: Path | None = None, progress: Progress = 
     return write_new_folder(get_models_dir(cache), spec.name, partial(_write, spec, earlier, progress))
 
 
-def build_own(spec: ModelSpec, progress: Progress = ignore_progress, source: ModelSource | None = None) -> Path:
+def build_own(
+    spec: ModelSpec, progress: Progress = ignore_progress, source: ModelSource | None = None, addition: Addition | None = None
+) -> Path:
     """Build one of the user's own models, and let its name point to the new directory.  Earlier ones stay, because nodes may use them.
 
     Raises InvalidConfig for a name of the zoo.  A specification that cannot be built is not registered.
     """
     check_name(spec.name)
     directory = build_spec(spec, progress=progress)
-    register(spec, directory, source)
+    register(spec, directory, source, addition)
     return directory
 
 

@@ -19,6 +19,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel, describe_unknown_name
 from drlctl.runtime.files import get_models_dir, read_json, write_json
 from drlctl.runtime.models.folders import IMPORTED, check_whole, copy_folder, list_folders
+from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 
 _SUFFIX = ".model.json"
@@ -28,8 +29,13 @@ class ModelSource(msgspec.Struct, frozen=True):
     """The ONNX file or hub repository from which a model was added."""
 
     fingerprint: str
-    has_options: bool
-    """Whether the user gave options or data, which preparing the file again would lose."""
+
+
+class Addition(msgspec.Struct, frozen=True):
+    """The last `drlctl models add` for a name (remembered.py).  Later builds keep it."""
+
+    origin: str
+    options: ModelOptions
 
 
 class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +46,7 @@ class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
     spec: object = None
     """The specification, decoded only when needed, so that the model stays usable if a later drlctl changes the format."""
     source: ModelSource | None = None
+    addition: Addition | None = None
 
 
 def find_folder(name: str) -> Path | None:
@@ -104,13 +111,23 @@ def read_source(name: str) -> ModelSource | None:
     return entry.source if entry else None
 
 
-def register(spec: ModelSpec, folder: Path | None = None, source: ModelSource | None = None) -> None:
+def read_addition(name: str) -> Addition | None:
+    """How a model was added; None if that is unknown, or if its entry is damaged and so may be replaced."""
+    try:
+        entry = _read_entry(name)
+    except UnknownModel:
+        return None
+    return entry.addition if entry else None
+
+
+def register(spec: ModelSpec, folder: Path | None = None, source: ModelSource | None = None, addition: Addition | None = None) -> None:
     """Store a specification under its name, and replace an earlier one.  `folder`: its built model in `get_models_dir()`, if any.
 
     Raises InvalidConfig for a name of the zoo.
     """
     check_name(spec.name)
-    write_json(_get_path(spec.name), _NameFile(folder=folder.name if folder is not None else "", spec=spec, source=source))
+    addition = addition or read_addition(spec.name)
+    write_json(_get_path(spec.name), _NameFile(folder=folder.name if folder else "", spec=spec, source=source, addition=addition))
 
 
 def add_folder(source: Path) -> Path:

@@ -255,8 +255,23 @@ class NodeMachine:
         faults = of_process.faults | self._recent_faults.find(self.counters, self.limits.goals.in_time, at_s)
         if self.identity.tier == "edge" and self.peers.up is not None and not self.peers.up.takes_work:
             faults["link"] = UNREACHED.format("cloud")
+        if conflict := self._find_privacy_conflict():
+            faults["goal"] = conflict
         found = {kind: text[:MAX_ERROR_CHARS] for kind, text in faults.items() if text}
         self.condition = Condition(self.identity.instance, of_process.membership, found)
+
+    def _find_privacy_conflict(self) -> str:
+        """Why a device must refuse the requests for a model; empty if it need not."""
+        if min([self.limits.max_similarity, *self.limits.tenant_similarities.values()]) == 1:
+            return ""
+        for name, hosted in self.models.in_use.items():
+            absent = self.scheduler.capacities.find(hosted).speed.absent
+            if set(hosted.manifest.list_allowed_variants(self.limits.allowance)) <= set(absent):
+                return (
+                    f"refuses requests for {name}, which does not fit its memory, and the privacy limit forbids sending inputs;"
+                    " give it more memory, or allow a smaller variant with --degrade"
+                )
+        return ""
 
     @property
     def is_emulated(self) -> bool:

@@ -162,6 +162,7 @@ class ServerMachine:
             tenant=work.tenant,
             fresh=work.fresh,
             wants_objects=work.wants_objects,
+            omitted=work.omitted,
             sender=event.peer,
             key_name=event.member,
             member=f"{event.member}/{work.member}" if is_forwarded else event.member,

@@ -20,7 +20,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status
-from drlctl.runtime.messages.common import WantsObjects
+from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
@@ -284,6 +284,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether it has several cores to itself. Otherwise it computes with one thread."""
     wants_objects: WantsObjects = False
     """Whether to return a detector's objects in place of its output tensors."""
+    omitted: OmittedOutputs = ()
     has_waited: bool = False
     """Whether it was queued while all workers were busy."""
     scale: float = 1.0

@@ -9,7 +9,7 @@ import msgspec
 
 from drlctl.runtime.latency import Estimate
 from drlctl.runtime.messages import Span, Status, Tier
-from drlctl.runtime.messages.common import Reused, WantsObjects
+from drlctl.runtime.messages.common import OmittedOutputs, Reused, WantsObjects
 from drlctl.runtime.protocol.events import Inspected
 from drlctl.runtime.protocol.identity import DEVICE, HostedModel, Plan
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
@@ -57,6 +57,7 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     """Whether caches and filters are skipped."""
     wants_objects: WantsObjects = False
     """Whether it wants a detector's objects in place of the output tensors."""
+    omitted: OmittedOutputs = ()
 
     sender: bytes
     """The client or node that gets the response; empty if the node itself has made the request."""

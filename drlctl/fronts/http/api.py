@@ -5,7 +5,7 @@ GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if its d
 GET  /v2/models                             the names of the models; not in the protocol
 POST /v2/repository/index                   the same, as Triton lists them
 GET  /v2/models/NAME[/versions/V]           its inputs and outputs; also with /ready and /config
-POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a picture or WAV file as the whole body
+POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a text, picture or WAV file as the whole body
 
 It runs in the device's event loop.  Large inputs and outputs are converted in threads, so that decisions do not wait for them.
 """
@@ -31,7 +31,15 @@ from drlctl.client.client import MAX_REPEATS
 from drlctl.client.request_inputs import Data, is_file_array, is_quick_to_convert, takes_drawing
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
 from drlctl.fronts.http.device import LocalDevice
-from drlctl.fronts.inference_protocol import InferenceRequest, describe_config, describe_model, encode_outputs, read_request, takes_files
+from drlctl.fronts.inference_protocol import (
+    InferenceRequest,
+    describe_config,
+    describe_model,
+    encode_outputs,
+    read_plain_texts,
+    read_request,
+    takes_files,
+)
 from drlctl.fronts.summary import report_computation, report_findings
 from drlctl.monitoring.http_connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
@@ -235,7 +243,7 @@ async def _prepare(
         try:
             asked, data = await _parse_body(request, body, model.manifest)
             if asked:
-                options = options | {"tensors": True}
+                options = options | {"tensors": True, "outputs": [each.name for each in asked.outputs or ()]}
                 if asked.parameters:
                     options |= _read_options(asked.parameters, path["name"], is_query=False)
             prepare = partial(prepare_request, data, options, model, request.received_at_s, is_second_choice=bool(error))
@@ -254,22 +262,28 @@ async def _prepare_in_thread(
     if isinstance(data, np.ndarray) and is_file_array(data, manifest):
         data = data.tobytes()
     is_drawing = takes_drawing(manifest, None)
-    if not isinstance(data, bytes | bytearray) or (data.startswith(JPEG_OR_PNG) and not is_drawing):
+    is_harmless = not isinstance(data, bytes | bytearray) or (data.startswith(JPEG_OR_PNG) and not is_drawing)
+    if is_harmless and manifest.text is None:
         return await asyncio.to_thread(prepare)
-    if manifest.pictures is not None:
+    if manifest.pictures is not None and isinstance(data, bytes | bytearray):
         await device.try_image(pack([np.frombuffer(bytes(data), np.uint8)]), manifest.framing if is_drawing else None)
     return await asyncio.wrap_future(_READER.submit(prepare))  # one at a time, as each may take half the memory
 
 
 async def _parse_body(request: HttpRequest, body: bytearray, manifest: Manifest) -> tuple[InferenceRequest | None, Data]:
-    """The JSON of a request, and its input.  An image or WAV file has no JSON."""
+    """The JSON of a request, and its input.  A text, an image or a WAV file has none of the protocol's JSON."""
     json_bytes = _read_length(request, JSON_LENGTH)
-    if json_bytes is None and not body[:1024].lstrip().startswith(b"{"):
+    is_text = manifest.text is not None and request.headers.get("content-type", "").startswith("text/plain")
+    if json_bytes is None and (is_text or not body[:1024].lstrip().startswith(b"{")):
         if not body:
             raise InvalidInput("the body is empty; send a file, such as with `curl --data-binary @photo.jpg`, or JSON with `inputs`")
         if request.headers.get("content-type", "").startswith("multipart/"):
             raise _Refusal(415, "forms are not supported; send the file as the whole body, such as with `curl --data-binary @photo.jpg`")
         return None, body
+    may_have_texts = manifest.text is not None and json_bytes is None and len(body) <= SMALL_BODY_BYTES
+    if may_have_texts and (texts := read_plain_texts(body)):
+        return None, texts
+
     json_bytes = len(body) if json_bytes is None else json_bytes
     if json_bytes > len(body):
         raise InvalidInput(f"Inference-Header-Content-Length is {json_bytes}, but the body has {len(body)} bytes")

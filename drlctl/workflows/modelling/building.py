@@ -25,11 +25,23 @@ from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_devia
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.description import Setting, describe, describe_assumptions
-from drlctl.runtime.models.added.sources import fingerprint_source, is_source, name_source
+from drlctl.runtime.models.added.sources import fingerprint_source, is_source, locate_source, name_target
 from drlctl.runtime.models.build import build_own, build_spec, ensure_model
 from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
-from drlctl.runtime.models.registry import ModelSource, add_folder, check_name, find_folder, find_spec, list_names, read_source, register
-from drlctl.runtime.models.spec.options import ModelOptions, add_variant
+from drlctl.runtime.models.registry import (
+    Addition,
+    ModelSource,
+    add_folder,
+    check_name,
+    find_folder,
+    find_spec,
+    list_names,
+    read_addition,
+    read_source,
+    register,
+)
+from drlctl.runtime.models.remembered import choose_name, make_portable, merge_options, recall_options, select_given
+from drlctl.runtime.models.spec.options import ModelOptions, add_variant, name_option
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.progress import Progress
 
@@ -108,7 +120,7 @@ def build_model(target: str, options: ModelOptions, progress: Progress) -> Built
 def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
     """Build and register a trained network, without training it; or copy the folder of a built model.
 
-    Raises like `add_spec`, `build_own` and `add_folder`.
+    A model that exists keeps the options that are not given again.  Raises like `add_spec`, `build_own` and `add_folder`.
     """
     if (Path(target) / MANIFEST_NAME).exists():
         if options != ModelOptions():
@@ -119,34 +131,53 @@ def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
     from drlctl.runtime.models.added.spec import add_spec
 
     import_from_here()
+    named = options
+    options = _complete_options(target, named)
     others = {}
     for name, model in map(split_option, options.other_models):
         if name in others:
             raise InvalidConfig(f"--variant has the name {name!r} twice; give each variant its own")
         others[name] = describe_built(ensure_model(model)) if model in list_names() else describe_file(model, options)
-    spec = replace(add_spec(target, options), other_models=others)
-    source = ModelSource(fingerprint_source(target), options != ModelOptions()) if is_source(target) else None
-    return report(build_own(spec, progress=progress, source=source))
+    spec = replace(add_spec(target, options, named), other_models=others)
+    source = ModelSource(fingerprint_source(target)) if is_source(target) else None
+    addition = Addition(locate_source(target), make_portable(options, spec))
+    return report(build_own(spec, progress, source, addition))
+
+
+def _complete_options(target: str, named: ModelOptions) -> ModelOptions:
+    """The options with the model's name, and with those that it remembers.  The user is told about both."""
+    name = named.name or name_target(target, named)
+    if not named.name and is_source(target) and (own_name := choose_name(target)) != name:
+        note(f"{name} is another file's model, so this one is called {own_name}; `drlctl models add --name {name}` would replace that one")
+        name = own_name
+
+    kept = recall_options(name, named)
+    fields = (select_given(kept) | select_given(kept.settings)).keys() - {"settings"}
+    if fields:
+        listed = ", ".join(sorted(set(map(name_option, fields))))
+        note(f"{name} keeps its earlier {listed}; to start afresh, first run `drlctl models remove {name}`")
+    return replace(merge_options(kept, named), name=name)
 
 
 def resolve_model(target: str) -> str:
     """The name of the model that a user means.  An ONNX file or hub model is prepared at its first use, and again if the file changes.
 
     A model that `drlctl models add` has made from the same file is used with its options.  Assumed settings are printed every time.
-    Raises InvalidConfig in place of overwriting a model with options, and like `add_model`.
+    Raises InvalidConfig in place of overwriting a model that was trained or compressed here, or is of unknown origin, and
+    like `add_model`.
     """
     if not is_source(target):
         return target
-    name = name_source(target)
+    name = choose_name(target)
     folder = find_folder(name)
     source = read_source(name)
     if not (folder and source and source.fingerprint == fingerprint_source(target)):
-        if folder and (source is None or source.has_options):
+        if folder and (source is None or read_addition(name) is None):
             if target == name:  # such as resnet.onnx, which is also that model's name
                 return name
             raise InvalidConfig(
-                f"preparing {target} would replace your model {name!r} and lose its settings; give {name} to use that model,"
-                f" or run `drlctl models add {target}` with your options or another --name"
+                f"preparing {target} would replace your model {name!r}, which may come from another file or have been changed since; "
+                f"give {name} to use that model, or run `drlctl models add {target}`, perhaps with another --name"
             )
         note(f"preparing {target} as the model {name}; later commands reuse it")
         with ProgressLine() as progress:

@@ -13,7 +13,7 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.messages.common import WantsObjects
+from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.transport.codecs import is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
@@ -37,6 +37,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     """The cuts at which tensors pass through the lossy codec."""
     wants_objects: WantsObjects = False
     """Whether the request wants a detector's objects in place of its tensors. `all` keeps the duplicates."""
+    omitted: OmittedOutputs = ()
 
     @property
     def num_bytes(self) -> int:
@@ -44,7 +45,15 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
         return sum(len(text.encode()) for text in (self.tenant, self.model, self.version, self.variant, self.codec))
 
 
-def make_question(manifest: Manifest, decision: Decision, *, tenant: str, stage: int = 0, wants_objects: WantsObjects = False) -> Question:
+def make_question(
+    manifest: Manifest,
+    decision: Decision,
+    *,
+    tenant: str,
+    stage: int = 0,
+    wants_objects: WantsObjects = False,
+    omitted: OmittedOutputs = (),
+) -> Question:
     """The question for the tensors of cut `stage` under a decision."""
     lossy_cuts = find_lossy_cuts(decision, manifest.end(decision), stage)
     return Question(
@@ -58,6 +67,7 @@ def make_question(manifest: Manifest, decision: Decision, *, tenant: str, stage:
         codec=decision.codec if lossy_cuts else IDENTITY,
         lossy_cuts=lossy_cuts,
         wants_objects=wants_objects,
+        omitted=omitted,
     )
 
 

@@ -1,6 +1,7 @@
 """Models of the Hugging Face hub, named `hf://OWNER/NAME[@REVISION][/PATH.onnx]`.
 
-Only configurations, safetensors and ONNX files are downloaded, into the cache of huggingface_hub.  No code of a repository is executed.
+Only configurations, tokenizers, safetensors and ONNX files are downloaded, into the cache of huggingface_hub.
+No code of a repository is executed.
 """
 
 from __future__ import annotations
@@ -16,7 +17,17 @@ from typing import Any, NamedTuple
 
 from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, describe_unknown_name
 from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.models.added.published import CONFIG, MODULES, POOLING, PREPROCESSOR, find_config_folder, read_config
+from drlctl.runtime.models.added.published import (
+    CONFIG,
+    MODULES,
+    POOLING,
+    PREPROCESSOR,
+    SENTENCE_CONFIGS,
+    TOKENIZER,
+    TOKENIZER_CONFIG,
+    find_config_folder,
+    read_config,
+)
 from drlctl.runtime.models.spec.formats import IS_GENERATIVE, check_formats
 
 log = logging.getLogger(__name__)
@@ -29,7 +40,10 @@ TOKENS = "last_hidden_state"
 _TARGET = re.compile(rf"{SCHEME}(?P<repository>[\w.-]+/(?P<name>[\w.-]+))(@(?P<revision>refs/pr/\d+|[\w.-]+))?(/(?P<path>.+\.onnx))?")
 _ALL_WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 """The names that transformers gives to its weights, also if they are in several files."""
-CONFIGURATIONS = (CONFIG, PREPROCESSOR, MODULES, POOLING)
+CONFIGURATIONS = (CONFIG, PREPROCESSOR, MODULES, POOLING, TOKENIZER, TOKENIZER_CONFIG, *SENTENCE_CONFIGS)
+_VOCABULARIES = ("vocab.txt", "vocab.json")
+_TOKENIZER_PARTS = (*_VOCABULARIES, "merges.txt", "special_tokens_map.json", "added_tokens.json")
+"""The files from which transformers builds a tokenizer if a repository has no tokenizer.json."""
 _GENERATIVE_ARCHITECTURE = re.compile("ForCausalLM|LMHeadModel|ForConditionalGeneration|EncoderDecoderModel|MarianMTModel")
 _CACHES = ("past_key_values", "cache_params")
 """Outputs of transformers that only speed up a further call."""
@@ -71,7 +85,7 @@ def fetch(target: str) -> Fetched:
         config = _read_safe_config(folder, target)  # refuses a model before its weights are downloaded
         if _GENERATIVE_ARCHITECTURE.search(str(config.get("architectures"))):
             raise InvalidModel(f"{target} {IS_GENERATIVE}")
-        get(*weights)
+        get(*weights, *_TOKENIZER_PARTS)
         return Fetched(folder, None)
     graphs = sorted(file for file in files if file.endswith(".onnx"))
     if not graphs:
@@ -107,6 +121,18 @@ def network(folder: str, is_pooled: bool = False) -> Any:
     if is_pooled:
         made.register_forward_hook(lambda _module, _inputs, outputs: {TOKENS: outputs[TOKENS]})
     return made.float().eval()
+
+
+def load_tokenizer(folder: Path) -> Any:
+    """The tokenizer of transformers in a folder; None unless the model takes only text.  Raises InvalidModel and MissingExtra."""
+    has_vocabulary = any((folder / name).is_file() for name in (TOKENIZER, *_VOCABULARIES))
+    if not has_vocabulary or (folder / PREPROCESSOR).is_file():
+        return None
+    transformers = _import_package("transformers", "hub")
+    try:
+        return transformers.AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+    except Exception as exc:  # the errors of transformers and tokenizers have no common base
+        raise InvalidModel(f"cannot load the tokenizer in {folder}: {exc}; export the model to ONNX") from exc
 
 
 def _list_files(repository: str, revision: str | None, target: str) -> tuple[set[str], str | None]:

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from drlctl.runtime.artifacts.text_input import MAX_TOKENS, TextInput
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
 
@@ -29,6 +30,9 @@ CONFIG = "config.json"
 PREPROCESSOR = "preprocessor_config.json"
 MODULES = "modules.json"
 POOLING = "1_Pooling/config.json"
+TOKENIZER = "tokenizer.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
+SENTENCE_CONFIGS = ("sentence_bert_config.json", "config_sentence_transformers.json")
 METADATA = "metadata of Ultralytics"
 
 T = TypeVar("T")
@@ -318,6 +322,51 @@ def read_pooling(folder: Path, known_modes: Collection[str]) -> tuple[str, ...]:
             " whole model to ONNX with an output sentence_embedding, or take the vectors of the tokens with --answer tensors"
         )
     return mode, *steps[2:]
+
+
+# ----------------------------------------------------------------
+# Tokenizers: tokenizer_config.json, and the files of sentence-transformers
+
+
+class _AddedToken(Struct, frozen=True):
+    content: str
+
+
+class _TokenizerConfig(Struct, frozen=True):
+    model_max_length: float = MAX_TOKENS
+    max_position_embeddings: int = MAX_TOKENS
+    truncation_side: str = "right"
+    pad_token: str | _AddedToken = ""
+
+
+class _SentenceConfig(Struct, frozen=True):
+    max_seq_length: int = 0
+    do_lower_case: bool = False
+    prompts: dict[str, str | None] = {}
+    default_prompt_name: str = ""
+
+
+def read_text_settings(folder: Path, tokenizer: bytes) -> TextInput:
+    """How the maker's pipeline uses this compressed tokenizer. Raises InvalidModel."""
+    config = _read_merged(folder, (CONFIG, TOKENIZER_CONFIG), _TokenizerConfig)
+    sentence = _read_merged(folder, SENTENCE_CONFIGS, _SentenceConfig)
+    limits = (sentence.max_seq_length or config.model_max_length, config.max_position_embeddings, MAX_TOKENS)
+    values = {
+        "tokenizer": tokenizer,
+        "max_tokens": int(min(limit for limit in limits if limit > 0)),  # some write -1 for no limit
+        "truncation_side": config.truncation_side,
+        "pad_token": config.pad_token if isinstance(config.pad_token, str) else config.pad_token.content,
+        "prefix": sentence.prompts.get(sentence.default_prompt_name) or "",
+        "is_lower_case": sentence.do_lower_case,
+    }
+    return _convert(values, TextInput, folder / TOKENIZER_CONFIG)
+
+
+def _read_merged(folder: Path, names: Collection[str], kind: type[T]) -> T:
+    content: dict[str, Any] = {}
+    for path in filter(Path.is_file, map(folder.joinpath, names)):
+        content |= _read(path)
+    return _convert(content, kind, f"{' or '.join(names)} in {folder}")
 
 
 # ----------------------------------------------------------------

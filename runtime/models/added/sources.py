@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from pathlib import Path
 from secrets import token_hex
 
@@ -11,7 +10,8 @@ from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.models.added import hub
 from drlctl.runtime.models.added.published import find_config_folder
 from drlctl.runtime.models.spec.fingerprints import hash_data
-from drlctl.runtime.models.spec.zoo import ZOO
+from drlctl.runtime.models.spec.options import ModelOptions, make_default_name
+from drlctl.runtime.models.spec.zoo import ZOO, make_valid_name
 
 
 def is_source(target: str) -> bool:
@@ -25,9 +25,22 @@ def name_source(target: str) -> str:
     return make_valid_name(f"{name}.onnx" if name in ZOO else name)
 
 
-def make_valid_name(name: str) -> str:
-    """The text without the characters that a model's name cannot have."""
-    return re.sub(r"[^A-Za-z0-9._@+-]+", "-", name).strip("-._@+")[:64] or "model"
+def name_target(target: str, options: ModelOptions) -> str:
+    """The default name of any network that can be added: a source, an architecture of the zoo, or a factory."""
+    if target.startswith(hub.SCHEME) or os.path.isfile(target):
+        return name_source(target)
+    if target in ZOO:
+        return make_valid_name(make_default_name(target, options.data or options.unlabelled or "added"))
+    module, _, name = target.rpartition(":")
+    return make_valid_name(f"{module}.{name}" if name in ZOO else name)
+
+
+def locate_source(target: str) -> str:
+    """What all versions of a network have in common: its absolute path, its place on the hub, or its factory."""
+    if target.startswith(hub.SCHEME):
+        parts = hub.parse_target(target)
+        return f"{hub.SCHEME}{parts['repository']}/{parts['path'] or ''}"
+    return os.path.abspath(target) if os.path.isfile(target) else target
 
 
 def fingerprint_source(target: str) -> str:

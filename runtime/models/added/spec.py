@@ -2,7 +2,7 @@
 
 `drlctl models add` calls `add_spec`, and builds the model from the result.  The steps are:
     1. Find the network, and the settings that its maker has published (published.py).
-    2. Find the user's examples: pictures, sounds or arrays.
+    2. Find the user's examples: pictures, sounds, texts or arrays.
     3. Work out the network's inputs, and the shapes of a typical request (inputs.py).
     4. Run the network once, and work out what its outputs mean (meaning.py).
     5. Complete the preprocessing of pictures, refuse options without an effect, and choose the variants.
@@ -28,11 +28,12 @@ from drlctl.runtime.artifacts.examples import draw_examples
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS, Reading
 from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.artifacts.text_input import are_token_inputs
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.added import hub
+from drlctl.runtime.models.added import hub, texts
 from drlctl.runtime.models.added.imported_files import apply_options, import_file
 from drlctl.runtime.models.added.inputs import (
     OTHER_LENGTH,
@@ -51,7 +52,7 @@ from drlctl.runtime.models.added.inputs import (
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
 from drlctl.runtime.models.added.published import find_config_folder, read_pooling, read_published_settings, select_metadata
-from drlctl.runtime.models.added.sources import make_valid_name, name_source
+from drlctl.runtime.models.added.sources import name_target
 from drlctl.runtime.models.datasets import check_exists, check_labelled
 from drlctl.runtime.models.datasets.arrays import Arrays, is_array_file, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
@@ -59,9 +60,9 @@ from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.datasets.sounds import find_sounds, read_rate_hz
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.pooling import EMBEDDING, STEPS, append_pooling
-from drlctl.runtime.models.graph.untouched import wrap_onnx_model
+from drlctl.runtime.models.graph.untouched import read_map_keys, wrap_onnx_model
 from drlctl.runtime.models.spec.formats import IS_GENERATIVE
-from drlctl.runtime.models.spec.options import ModelOptions, make_default_name
+from drlctl.runtime.models.spec.options import ModelOptions, name_option
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
 from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, ZOO, ModelSpec
 from drlctl.runtime.pictures import PictureSpec, find_pictures
@@ -73,10 +74,8 @@ FINE_TUNING_RATE = 1e-3
 RESOLUTIONS, SIDE_STEP = (5 / 7, 4 / 7, 3 / 7), 32
 """The sides of lower resolutions relative to the model's, and the multiple to which they are rounded, which is most networks' stride."""
 HUB_FACTORY = f"{hub.__name__}:network"
-TOKEN_INPUTS = ("input_ids", "attention_mask")
-"""The inputs that are assumed for a text model without examples."""
-_OPTIONS = {"colours": "--bgr or --rgb", "sampling_rate_hz": "--sampling-rate"}
-"""The options whose names are not those of their settings."""
+MIN_INT8_LAYERS, LARGE_MATRIX = 2, 1 << 16
+"""int8 is built for so many convolutions, or matrix products with so many weights.  Smaller ones gain less than the conversions cost."""
 _MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
 """The settings that say what the outputs mean."""
 
@@ -84,7 +83,6 @@ _MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", 
 class _Network(NamedTuple):
     """A user's network: an ONNX model, or a factory, which is a function that makes a PyTorch module.  `model` is None for a factory."""
 
-    name: str
     published: list[Source]
     model: onnx.ModelProto | None = None
     factory: str | None = None
@@ -92,6 +90,8 @@ class _Network(NamedTuple):
     pooling: tuple[str, ...] = ()
     metadata: dict[str, str] | None = None
     source_hash: str = ""
+    folder: Path | None = None
+    """The folder with its maker's configuration."""
 
 
 class _Data(NamedTuple):
@@ -111,10 +111,11 @@ class _Inputs(NamedTuple):
     example: list[np.ndarray]
 
 
-def add_spec(target: str, options: ModelOptions) -> ModelSpec:
+def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = None) -> ModelSpec:
     """The specification of a trained network: an ONNX file, `package.module:factory`, or `hf://OWNER/NAME`.
 
     Files of weights, graphs and examples are copied.
+    `named`: the options that the user has just given, if others are remembered.  Only these must have an effect.
     Raises InvalidModel for the network, InvalidDataset for the data, InvalidConfig for the options, and like `hub.fetch`.
     """
     if sum(map(bool, (options.data, options.unlabelled, options.example))) > 1:
@@ -126,10 +127,16 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
         options = replace(options, shape=ZOO[target].input.shape, dtype=ZOO[target].input.dtype)
     if options.settings.resize and not options.settings.fit:
         options = replace(options, settings=replace(options.settings, fit="crop"))
+    spec = _make_plain_spec(network, options)
+    text_model = _find_text_model(spec, network)
+    options = _tokenize_samples(options, text_model)
     data = _find_data(options, network)
     if options.epochs and not (options.data and data.has_pictures):
         raise InvalidConfig("--epochs needs labelled images; give them with --data")
-    spec, sources, example = _add_inputs(_make_plain_spec(network, options), network, data, options)
+    spec = apply_options(spec, options, name_target(target, options))
+    spec, sources, example = _add_inputs(spec, network, data, options)
+    if text_model is not None:
+        spec = _add_tokenizer(spec, text_model)
     spec, sources = _add_meaning(spec, network, data, options, sources, example)
     settings, origins = merge(sources)
     if spec.pictures is not None:
@@ -138,10 +145,10 @@ def add_spec(target: str, options: ModelOptions) -> ModelSpec:
         settings, origins = merge([Source(OPTION, options.settings), adapted, *sources, *assume_preprocessing(settings, channels)])
         spec = replace(spec, pictures=make_picture_spec(settings, spec.own_inputs[0], channels))
     spec = replace(spec, answer=settings.answer, classes=settings.classes or (), origins=origins)
-    _check_all_used(spec, options)
+    _check_all_used(spec, named or options)
     if options.variants:
         return spec
-    return _add_resolutions(_add_int8(spec, network))
+    return _add_variants(spec, network)
 
 
 def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
@@ -162,8 +169,7 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
     for need, (names, is_met) in needs.items():
         for name in names:
             if not is_met and getattr(options.settings, name) is not None:
-                option = _OPTIONS.get(name, "--" + name.replace("_", "-"))
-                raise InvalidConfig(f"{option} has no effect, because it needs {need}; leave it out")
+                raise InvalidConfig(f"{name_option(name)} has no effect, because it needs {need}; leave it out")
     typical = {name: each.shape for name, each in spec.inputs.items()}
     given = {name: each.shape for name, each in options.further_inputs.items()}
     # The shape of a picture is not compared, because --input may have the channels last.
@@ -182,9 +188,7 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         if file is None:
             pooling = _find_pooling(folder, options)
             arguments = {"folder": str(folder), "is_pooled": bool(pooling)}
-            return _Network(
-                name_source(target), read_published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling
-            )
+            return _Network(read_published_settings(folder, {}), factory=HUB_FACTORY, arguments=arguments, pooling=pooling, folder=folder)
         path = file
     if path.is_file():
         if options.weights:
@@ -199,19 +203,15 @@ def _find_network(target: str, options: ModelOptions) -> _Network:
         metadata = {entry.key: entry.value for entry in model.metadata_props}
         published = read_published_settings(folder, metadata)
         labels = Source(GRAPH, Settings(classes=onnx_file.read_class_labels(model) or None))
-        return _Network(
-            name_source(target), [labels, *published], model=model, metadata=select_metadata(metadata), source_hash=hash_source(path)
-        )
+        return _Network([labels, *published], model=model, metadata=select_metadata(metadata), source_hash=hash_source(path), folder=folder)
     if target in ZOO:
-        name = make_default_name(target, options.data or options.unlabelled or "added")
-        return _Network(name, [], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
-    module, _, name = target.rpartition(":")
-    if not module:
+        return _Network([], factory=ZOO[target].factory, arguments=ZOO[target].arguments)
+    if not target.rpartition(":")[0]:
         raise InvalidConfig(
             f"there is no ONNX file {target!r}; give the path of one, {hub.SCHEME}OWNER/NAME, package.module:factory, or one of"
             f" {', '.join(ZOO)}"
         )
-    return _Network(f"{module}.{name}" if name in ZOO else name, [], factory=target)
+    return _Network([], factory=target)
 
 
 def _find_pooling(folder: Path, options: ModelOptions) -> tuple[str, ...]:
@@ -236,8 +236,8 @@ def _find_data(options: ModelOptions, network: _Network) -> _Data:
 
 
 def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
-    """The specification without its inputs and the meaning of its outputs."""
-    base = ModelSpec(
+    """The specification without its name, its data, its inputs and the meaning of its outputs."""
+    return ModelSpec(
         name="network",
         factory=network.factory,
         arguments=network.arguments or {},
@@ -250,7 +250,6 @@ def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
         has_exits=options.has_exits,
         fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )
-    return apply_options(base, options, make_valid_name(network.name))
 
 
 def _import_torch(extra: str = "train") -> ModuleType:
@@ -262,6 +261,50 @@ def _import_torch(extra: str = "train") -> ModuleType:
 
 # ----------------------------------------------------------------
 # Inputs
+
+
+def _find_text_model(spec: ModelSpec, network: _Network) -> texts.TextModel | None:
+    if network.folder is None:
+        return None
+    if network.model is not None:
+        inputs = tuple(map(onnx_file.read_tensor_type, onnx_file.list_inputs(network.model)))
+        return texts.find_graph_tokenizer(network.folder, inputs)
+
+    tokenizer = hub.load_tokenizer(network.folder)
+    if tokenizer is None:
+        return None
+    return texts.adopt_tokenizer(network.folder, tokenizer, _import_torch().list_argument_names(spec))
+
+
+def _tokenize_samples(options: ModelOptions, model: texts.TextModel | None) -> ModelOptions:
+    """The options with a file of tokens in place of a file of texts.  A text model without examples gets some."""
+    source = options.example or options.data or options.unlabelled
+    if model is not None and not source:
+        if options.shape:
+            model = model._replace(inputs=tuple(replace(own, shape=(1, options.shape[-1])) for own in model.inputs))
+        return replace(options, example=texts.import_tokens(model, texts.PROBES))
+    if not texts.is_text_file(source):
+        return options
+
+    if model is None:
+        raise InvalidConfig(f"{source} has texts, but no tokenizer.json beside the model fills its inputs; give arrays in an .npz file")
+    if options.data:
+        raise InvalidConfig(f"{source} has no labels; give it with --unlabelled")
+    tokens = texts.import_tokens(model, texts.read_texts(Path(source)))
+    return replace(options, example=tokens) if options.example else replace(options, unlabelled=tokens)
+
+
+def _add_tokenizer(spec: ModelSpec, model: texts.TextModel) -> ModelSpec:
+    """Raises InvalidDataset if the examples lack an input, for which the export would silently use a default."""
+    names = [own.name for own in model.inputs]
+    if len(spec.own_inputs) == len(names) == 1:  # a module's only input has no name yet
+        spec = replace(spec, own_inputs=(replace(spec.own_inputs[0], name=names[0]),), input_name=names[0])
+    if missing := [name for name in names if name not in spec.inputs]:
+        raise InvalidDataset(
+            f"the model's tokenizer gives {', '.join(names)}, but the examples lack {', '.join(missing)};"
+            " save all its arrays, or give a .txt file with one text on each line"
+        )
+    return replace(spec, text=model.text) if are_token_inputs(spec.own_inputs) else spec
 
 
 def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
@@ -353,8 +396,10 @@ def _find_own_inputs(
                 f"{data.source} has the arrays {', '.join(unknown)}, but the arguments of the network are {', '.join(arguments)}"
             )
         arrays = {name: arrays[name] for name in arguments if name in arrays}
-    elif not (options.shape or picture) and set(TOKEN_INPUTS) <= set(_import_torch().list_argument_names(spec)):
-        arrays = dict.fromkeys(TOKEN_INPUTS, np.ones((1, OTHER_LENGTH), np.int64))
+    elif not (options.shape or picture):
+        names = _import_torch().list_token_inputs(spec)
+        if {"input_ids", "attention_mask"} <= set(names):
+            arrays = dict.fromkeys(names, np.ones((1, OTHER_LENGTH), np.int64))
     return infer_module_inputs(arrays, options, picture)
 
 
@@ -411,7 +456,9 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
         outputs, last = _import_torch().try_module(spec, inputs)
         types = tuple(TensorType(name=name, dtype=make_tensor_spec(tensor).dtype, shape=tensor.shape) for name, tensor in outputs.items())
     else:
-        types = tuple(map(onnx_file.read_tensor_type, onnx_file.replace_maps(network.model).graph.output))
+        declared = map(onnx_file.read_tensor_type, onnx_file.replace_maps(network.model).graph.output)
+        map_keys = read_map_keys(network.model)
+        types = tuple(replace(own, map_keys=map_keys.get(own.name, ())) for own in declared)
         outputs = wrap_onnx_model(network.model)(inputs)
         last = onnx_file.find_last_operators(network.model)
     for tensors in (example, list(outputs.values())):
@@ -466,16 +513,24 @@ def _add_resolutions(spec: ModelSpec) -> ModelSpec:
     return replace(spec, variants=(*spec.variants, *(f"{spec.variants[-1]}-{side}" for side in sides if side > SIDE_STEP)))
 
 
-def _add_int8(spec: ModelSpec, network: _Network) -> ModelSpec:
-    """The specification with an int8 variant if that is likely to save time, or else with a note that says why it has none."""
+def _add_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
+    """The specification with the variants that are likely to save time.  A note says why it has no int8."""
     if network.model is None:
-        num_convolutions = _import_torch().count_convolutions(spec)
-    elif precision := onnx_file.detect_precision(network.model):
-        return replace(spec, notes=(f"no int8 variant, because the file is {precision} already; the variant fp32 is the file as it is",))
+        num_convolutions, matrix_sizes = _import_torch().describe_layers(spec)
     else:
-        num_convolutions = sum(node.op_type == "Conv" for node in network.model.graph.node)
-    if spec.dataset is None:
-        return replace(spec, notes=("no int8 variant, because there are no data to calibrate it",))
-    if num_convolutions < 2:
-        return replace(spec, notes=("no int8 variant, because it has fewer than 2 convolutions; --variants fp32,int8 tries all the same",))
-    return replace(spec, variants=("fp32", "int8"))
+        num_convolutions, matrix_sizes = onnx_file.describe_layers(network.model)
+    is_convolutional = num_convolutions >= MIN_INT8_LAYERS
+    has_large_products = sum(size >= LARGE_MATRIX for size in matrix_sizes) >= MIN_INT8_LAYERS
+
+    reason = ""
+    if network.model is not None and (precision := onnx_file.detect_precision(network.model)):
+        reason = f"the file is {precision} already; the variant fp32 is the file as it is"
+    elif spec.dataset is None:
+        reason = "there are no data to calibrate it"
+    elif not (is_convolutional or has_large_products):
+        reason = f"it has fewer than {MIN_INT8_LAYERS} convolutions or large matrix products; --variants fp32,int8 tries all the same"
+    spec = replace(spec, notes=(f"no int8 variant, because {reason}",)) if reason else replace(spec, variants=("fp32", "int8"))
+
+    if has_large_products and not is_convolutional:  # a vision transformer has learned the positions of one resolution
+        return spec
+    return _add_resolutions(spec)

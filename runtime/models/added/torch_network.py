@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from drlctl.runtime.artifacts.text_input import TOKEN_INPUTS
 from drlctl.runtime.models.graph.onnx_file import find_last_operators
 from drlctl.runtime.models.graph.pooling import pool_answers
 from drlctl.runtime.models.learn.export import export_graph, wrap_torch_module
@@ -34,6 +35,16 @@ def try_module(spec: ModelSpec, inputs: Sequence[np.ndarray]) -> tuple[dict[str,
     return outputs, dict(zip(outputs, find_last_operators(model).values(), strict=False))
 
 
-def count_convolutions(spec: ModelSpec) -> int:
-    """The number of convolutional layers."""
-    return sum(isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) for module in make_own_network(spec).modules())
+def list_token_inputs(spec: ModelSpec) -> list[str]:
+    """The parameters of `forward` that a tokenizer fills."""
+    network = make_own_network(spec)
+    has_one_segment = getattr(getattr(network, "config", None), "type_vocab_size", 2) < 2  # such as RoBERTa
+    unused = {"token_type_ids"} if has_one_segment else set()
+    return [name for name in inspect.signature(network.forward).parameters if name in TOKEN_INPUTS.keys() - unused]
+
+
+def describe_layers(spec: ModelSpec) -> tuple[int, list[int]]:
+    """The number of convolutions, and the number of weights of each linear layer."""
+    modules = list(make_own_network(spec).modules())
+    num_convolutions = sum(isinstance(module, nn.Conv1d | nn.Conv2d | nn.Conv3d) for module in modules)
+    return num_convolutions, [module.weight.numel() for module in modules if isinstance(module, nn.Linear)]

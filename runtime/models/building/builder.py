@@ -207,6 +207,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
         input_names=tuple(spec.inputs),
         sampling_rate_hz=spec.sampling_rate_hz,
         standardises_sounds=spec.standardises_sounds,
+        text=spec.text if spec.is_untouched else None,
         metadata=spec.metadata,
         pictures=PictureInput(**asdict(spec.pictures or PictureSpec())) if takes_pictures else None,
         own_inputs=spec.own_inputs if spec.is_untouched else (),

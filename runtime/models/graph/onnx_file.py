@@ -161,6 +161,17 @@ def detect_precision(model: onnx.ModelProto) -> str:
     return ""
 
 
+def describe_layers(model: onnx.ModelProto) -> tuple[int, list[int]]:
+    """The number of convolutions, and the number of weights of each matrix product that has some."""
+    sizes = {tensor.name: math.prod(tensor.dims) for tensor in model.graph.initializer}
+    for node in model.graph.node:
+        if node.op_type in ("Transpose", "Identity") and node.input[0] in sizes:
+            sizes[node.output[0]] = sizes[node.input[0]]
+    factors = [node.input[1] for node in model.graph.node if node.op_type in ("MatMul", "Gemm")]
+    num_convolutions = sum(node.op_type == "Conv" for node in model.graph.node)
+    return num_convolutions, [sizes[name] for name in factors if name in sizes]
+
+
 def measure_graph(model: onnx.ModelProto) -> tuple[int, int]:
     """Number of parameters, and FLOPs for one input.  Operators count only if the model has their shapes."""
     graph = model.graph

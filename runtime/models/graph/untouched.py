@@ -24,7 +24,7 @@ def wrap_onnx_model(model: onnx.ModelProto) -> Untouched:
         raise InvalidModel(f"ONNX Runtime cannot load the model: {exc}") from exc
     inputs = [value.name for value in session.get_inputs()]
     outputs = [value.name for value in session.get_outputs()]
-    classes = {node.output[0]: _read_keys(node) for node in model.graph.node if node.op_type == "ZipMap"}
+    classes = read_map_keys(model)
 
     def run(tensors: Sequence[np.ndarray]) -> dict[str, np.ndarray]:
         try:
@@ -39,6 +39,11 @@ def wrap_onnx_model(model: onnx.ModelProto) -> Untouched:
         return {name: _stack_maps(value, classes[name]) if name in classes else to_message(value) for name, value in found.items()}
 
     return run
+
+
+def read_map_keys(model: onnx.ModelProto) -> dict[str, tuple[int | str, ...]]:
+    """The name of each list of maps that the model computes -> its keys, in the order of the scores."""
+    return {node.output[0]: tuple(_read_keys(node)) for node in model.graph.node if node.op_type == "ZipMap"}
 
 
 def _read_keys(zip_map: onnx.NodeProto) -> list[Any]:

@@ -52,6 +52,20 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """Share of a pretrained network's FLOPs, counted from the input, whose layers are frozen."""
 
 
+_OPTION_NAMES = {
+    "colours": "--bgr or --rgb",
+    "sampling_rate_hz": "--sampling-rate",
+    "has_exits": "--exits",
+    "other_models": "--variant",
+    **dict.fromkeys(("shape", "size", "further_inputs"), "--input"),
+}
+
+
+def name_option(field: str) -> str:
+    """The command-line option for a field of ModelOptions or Settings."""
+    return _OPTION_NAMES.get(field, "--" + field.replace("_", "-"))
+
+
 def parse_inputs(text: str, dtype: str) -> tuple[TensorSpec, dict[str, TensorSpec]]:
     """Read the first input, and the others by name, from a text like "1x16,mask=1x16:int64".  `dtype`: type of the first one.
 

@@ -16,6 +16,7 @@ import msgspec
 from drlctl.runtime.artifacts.manifest import VariantInput
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.artifacts.text_input import TextInput
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.variant_names import DENSE, GRAPH_NAMES, SHARED_FORMS, parse_variant
@@ -23,6 +24,11 @@ from drlctl.runtime.pictures import PictureSpec
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+-]{0,63}")
 """Valid names of models, which are also names of files."""
+
+
+def make_valid_name(name: str) -> str:
+    """The text without the characters that a model's name cannot have."""
+    return re.sub(r"[^A-Za-z0-9._@+-]+", "-", name).strip("-._@+")[:64] or "model"
 
 
 class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,6 +111,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Names of the network's outputs, among which the data set has its classes.  Empty: they are the data set's classes."""
     pictures: PictureSpec | None = None
     """Preparation of pictures.  None: they have the size of the input, and need no normalisation."""
+    text: TextInput | None = None
+    """The tokenizer of a network that takes plain text."""
     sampling_rate_hz: int = 0
     """Sampling rate of the sounds, for a network whose input is audio samples.  0: the data are not sounds."""
     standardises_sounds: bool = False

@@ -305,6 +305,8 @@ class Dispatcher:
             return True
         backup_s = self._failover.estimate_backup_s(request, at_s)
         has_server = any(peer.connection.takes_work for peer in routes)
+        if not (has_server or self._failover.has_backup(request)):
+            return True  # it fails at once, so that its client can do something else
         return is_device_fast_enough(backup_s, request.due_at_s - at_s, request.deadline_s, has_server)
 
     def _may_start(self, request: DeviceRequest, attempt: Attempt, peer: Peer | None, known: dict[object, bool], at_s: float) -> bool:

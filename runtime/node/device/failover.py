@@ -13,7 +13,7 @@ A partitioned request that is merely late gets no backup while others pass throu
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -44,14 +44,20 @@ def decide_device_only(manifest: Manifest) -> Decision:
 
 
 def list_backup_decisions(
-    manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE, max_loss: LossLevel = LossLevel.DEGRADED
+    manifest: Manifest,
+    allowance: Allowance = DEFAULT_ALLOWANCE,
+    max_loss: LossLevel = LossLevel.DEGRADED,
+    absent: Container[str] = (),
 ) -> tuple[Decision, ...]:
-    """The allowed variants and exits on the device, from the most accurate to the fastest. Without accuracies: the whole network."""
+    """The allowed variants and exits on the device, from the most accurate to the fastest. Without any: the whole network.
+
+    `absent`: the variants that do not fit the device's memory.
+    """
     accuracies = {}
     for name, info in sorted(manifest.variants.items()):
         for exit, accuracy in enumerate(info.accuracy.get("validation", ())):
             decision = decide_on_device(manifest, name, exit)
-            if allowance.classify(manifest, decision) <= max_loss:
+            if name not in absent and allowance.classify(manifest, decision) <= max_loss:
                 accuracies[decision] = estimate_agreement(manifest, decision) or accuracy
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
     degraded = {each for each in times_s if allowance.classify(manifest, each) == LossLevel.DEGRADED}
@@ -77,7 +83,7 @@ class Failover:
         self._hedges = hedges
         self._node = node
         self._limiter = limiter
-        self._backups: dict[tuple[str, Allowance, LossLevel], list[Plan]] = {}
+        self._backups: dict[tuple[str, Allowance, LossLevel, tuple[str, ...]], list[Plan]] = {}
 
     def list_options(self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float) -> list[Attempt]:
         """The attempts that a request may add to its waiting ones. `tried`: its attempts so far, first the one that was decided."""
@@ -95,7 +101,7 @@ class Failover:
         options = []
         would_block = first.plan.has_stages[DEVICE] and not is_broken and self._is_feeding_server()
         if not would_block and all(each.plan.top > DEVICE and each.state not in ON_DEVICE for each in tried):
-            options.append(self._make_backup(request, at_s))
+            options += [self._make_backup(request, at_s)] if self.has_backup(request) else []
         num_sent = sum(each.plan.top > DEVICE and each in request.attempts for each in tried)
         if num_sent < MAX_SENDS and all(each.state in ("new", "ended") for each in tried):
             options += self._list_servers(request, first.plan, tried)
@@ -106,8 +112,12 @@ class Failover:
         local = tried[0]
         if len(tried) > 1 or not local.has_failed_on_device:
             return []
+        return self._list_whole_offloads(request, local.plan.decision, tried)
+
+    def _list_whole_offloads(self, request: DeviceRequest, decided: Decision, tried: Sequence[Attempt]) -> list[Attempt]:
+        """The attempts that leave all stages to a reachable server, if the privacy limit allows that."""
         manifest = request.hosted.manifest
-        decision = replace(local.plan.decision, cuts=(0, manifest.end(local.plan.decision)), codec=IDENTITY)
+        decision = replace(decided, cuts=(0, manifest.end(decided)), codec=IDENTITY)
         if manifest.get_similarity(decision) > request.max_similarity:
             return []
         options = self._list_servers(request, request.hosted.plan(decision), tried)
@@ -159,10 +169,45 @@ class Failover:
     def _get_backups(self, request: DeviceRequest) -> list[Plan]:
         hosted = request.hosted
         max_loss = self._limiter.find_max_loss(request)
-        key = hosted.key, hosted.allowance, max_loss
+        absent = self._list_absent(request)
+        key = hosted.key, hosted.allowance, max_loss, absent
         if key not in self._backups:
-            self._backups[key] = list(map(hosted.plan, list_backup_decisions(hosted.manifest, hosted.allowance, max_loss)))
+            self._backups[key] = list(map(hosted.plan, list_backup_decisions(hosted.manifest, hosted.allowance, max_loss, absent)))
         return self._backups[key]
+
+    # ------------------------------------------------------------ variants that the device does not hold
+
+    def has_backup(self, request: DeviceRequest) -> bool:
+        """Whether the device holds a variant that may answer a request."""
+        return self._get_backups(request)[0].decision.variant not in self._list_absent(request)
+
+    def fit_to_memory(self, request: DeviceRequest, decided: Attempt, at_s: float) -> Attempt | Failed:
+        """The decided attempt, or else one that needs no variant on the device which it does not hold.
+
+        Policies avoid such variants, but must choose something in overload, in an outage and under a privacy limit.
+        """
+        absent = self._list_absent(request)
+        if not absent:
+            return decided
+        decision = decided.plan.decision
+        is_held = decision.variant not in absent or not decided.plan.has_stages[DEVICE]
+        has_server = any(peer.connection.takes_work for peer in self._node.peers.routes)
+        if is_held and (has_server or self.has_backup(request) or request.submit.decision is not None):
+            return decided
+
+        lack = f"{decision.model}/{decision.variant} does not fit the device's memory"
+        if request.submit.decision is not None:
+            return Failed("bad_input", f"{lack}; choose a decision without stages on the device")
+        if offloads := self._list_whole_offloads(request, decision, ()):
+            return offloads[0]
+        if self.has_backup(request):
+            return self._make_backup(request, at_s)
+        if request.max_similarity < 1:
+            return Failed("overload", f"{lack}, and the privacy limit or a used-up traffic budget forbids sending the input")
+        return Failed("peer_lost", f"{lack}, and no server is reachable")
+
+    def _list_absent(self, request: DeviceRequest) -> tuple[str, ...]:
+        return self._node.scheduler.capacities.find(request.hosted).speed.absent
 
     # ------------------------------------------------------------ the health of servers
 

@@ -8,6 +8,7 @@ import msgspec
 
 from drlctl.runtime.accounts import is_used_up
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.inference.answers import list_optional_outputs
 from drlctl.runtime.messages import Submit
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
@@ -73,6 +74,8 @@ class Intake:
             manifest.check_tensors(variant, 0, payload.specs)
         if submit.wants_objects and not (manifest.is_detector and (is_file or payload.specs == manifest.inputs)):
             raise InvalidInput("wants_objects needs a detector, and one image as a file or as pixels; request the tensors instead")
+        if submit.omitted and (submit.wants_objects or not set(submit.omitted) <= set(list_optional_outputs(manifest))):
+            raise InvalidInput(f"a request for tensors may omit only the outputs {list_optional_outputs(manifest)}, got {submit.omitted}")
         if submit.tenant and self._node.identity.tenancy.choose_lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
         if payload.codec != IDENTITY and (is_file or payload.codec != PACKED):
@@ -94,6 +97,7 @@ class Intake:
             fresh=submit.fresh or submit.exact,
             wants_exact=submit.exact or not (is_file or manifest.fits_all_variants(payload.specs)),
             wants_objects=submit.wants_objects,
+            omitted=submit.omitted,
             sender=event.peer,
             arrived_at_s=event.at_s,
             deadline_s=submit.deadline_s,

@@ -36,6 +36,7 @@ from drlctl.runtime.messages import (
     Status,
     Submit,
 )
+from drlctl.runtime.messages.common import OmittedOutputs
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest, ExitAnswer
 from drlctl.runtime.node.machine import NodeMachine
@@ -55,13 +56,13 @@ MAX_KINDS = 300
 messages and the monitoring system. Further kinds count as requests of the variant `other`, without a place."""
 
 
-def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
+def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> ExitAnswer | None:
     """Read the prediction and the confidence from an exit's output; None if the model cannot have computed this output."""
     try:
         tensors = unpack(logits).tensors
     except MalformedMessage:
         return None
-    if not is_answer(manifest, variant, exit, tensors):
+    if not is_answer(manifest, variant, exit, tensors, omitted):
         return None
     prediction, confidence = find_best_class(manifest, tensors) or (None, None)
     return ExitAnswer(prediction=prediction, confidence=confidence, exit=exit)
@@ -78,10 +79,10 @@ def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) 
     return None
 
 
-def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload) -> bool:
+def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> bool:
     """Whether an exit's output has the right types and shapes. If `read_answer` refuses such an output, it is not finite."""
     try:
-        return has_declared_types(manifest, variant, exit, unpack(logits).tensors)
+        return has_declared_types(manifest, variant, exit, unpack(logits).tensors, omitted)
     except MalformedMessage:
         return False
 

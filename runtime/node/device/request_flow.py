@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import partial
 
 from drlctl.runtime.latency import OVERDUE_S
 from drlctl.runtime.messages import Decision, Observation
@@ -18,7 +19,7 @@ from drlctl.runtime.node.device.dispatcher import Dispatcher
 from drlctl.runtime.node.device.failover import Failover
 from drlctl.runtime.node.device.intake import Intake
 from drlctl.runtime.node.device.observer import Observer
-from drlctl.runtime.node.device.outcomes import ReadAnswer, is_well_formed, name_losses, read_objects
+from drlctl.runtime.node.device.outcomes import ReadAnswer, is_well_formed, name_losses, read_answer, read_objects
 from drlctl.runtime.node.device.request import DeviceRequest, Flow
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.protocol.events import Send
@@ -67,7 +68,11 @@ class RequestFlow:
         if request.payload.codec == PACKED and not self.node.limits.goals.traffic_bytes:
             yield from self._measure_link(request)
         while True:
-            first = request.first = yield from self._decide(request)
+            decided = yield from self._decide(request)
+            first = self.failover.fit_to_memory(request, decided, self.now_s)
+            if isinstance(first, Failed):
+                return first
+            request.first = first
             self.limiter.reserve(request, first.plan)
             if pipeline.hooks.answering and (reused := pipeline.recall(request, first.plan.decision, self.now_s)) is not None:
                 end = self._read(request, first.plan, reused)
@@ -180,6 +185,8 @@ class RequestFlow:
         manifest = request.hosted.manifest
         variant = manifest.full_variant if plan is None else plan.decision.variant
         read = read_objects if request.wants_objects else self.read
+        if request.omitted:
+            read = partial(read_answer, omitted=request.omitted)
         request.answer = read(manifest, variant, response.exit, response.outputs)
         if request.answer is not None:
             request.response = response
@@ -187,6 +194,6 @@ class RequestFlow:
             return response
         # Floats for a user's network are not checked on arrival, because NaN may stand for a missing value.
         has_own_floats = manifest.own_inputs and any(spec.dtype.startswith("float") for spec in request.payload.specs)
-        if has_own_floats and is_well_formed(manifest, variant, response.exit, response.outputs):
+        if has_own_floats and is_well_formed(manifest, variant, response.exit, response.outputs, request.omitted):
             return Failed("bad_input", "the model's output for this input is not finite", response.outputs)
         return Failed("internal", "the exit's output has the wrong type or shape, or is not finite")

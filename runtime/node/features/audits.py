@@ -23,7 +23,7 @@ from drlctl.runtime.accounts import is_used_up, measure_debt
 from drlctl.runtime.artifacts.losses import estimate_agreement
 from drlctl.runtime.artifacts.reading import BOXES, LABELS
 from drlctl.runtime.errors import InvalidInput, MalformedMessage
-from drlctl.runtime.inference.answers import find_best_class
+from drlctl.runtime.inference.answers import find_best_class, omit_outputs
 from drlctl.runtime.inference.audit_log import AuditLog
 from drlctl.runtime.inference.boxes import are_objects, drop_duplicates
 from drlctl.runtime.inference.quality import KINDS, make_answer_kind
@@ -165,6 +165,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             tenant=original.tenant,
             fresh=True,
             wants_objects=original.wants_objects,
+            omitted=original.omitted,
             sender=b"",
             arrived_at_s=at_s,
             due_at_s=at_s + DEADLINE_S,
@@ -243,7 +244,7 @@ def _summarise(request: DeviceRequest, outputs: Payload) -> _Summary | None:
     manifest = request.hosted.manifest
     kind = KINDS[manifest.answer] if request.wants_objects else make_answer_kind(manifest)
     try:
-        tensors = unpack(outputs).tensors
+        tensors = omit_outputs(unpack(outputs).tensors, request.omitted)  # an older server sends all
         if request.wants_objects == "all" and are_objects(tensors):
             tensors = [drop_duplicates(tensors[0], manifest.reading.max_overlap)]
         batch = request.payload.specs[0].shape[:1]  # (number of rows,), or () for a scalar

@@ -84,14 +84,21 @@ class RequestCache(Extension, RequestHook[Request]):
 
 
 def _make_question(request: Request, decision: Decision) -> Question:
-    return make_question(request.hosted.manifest, decision, tenant=request.tenant, stage=request.stage, wants_objects=request.wants_objects)
+    return make_question(
+        request.hosted.manifest,
+        decision,
+        tenant=request.tenant,
+        stage=request.stage,
+        wants_objects=request.wants_objects,
+        omitted=request.omitted,
+    )
 
 
 def _fits(manifest: Manifest, question: Question, tensors: list[np.ndarray]) -> bool:
     if question.wants_objects:
         return are_objects(tensors)
     if manifest.own_outputs:
-        return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors)
+        return is_answer(manifest, next(iter(manifest.variants)), len(manifest.exit_ends) - 1, tensors, question.omitted)
     num_classes = len(manifest.classes)
     fits = not num_classes or [tensor.size for tensor in tensors] == [num_classes]
     return fits and all(np.isfinite(tensor).all() for tensor in tensors)

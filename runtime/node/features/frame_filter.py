@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
 from drlctl.runtime.messages import Decision, StatusReport
-from drlctl.runtime.messages.common import WantsObjects
+from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Notice, RequestHook
@@ -40,6 +40,7 @@ class StreamName(NamedTuple):
     """`HostedModel.key`."""
     stream: str
     wants_objects: WantsObjects = False
+    omitted: OmittedOutputs = ()
 
 
 class Streams:
@@ -145,4 +146,6 @@ class FrameFilter(Extension, RequestHook[DeviceRequest]):
 
 
 def _name_stream(request: DeviceRequest) -> StreamName:
-    return StreamName(request.caller.number, request.tenant, request.hosted.key, request.submit.stream, request.wants_objects)
+    return StreamName(
+        request.caller.number, request.tenant, request.hosted.key, request.submit.stream, request.wants_objects, request.omitted
+    )

@@ -21,6 +21,7 @@ from msgspec import Struct, convert, msgpack
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import Speed
+from drlctl.runtime.node.workers.memory_plan import MemoryPlan
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, DropModel, Inspect, Inspected, Run, RunBatch
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 
@@ -34,8 +35,8 @@ class LoadModel(Struct, tag=True):
     key: str
     manifest: Manifest
     folder: str = ""
-    variants: tuple[str, ...] = ()
-    """The variants that the owner allows, which are loaded in advance. Empty: all."""
+    plan: MemoryPlan | None = None
+    """The variants to load in advance, and how. None: all."""
     is_hurried: bool = False
     """Whether to load only the whole networks now. The speed meter loads the other segments later."""
     is_recovery: bool = False

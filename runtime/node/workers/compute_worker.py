@@ -21,7 +21,7 @@ import numpy as np
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage, MissingFile, SystemFailure, describe_error
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.limits import count_usable_cores
-from drlctl.runtime.inference.answers import is_answer
+from drlctl.runtime.inference.answers import is_answer, omit_outputs
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.early_exit import run_segment
@@ -151,7 +151,7 @@ class ComputeWorker:
     def _pack_answer(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
         """The outputs of an exit, or the objects in them. Broken outputs must not pass for a picture without objects."""
         if not job.wants_objects:
-            return pack(outputs)
+            return pack(omit_outputs(outputs, job.omitted))
         manifest = self._engines[job.model].manifest
         if not is_answer(manifest, job.variant, exit, outputs):
             raise SystemFailure("the detector's outputs have the wrong type or shape, or are not finite")

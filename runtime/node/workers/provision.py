@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_file
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, name_segment
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.errors import PeerLost
+from drlctl.runtime.host.limits import read_free_memory_bytes, return_free_memory
 from drlctl.runtime.messages import Message
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.channel import LoadModel
+from drlctl.runtime.node.workers.memory_plan import NOTHING_LOADED, MemoryPlan, plan_memory
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 from drlctl.runtime.protocol.events import ModelCopied
 from drlctl.runtime.transport.session import CONNECT_S, Session
@@ -35,8 +38,36 @@ class Provision:
         self.models = [self._load(LoadModel(manifest.model, manifest, folder)) for folder, manifest in manifests.items()]
         """The models in the configuration's folders."""
 
-    def prepare(self, session: Session | None, manifest: Manifest, allowance: Allowance = DEFAULT_ALLOWANCE) -> ModelCopied:
-        """Fetch a version of a model and load the variants that the owner allows, unless the node has them.
+    def plan(self, manifests: Sequence[Manifest], allowance: Allowance, *, can_fetch: bool) -> list[MemoryPlan]:
+        """What to load of each model of a release: the allowed variants, and on a real device only those that fit.
+
+        The first model comes first. Without `can_fetch`, a device leaves out the variants that it has never fetched.
+        """
+        if self._config.tier != "device" or self._config.machine.emulated:
+            return [MemoryPlan(each.list_allowed_variants(allowance)) for each in manifests]
+
+        free_bytes = read_free_memory_bytes()
+        plans = []
+        for index, manifest in enumerate(manifests):
+            later_bytes = sum(info.size_bytes for each in manifests[index + 1 :] for info in each.variants.values())
+            unavailable = () if can_fetch else self._list_unfetched(manifest)
+            wanted = manifest.list_allowed_variants(allowance)
+            loaded = self._find_loaded(manifest) or NOTHING_LOADED
+            plans.append(plan_memory(manifest, wanted, free_bytes, loaded, later_bytes=later_bytes, unavailable=unavailable))
+            free_bytes -= plans[-1].added_bytes
+        return plans
+
+    def _list_unfetched(self, manifest: Manifest) -> list[str]:
+        whole = name_segment(*manifest.whole_segment)
+        return [name for name, info in manifest.variants.items() if not self.store.count_bytes(info.segments[whole].sha256)]
+
+    @property
+    def lacks_variants(self) -> bool:
+        """Whether a loaded model has variants that did not fit."""
+        return any(call.plan and call.plan.absent for call in list(self.workers.models.values()))
+
+    def prepare(self, session: Session | None, manifest: Manifest, plan: MemoryPlan) -> ModelCopied:
+        """Fetch a version of a model and load the planned variants, unless the node has them.
 
         `session` leads to the controller. It is None when a node starts again with the release on its disk.
         An edge or cloud is then "hurried", unless the site emulates something: it loads only whole networks, so that it serves sooner.
@@ -45,20 +76,25 @@ class Provision:
         """
         config = self._config
         is_hurried = session is None and config.tier != "device" and not config.topology.describe_emulation()
-        for file in list_files(manifest, config.tier):
+        for file in list_files(manifest, config.tier, plan.absent):
             # `fetch_file` also verifies a stored file. A hurried node skips the full model's weights, which the engine verifies on use.
             is_skipped = is_hurried and file == manifest.variants[manifest.full_variant].weights
             if not is_skipped or self.store.count_bytes(file.sha256) != file.num_bytes:
                 fetch_file(session, file, self.store)
+        return_free_memory()
         key = f"{manifest.model}@{manifest.version}"
-        if self.is_loaded(manifest, allowance):
+        if self.is_loaded(manifest, plan):
             return ModelCopied(key=key, manifest=manifest)  # this manifest may have newer measurements than the engine's
-        return self._load(LoadModel(key, manifest, variants=manifest.list_allowed_variants(allowance), is_hurried=is_hurried))
+        return self._load(LoadModel(key, manifest, plan=plan, is_hurried=is_hurried))
 
-    def is_loaded(self, manifest: Manifest, allowance: Allowance) -> bool:
-        """Whether the worker has all allowed variants of this version."""
-        loaded = self.workers.models.get(f"{manifest.model}@{manifest.version}")
-        return loaded is not None and set(manifest.list_allowed_variants(allowance)) <= set(loaded.variants)
+    def is_loaded(self, manifest: Manifest, plan: MemoryPlan) -> bool:
+        """Whether the worker has this version as planned."""
+        loaded = self._find_loaded(manifest)
+        return loaded is not None and set(plan.variants) <= set(loaded.variants) and plan.absent == loaded.absent
+
+    def _find_loaded(self, manifest: Manifest) -> MemoryPlan | None:
+        call = self.workers.models.get(f"{manifest.model}@{manifest.version}")
+        return call.plan if call else None
 
     def _load(self, call: LoadModel) -> ModelCopied:
         self.workers.call(call)

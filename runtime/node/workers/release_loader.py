@@ -16,6 +16,7 @@ A probation counts a crash on the disk in advance. The node takes that back when
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -54,8 +55,16 @@ START_PAUSE_S = 2.0
 """Time between two attempts of a node that cannot start without its controller's release."""
 NUM_CHILD_ATTEMPTS = 4
 """Number of attempts after which a node gives up if its parent process waits for it, so that the parent can report the reason."""
+REFILL_PERIOD_S = 30.0
+"""How often a device checks whether variants fit now, for example because an old version has been dropped."""
+FAILED_REFILL_PAUSE_S = 3600.0
 
-Job = LoadRelease | KeepRelease | DropModel | Tick
+
+class Refill:
+    """The job of loading the variants for which there was no memory before."""
+
+
+Job = LoadRelease | KeepRelease | DropModel | Tick | Refill
 
 
 class Configurator(Protocol):
@@ -126,6 +135,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         """The releases that have brought a new model or code, and so could crash the node."""
         self._unkept: ReleaseRef | None = None
         """The release in use, while some of its files wait for room on the disk; else None."""
+        self._allowance = DEFAULT_LIMITS.allowance
+        self._refill_at_s = time.perf_counter() + REFILL_PERIOD_S
+        self._closing = threading.Event()
         self._cancelled = threading.Event()
         self._skipped: list[Exception] = []
         """The errors of the parts that the last load has left out."""
@@ -146,9 +158,12 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         super().submit(job)
 
     def tick(self, at_s: float) -> None:
-        """Let the thread write the release record and any unsaved files, if that is due."""
+        """Let the thread write the release record and any unsaved files, and load further variants, if that is due."""
         if self.record.is_due(at_s) or self._unkept:
             self.submit(Tick(at_s=at_s))
+        if at_s >= self._refill_at_s and self._provision.lacks_variants:
+            self._refill_at_s = math.inf
+            self.submit(Refill())
 
     def cancel(self) -> None:
         """Let the download of the last LoadRelease fail."""
@@ -156,6 +171,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
 
     def close(self) -> None:
         """Stop soon. Safe to call twice."""
+        self._closing.set()
         self.cancel()
         super().close()
 
@@ -220,6 +236,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     def _perform_job(self, job: Job) -> ReleaseLoaded | None:
         if isinstance(job, DropModel):
             self._workers.call(job)
+            return None
+        if isinstance(job, Refill):
+            self._refill()
             return None
         if isinstance(job, Tick):
             if self._unkept is not None:
@@ -293,23 +312,25 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
                 manifests.append(self._fetch_manifest(model, session))
         hashes += [file.sha256 for manifest in manifests for file in list_stored_files(manifest)]
         self._store.hold("loaded", hashes)  # again, with the files that the manifests name
+        plans = list(zip(manifests, self._provision.plan(manifests, limits.allowance, can_fetch=session is not None), strict=True))
         if session is not None:  # before the probation, so that a power cut during a long download does not count against the release
-            for file in (file for manifest in manifests for file in list_files(manifest, self._config.tier)):
+            for file in (file for manifest, plan in plans for file in list_files(manifest, self._config.tier, plan.absent)):
                 fetch_parts(session, file, self._store)
-        has_new_model = not all(self._provision.is_loaded(manifest, limits.allowance) for manifest in manifests)
+        has_new_model = not all(self._provision.is_loaded(manifest, plan) for manifest, plan in plans)
         if has_new_model or any(policy.chooser for policy in release.policies.values()):
             self._risky.add(ref)
             self.record.begin_probation(ref)
         prepared = []
-        for manifest in manifests:
+        for manifest, plan in plans:
             with self._optional():
-                prepared.append(self._provision.prepare(session, manifest, limits.allowance))
+                prepared.append(self._provision.prepare(session, manifest, plan))
         if models and not prepared:
             raise self._skipped[-1]
         if self._config.measures_power and not self._hashes:  # only with the first release
             self._measure_power(prepared[0].key)
         policies = self._load_policies(release, manifests, ref.max_drift, limits.allowance, session)
         self._hashes[ref] = hashes
+        self._allowance = limits.allowance
         ring = self._context.keyring
         return ReleaseLoaded(
             ref=ref,
@@ -321,6 +342,21 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             needs_restart=needs_restart,
             at_s=0.0,
         )
+
+    def _refill(self) -> None:
+        manifests = [call.manifest for call in self._workers.models.values() if call.plan and call.plan.absent]
+        plans = self._provision.plan(manifests, self._allowance, can_fetch=True)
+        pause_s = REFILL_PERIOD_S
+        try:
+            for manifest, plan in zip(manifests, plans, strict=True):
+                if plan.added_bytes:
+                    with StoppableSession(self._context, self._controller, self._closing) as session:
+                        self._provision.prepare(session, manifest, plan)
+        except DrlctlError as exc:
+            log.warning("further variants seem to fit the memory, but cannot be loaded: %s", exc)
+            if not isinstance(exc, PeerLost):  # each attempt may have cost the worker process
+                pause_s = FAILED_REFILL_PAUSE_S
+        self._refill_at_s = time.perf_counter() + pause_s
 
     def _measure_power(self, key: str) -> None:
         self.power = self._workers.call(MeasurePower(key)).power

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import UnknownModel
 from drlctl.runtime.host.job_thread import JobThread
+from drlctl.runtime.host.limits import return_free_memory
 from drlctl.runtime.inference.batch_cost import BatchCost, measure_engine_batches
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.sessions import Cancellation
@@ -140,6 +141,8 @@ class SpeedMeter:
             speed: Speed | None = Speed(((full_variant, self._emulated),), decoding=self._emulated)
         else:
             speed = version.estimate.report(full_variant, at_s)
+        if version.engine.absent:  # the node must know that before any measurement
+            speed = replace(speed or Speed(), absent=tuple(version.engine.absent))
         if speed is None or version.batches is None:
             return speed
         return replace(speed, **version.batches._asdict())
@@ -178,6 +181,7 @@ class SpeedMeter:
                     version.engine.preload(self._tier)
                     speed = measure_speed(version.engine)
                     version.batches = self._measure_batches(version.engine, speed)
+                    return_free_memory()
         except UnknownModel as exc:
             log.warning("a part of the model cannot be loaded: %s", exc)
         except Exception as exc:  # noqa: BLE001  # a model may refuse random inputs with any error, and still answer requests
@@ -186,6 +190,8 @@ class SpeedMeter:
 
     def _measure_batches(self, engine: Engine, speed: Speed) -> BatchCost:
         variant = engine.manifest.full_variant
+        if variant in (*engine.absent, *engine.compact):  # there is no memory to spare
+            return BatchCost()
         run_s = speed.slowdown * speed.speedup * engine.manifest.full_reference_s
         if self._max_batch is None and engine.is_on_cpu(variant) and run_s > COMPUTE_BOUND_S:
             return BatchCost()

@@ -112,7 +112,10 @@ class _Worker:
                 self._engines.pop(call.key, None)
                 return CallReply()
             case MeasurePower():
-                return CallReply(power=measure_power(self._prepare_trial(self._engines[call.key])))
+                engine = self._engines[call.key]
+                if engine.best_variant is None:
+                    return CallReply()
+                return CallReply(power=measure_power(_prepare_trial(engine, engine.best_variant)))
             case StartSlots():
                 return CallReply(status=self._start(call))
 
@@ -122,14 +125,18 @@ class _Worker:
         source = Path(call.folder) if call.folder else StoredModel(manifest, config.open_store())
         max_threads = config.machine.choose_threads(count_usable_cores())
         engine = self._engines.get(call.key) or Engine(source, config.machine.provider_order, max_threads, config.backend)
-        engine.variants = call.variants or engine.variants
+        if call.plan is not None:
+            engine.compact = call.plan.compact
+            engine.absent = call.plan.absent
+            engine.variants = call.plan.variants
         if engine.manifest.version != manifest.version:
             raise UnknownModel(f"{call.folder} no longer has version {manifest.version}; restart the node")
         if manifest.pictures is not None:
             load_formats()
         if call.is_recovery:
             self._engines[call.key] = engine  # a model may refuse the trial's random input, and still serve
-            self._prepare_trial(engine)()
+            if engine.best_variant is not None:
+                _prepare_trial(engine, engine.best_variant)()
             return
         if call.is_hurried:
             for variant in engine.variants:
@@ -137,11 +144,6 @@ class _Worker:
         elif config.preload:
             engine.preload(config.tier)
         self._engines[call.key] = engine
-
-    def _prepare_trial(self, engine: Engine) -> Callable[[], object]:
-        manifest = engine.manifest
-        inputs = make_random_inputs(manifest.variants[manifest.full_variant], 0, np.random.default_rng(0))
-        return partial(engine.run, manifest.full_variant, *manifest.whole_segment, inputs)
 
     def _start(self, call: StartSlots) -> WorkerStatus:
         config = self._config
@@ -202,3 +204,8 @@ class _Worker:
                 engine.check()
                 del engine  # it may be dropped before the next check
             took_s = time.thread_time() - began_at_s
+
+
+def _prepare_trial(engine: Engine, variant: str) -> Callable[[], object]:
+    inputs = make_random_inputs(engine.manifest.variants[variant], 0, np.random.default_rng(0))
+    return partial(engine.run, variant, *engine.manifest.whole_segment, inputs)

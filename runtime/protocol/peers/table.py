@@ -164,6 +164,7 @@ class Peer:
             tenant=request.tenant,
             fresh=request.fresh,
             wants_objects=request.wants_objects,
+            omitted=request.omitted,
             version=request.hosted.version,
             attempt=self.abandoned.get(request.request_id, 0),
         )

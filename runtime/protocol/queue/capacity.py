@@ -214,7 +214,7 @@ class Capacities:
             capacity = Capacity(max_workers, provider, is_fixed=identity.has_fixed_times)
 
         # Until a new version is measured, any other one is a better guess than the build host.
-        speed = self._speeds.get(hosted.version) or next(iter(self._speeds.values()), UNMEASURED)
+        speed = self._speeds.get(hosted.version) or next((each for each in self._speeds.values() if not each.absent), UNMEASURED)
         if speed != capacity.speed and not capacity.is_fixed:
             capacity.assume(speed)
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.inference.answers import omit_outputs
 from drlctl.runtime.messages import Decision, Result, Span, Speed
-from drlctl.runtime.messages.common import WantsObjects
+from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.protocol.identity import Plan
 from drlctl.runtime.protocol.request import Request
 from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_pictures
@@ -15,6 +16,8 @@ from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_
 
 SMOOTHING = 0.2
 """Weight of the latest message in the expected size of a compressed cut."""
+MAX_ANSWER_SIZES = 1024
+"""The most response sizes that a node remembers, because clients choose the outputs."""
 
 
 def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tuple[float, float]:
@@ -36,12 +39,17 @@ def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tupl
     return stages_s, decoding_s * speed.decoding / full_slowdown
 
 
-def expect_result_bytes(manifest: Manifest, wants_objects: WantsObjects, bytes_of: BytesOf = count_sealed_bytes) -> int:
+def expect_result_bytes(
+    manifest: Manifest,
+    wants_objects: WantsObjects,
+    bytes_of: BytesOf = count_sealed_bytes,
+    omitted: OmittedOutputs = (),
+) -> int:
     """Size of a Result message with the outputs of the last exit, or with ten objects."""
     answer = [np.zeros(spec.shape, spec.dtype) for spec in next(iter(manifest.variants.values())).outputs[-1]]
     if wants_objects:
         answer = [np.zeros((10, 6), np.float32)]
-    return bytes_of(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), pack(answer))
+    return bytes_of(Result(request_id=1 << 30, exit=0, spans=(Span(queue_s=0.1),) * 2), pack(omit_outputs(answer, omitted)))
 
 
 class PayloadSizes:
@@ -51,7 +59,7 @@ class PayloadSizes:
         self._bytes_of = bytes_of
         self._known: dict[tuple[str, str, int, str], float] = {}
         """Sizes of the tensors for a typical input."""
-        self._answers: dict[tuple[str, WantsObjects], tuple[int, float]] = {}
+        self._answers: dict[tuple[str, WantsObjects, OmittedOutputs], tuple[int, float]] = {}
         """The size of the latest Result, and the scale of its request."""
 
     def estimate_bytes(self, request: Request, decision: Decision, cut: int) -> int:
@@ -80,13 +88,16 @@ class PayloadSizes:
 
     def estimate_answer_bytes(self, request: Request) -> int:
         """Expected size of a server's Result.  It is assumed to grow with the input."""
-        key = request.hosted.key, request.wants_objects
+        key = request.hosted.key, request.wants_objects, request.omitted
         if key not in self._answers:
-            self._answers[key] = expect_result_bytes(request.hosted.manifest, request.wants_objects, self._bytes_of), 1.0
+            if len(self._answers) >= MAX_ANSWER_SIZES:
+                self._answers.clear()
+            manifest = request.hosted.manifest
+            self._answers[key] = expect_result_bytes(manifest, request.wants_objects, self._bytes_of, request.omitted), 1.0
         num_bytes, scale = self._answers[key]
         return round(num_bytes * request.scale / scale)
 
     def record_answer(self, request: Request, num_bytes: int) -> None:
         """Record the size of a Result for an input of another than the typical size."""
         if request.scale != 1:
-            self._answers[request.hosted.key, request.wants_objects] = num_bytes, request.scale
+            self._answers[request.hosted.key, request.wants_objects, request.omitted] = num_bytes, request.scale

@@ -160,6 +160,7 @@ class Scheduler:
             codec=decision.codec,
             slowdown=self._identity.slowdown,
             wants_objects=request.wants_objects,
+            omitted=request.omitted,
             has_waited=len(self.running) >= self.pool.num_workers,
             scale=request.scale,
         )

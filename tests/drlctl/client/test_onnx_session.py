@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
+import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -22,9 +23,10 @@ import pytest
 from onnxruntime.capi.onnxruntime_pybind11_state import InvalidArgument
 
 import drlctl
-from drlctl.client import onnx_session, submitter
+from drlctl.client import submitter
+from drlctl.client.onnx import offloader, options
+from drlctl.client.onnx.backoff import Backoff
 from drlctl.runtime.artifacts.source import hash_source
-from drlctl.runtime.models.graph.trial import open_trial_session
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.drlctl.conftest import RunHere
@@ -65,18 +67,18 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 
     def prepare(feed: Any, options: Any, model: Any, _: float) -> Any:
         assert options["exact"]
-        assert model.deadline_s > onnx_session.PATIENCE * LOCAL_S / 2
+        assert model.deadline_s > offloader.PATIENCE * LOCAL_S / 2
         made.now_s += made.request_s
         return submitter.prepare_request(feed, options | {"decision": made.decision, "deadline_s": 60}, model, time.perf_counter())
 
     monkeypatch.setattr(onnxruntime.InferenceSession, "run", run_slowly)
-    monkeypatch.setattr(onnx_session, "prepare_request", prepare)
-    monkeypatch.setattr(onnx_session, "time", made)
+    monkeypatch.setattr(offloader, "prepare_request", prepare)
+    monkeypatch.setattr(offloader, "time", made)
     with made.servers, made.device:
         yield made
-        onnx_session._get_submitter(os.getpid()).close()
-    onnx_session._get_submitter.cache_clear()
-    onnx_session._warn_once.cache_clear()
+        offloader._get_submitter(os.getpid()).close()
+    offloader._get_submitter.cache_clear()
+    offloader._said.clear()
 
 
 @pytest.fixture
@@ -92,24 +94,38 @@ def call(session: drlctl.InferenceSession) -> str:
     return session.computed_on
 
 
+Serve = Callable[[Path, dict[str, Any]], drlctl.InferenceSession]
+
+
 @pytest.fixture
-def session(file: Path, world: World, run_here: RunHere, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Any:
-    """A session whose advice was followed while it was running, and which has found the new site."""
-    monkeypatch.setenv("DRLCTL_CAPTURE", str(file.parent / "my captures"))
-    made = drlctl.InferenceSession(file.read_bytes())
-    assert call(made) == "application"
-    command = shlex.split(caplog.messages[0].split("`")[1])[1:]
-    done = run_here(*command, "--name", "renamed", "--json", cwd=file.parent)
-    assert done.returncode == 0, done.stderr
-    directory = Path(json.loads(done.stdout)["directory"])
-    cloud = world.servers.enter_context(serving(node("cloud", directory)))
-    edge = world.servers.enter_context(serving(node("edge", directory, cloud.address)))
-    address = world.device.enter_context(serving(node("device", directory, edge.address))).address
-    with Context() as context, Session(context, address) as device:
-        wait_for_all_tiers(device)
-    monkeypatch.setattr(submitter, "find_device", lambda: address)
-    until(lambda: call(made) == "edge", 60)
-    return made
+def serve(world: World, run_here: RunHere, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Serve:
+    """Makes a session whose advice was followed while it was running, and which has found the new site."""
+
+    def start(file: Path, feed: dict[str, Any]) -> drlctl.InferenceSession:
+        monkeypatch.setenv("DRLCTL_CAPTURE", str(file.parent / "my captures"))
+        made = drlctl.InferenceSession(file.read_bytes())
+        made.run(None, feed)
+        command = shlex.split(caplog.messages[0].split("`")[1])[1:]
+        done = run_here(*command, "--json", cwd=file.parent)
+        assert done.returncode == 0, done.stderr
+
+        directory = Path(json.loads(done.stdout)["directory"])
+        cloud = world.servers.enter_context(serving(node("cloud", directory)))
+        edge = world.servers.enter_context(serving(node("edge", directory, cloud.address)))
+        address = world.device.enter_context(serving(node("device", directory, edge.address))).address
+        with Context() as context, Session(context, address) as device:
+            wait_for_all_tiers(device)
+        monkeypatch.setattr(submitter, "find_device", lambda: address)
+        until(lambda: made.run(None, feed) and made.computed_on == "edge", 60)
+        caplog.clear()
+        return made
+
+    return start
+
+
+@pytest.fixture
+def session(file: Path, serve: Serve) -> Any:
+    return serve(file, FEED)
 
 
 def test_without_a_site_it_computes_locally_and_says_so_once(file: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -117,7 +133,8 @@ def test_without_a_site_it_computes_locally_and_says_so_once(file: Path, caplog:
         session = drlctl.InferenceSession(file, providers=["CPUExecutionProvider"])
         assert [call(session), call(session)] == ["application"] * 2
     (advice,) = caplog.messages
-    assert f"`drlctl release {file}`" in advice
+    name = f"net-{hash_source(file)[-8:]}"
+    assert f"`drlctl models add {file} --name {name}` and `drlctl release {name}`" in advice
 
 
 def test_a_failed_capture_fails_no_call(file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
@@ -131,20 +148,106 @@ def test_the_model_is_looked_up_again_only_after_a_failure(session: Any, world: 
     world.now_s += 100
     for decision, is_looked_up in ((world.decision, False), ("refused", True)):
         world.decision = decision
-        before_s = session._looked_up_at_s
+        before_s = session._drlctl_offloader._looked_up_at_s
         for _ in range(3):
             call(session)
-        assert (session._looked_up_at_s > before_s) == is_looked_up
+        assert (session._drlctl_offloader._looked_up_at_s > before_s) == is_looked_up
 
 
 @pytest.mark.live
-def test_only_the_same_model_and_plain_calls_are_offloaded(session: Any, file: Path, world: World) -> None:
+def test_usual_forms_of_calls_are_offloaded(session: Any, caplog: pytest.LogCaptureFixture) -> None:
+    shrinking = onnxruntime.RunOptions()
+    shrinking.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
+    values = {name: onnxruntime.OrtValue.ortvalue_from_numpy(array) for name, array in FEED.items()}
+
+    def run_async() -> Any:
+        done: Future[Any] = Future()
+        session.run_async(["y"], FEED, lambda outputs, future, _: future.set_result(outputs), done)
+        return done.result(60)
+
+    for run in (
+        lambda: session.run(("y",), FEED, shrinking),
+        lambda: session.run([], FEED | {"x": IMAGE.tolist()}),
+        lambda: session.run(output_names=None, input_feed=FEED | {"x": np.asfortranarray(IMAGE)}),
+        lambda: session.run(None, values),
+        lambda: [session.run_with_ort_values(["y"], values)[0].numpy().copy()],
+        run_async,
+    ):
+        session.computed_on = ""
+        np.testing.assert_array_equal(run()[0], 2 * IMAGE)
+        assert session.computed_on == "edge"
+
+    binding = session.io_binding()
+    for name, array in FEED.items():
+        binding.bind_cpu_input(name, array)
+    binding.bind_output("y")
+    for _ in range(2):
+        session.run_with_iobinding(binding)
+    np.testing.assert_array_equal(binding.copy_outputs_to_cpu()[0], 2 * IMAGE)
+    (reason,) = caplog.messages
+    assert "I/O binding" in reason
+
+
+@pytest.mark.live
+def test_strings_and_maps_are_offloaded(tmp_path: Path, serve: Serve) -> None:
+    graph = """(string[N] words, float[N,2] x) => (string[N] same, seq(map(string, float)) scores) {
+        same = Identity(words)
+        scores = ai.onnx.ml.ZipMap<classlabels_strings=["pear", "apple"]>(x)
+    }"""
+    session = serve(write(tmp_path, graph), {"words": np.array(["a"], object), "x": [[0.5, 0.5]]})
+    same, scores = session.run(None, {"words": ["größer", ""], "x": [[1, 0], [0.25, 0.75]]})
+    assert session.computed_on == "edge"
+    assert (same.dtype, same.tolist()) == (object, ["größer", ""])
+    assert [list(each.items()) for each in scores] == [[("apple", 0), ("pear", 1)], [("apple", 0.75), ("pear", 0.25)]]
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("is_watched", [True, False])
+def test_other_weights_never_get_the_sites_result(session: Any, file: Path, is_watched: bool, caplog: pytest.LogCaptureFixture) -> None:
+    weight = onnxruntime.OrtValue.ortvalue_from_numpy(np.array(5, np.float32))
+    adapted = onnxruntime.SessionOptions()
+    adapted.add_initializer("w", weight)
+    if not is_watched:  # as if that had happened before drlctl was imported
+        options._called.clear()
+    own = drlctl.InferenceSession(file, adapted)
+    if is_watched:  # an input on which the weights agree would pass the verification
+        own.run(["y"], FEED | {"x": 0 * IMAGE})
+
+    own.run(["z"], FEED)  # this output does not depend on the weight
+    for _ in range(3):
+        np.testing.assert_array_equal(own.run(["y"], FEED)[0], 5 * IMAGE)
+    (reason,) = caplog.messages
+    assert ("add_initializer" if is_watched else "result has differed") in reason
+
+
+@pytest.mark.parametrize(("attribute", "seeds", "reason"), [("", (), "no site"), ("<seed=1.0>", (), "seed"), ("", (1,), "seed")])
+def test_seeded_random_numbers_stay_local(
+    tmp_path: Path, attribute: str, seeds: tuple[int, ...], reason: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(options, "_seeds", set())
+    for seed in seeds:
+        onnxruntime.set_seed(seed)
+    file = write(tmp_path, f"(float[1] x) => (float[1] y) {{ y = RandomUniformLike{attribute}(x) }}")
+    drlctl.InferenceSession(file.read_bytes()).run(None, {"x": [1]})
+    assert reason in caplog.messages[0]
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("decision", ["fp32 x0 d0-e1", "fp32 x0 d0-e0"])
+def test_only_the_requested_outputs_travel(session: Any, decision: str) -> None:
+    with drlctl.Client() as client:
+        both, one = (client.infer(FEED, decision=decision, deadline_s=60, outputs=names) for names in ([], ["z"]))
+        with pytest.raises(drlctl.InvalidInput, match="output"):
+            client.infer(FEED, outputs=["other"])
+    assert list(one.tensors) == ["z"]
+    np.testing.assert_array_equal(one.tensors["z"], 3 * IMAGE)
+    assert both.outcome.down_bytes[0] - one.outcome.down_bytes[0] == pytest.approx(IMAGE.nbytes, abs=200)
+
+
+@pytest.mark.live
+def test_only_valid_calls_of_the_same_model_are_offloaded(session: Any, file: Path, world: World) -> None:
     world.decision = "fp32 x0 d0-e0"
-    assert len(session.run(None, FEED)) == 2
-    assert session.computed_on == "cloud"
-    for arguments in ((FEED, onnxruntime.RunOptions()), (FEED | {"x": IMAGE.tolist()},)):
-        session.run(None, *arguments)
-        assert session.computed_on == "application"
+    assert [call(session), call(session)] == ["application", "cloud"], "another tier is verified too"
     for names, change in ((None, {"x": IMAGE.astype(float)}), (None, {"x": IMAGE[0]}), (None, {"more": IMAGE}), (["other"], {})):
         with pytest.raises(InvalidArgument):
             session.run(names, FEED | change)
@@ -155,18 +258,24 @@ def test_only_the_same_model_and_plain_calls_are_offloaded(session: Any, file: P
         np.testing.assert_array_equal(other.run(["y"], FEED)[0], 5 * IMAGE)
 
 
+def test_a_pause_follows_the_loss_and_expires() -> None:
+    backoff = Backoff()
+    assert backoff.add(-0.001, max_saved_s=1, at_s=0)
+    assert backoff.paused_until_s == pytest.approx(0.05)
+    assert [backoff.add(saved_s, max_saved_s=1, at_s=1) for saved_s in (100, -0.9, -3600)] == [False, False, True]
+    assert backoff.paused_until_s == 9
+    assert not backoff.add(0.001, max_saved_s=1, at_s=9)
+
+
 @pytest.mark.live
-def test_a_slow_site_costs_little_and_a_lost_one_changes_no_result(session: Any, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(onnx_session, "LOOK_UP_EVERY_S", np.inf)
-    world.request_s = 1.5 * LOCAL_S
-    began_at_s = world.now_s
-    for _ in range(200):
-        call(session)
-    assert 1.01 < (world.now_s - began_at_s) / (200 * LOCAL_S) < 1.04
+def test_a_stall_is_soon_forgotten_and_a_lost_site_changes_no_result(session: Any, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(offloader, "LOOK_UP_EVERY_S", np.inf)
+    world.request_s = 1000.0
+    call(session)
     world.request_s = 1.0
-    assert [call(session) for _ in range(30)][-3:] == ["edge"] * 3
+    assert [call(session), call(session)] == ["application", "edge"]  # the local call has taken 10 s
     with monkeypatch.context() as hung:
-        hung.setattr(onnx_session, "PATIENCE", 0.0)
+        hung.setattr(offloader, "PATIENCE", 0.0)
         hung.setattr(submitter.Submitter, "send", lambda *_: Future())
         assert call(session) == "application"
     assert call(session) == "edge"
@@ -175,15 +284,38 @@ def test_a_slow_site_costs_little_and_a_lost_one_changes_no_result(session: Any,
         assert call(session) == "application"
 
 
-def test_the_patch_reaches_imported_libraries_but_not_drlctl(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    library = SimpleNamespace(InferenceSession=onnxruntime.InferenceSession)
-    monkeypatch.setattr(onnxruntime, "InferenceSession", onnxruntime.InferenceSession)  # restores it afterwards
-    modules = {"library": library, "blocked": None, "onnxruntime": onnxruntime}
-    monkeypatch.setattr(onnx_session, "sys", SimpleNamespace(modules=modules, _getframe=sys._getframe))
-    drlctl.patch_onnxruntime()
-    assert library.InferenceSession is onnxruntime.InferenceSession is drlctl.InferenceSession
-    assert library.InferenceSession(file)._hash
-    assert not open_trial_session(onnx.load(file))._hash
+@pytest.mark.slow
+@pytest.mark.parametrize("imports", ["drlctl, onnxruntime", "onnxruntime, drlctl"])
+def test_the_patch_reaches_aliases_subclasses_and_older_sessions_but_not_drlctl(file: Path, imports: str) -> None:
+    script = f"""
+import {imports}, numpy, onnx, shutil
+from onnxruntime import InferenceSession as Alias
+from drlctl.runtime.models.graph.untouched import wrap_onnx_model
+
+class Subclass(Alias):
+    def run(self, *arguments):
+        return super().run(*arguments)
+
+def copy(name):
+    return shutil.copy({str(file)!r}, name)
+
+feed = dict(x=numpy.ones((1, 3, 1, 1), "f"), gain=numpy.ones((), "f"))
+weight = onnxruntime.OrtValue.ortvalue_from_numpy(feed["gain"])
+adapted = onnxruntime.SessionOptions()
+adapted.add_initializer("w", weight)
+sessions = [Alias(copy("older")), Alias(copy("adapted"), adapted)]
+drlctl.patch_onnxruntime()
+drlctl.patch_onnxruntime()
+for session in [*sessions, Alias(copy("alias")), Subclass(copy("subclass")), drlctl.InferenceSession(copy("own"))]:
+    session.run(None, feed)
+wrap_onnx_model(onnx.load({str(file)!r}))(list(feed.values()))
+"""
+    done = subprocess.run([sys.executable, "-c", script], cwd=file.parent, capture_output=True, text=True, check=True)
+    assert re.findall(r"(\w+) runs locally, because (no site|Session)", done.stderr) == [
+        ("older", "no site"),
+        ("adapted", "Session"),
+        *((name, "no site") for name in ("alias", "subclass", "own")),
+    ]
 
 
 def test_external_weights_count_for_the_hash(file: Path) -> None:

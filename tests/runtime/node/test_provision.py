@@ -27,8 +27,9 @@ def test_a_loaded_version_gets_later_measurements_of_privacy(digits_model: Path,
         provision = Provision(config, workers)
         for file in list_stored_files(manifest):
             provision.store.keep(file.sha256, (digits_model / file.path).read_bytes())
-        key = provision.prepare(None, manifest).key
-        assert provision.prepare(None, replace(manifest, variants=variants)).manifest.variants == variants
+        (plan,) = provision.plan([manifest], Allowance(), can_fetch=False)
+        key = provision.prepare(None, manifest, plan).key
+        assert provision.prepare(None, replace(manifest, variants=variants), plan).manifest.variants == variants
         assert workers.models[key].manifest is manifest, "it is loaded once"
 
 
@@ -44,6 +45,7 @@ def test_a_node_loads_the_allowed_variants_in_advance_and_no_others(
         for file in list_stored_files(manifest):
             provision.store.keep(file.sha256, (digits_model / file.path).read_bytes())
         for degrades in switches:
-            key = provision.prepare(None, manifest, Allowance(degrades=degrades)).key
+            (plan,) = provision.plan([manifest], Allowance(degrades=degrades), can_fetch=False)
+            key = provision.prepare(None, manifest, plan).key
         status = workers.call(StartSlots(emulated=None, is_hurried=tier == "edge")).status
         assert set(status.engines[key].providers) == variants

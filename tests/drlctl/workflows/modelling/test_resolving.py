@@ -17,7 +17,8 @@ from drlctl.experiments.results.columns import tabulate_arms
 from drlctl.experiments.results.runs import create_run
 from drlctl.experiments.studies.policies.conclusions import list_caveats
 from drlctl.experiments.studies.policies.summarise import summarise
-from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.models.build import ensure_model
 from drlctl.workflows.modelling.building import resolve_model, resolve_models
@@ -73,14 +74,43 @@ def test_the_options_of_an_added_file_are_used_and_never_lost(tmp_path: Path, ru
     run_here("models", "add", "net.onnx", "--bgr", cwd=tmp_path)
     assert load_manifest(prepare()).pictures.colours == "bgr"
     write(tmp_path, IMAGES, order=EYE[::-1])
-    with pytest.raises(InvalidConfig, match="lose its settings"):
-        prepare()
+    assert load_manifest(prepare()).pictures.colours == "bgr"
 
 
-def test_two_files_do_not_share_a_name(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_from_0_3", [False, True])
+def test_adding_a_model_again_changes_only_what_is_named(tmp_path: Path, run_here: RunHere, is_from_0_3: bool) -> None:
+    file = write(tmp_path, IMAGES, order=EYE)
+    images = Path(paint(tmp_path, a="red", b="green", c="blue"))
+
+    def add(*options: object, cwd: Path = tmp_path) -> Manifest:
+        done = run_here("models", "add", file, *options, cwd=cwd)
+        assert done.returncode == 0, done.stderr
+        if is_from_0_3:
+            entry = tmp_path / "models/net.model.json"
+            entry.write_text(json.dumps(json.loads(entry.read_text()) | {"addition": None}))
+        return load_manifest(ensure_model("net"))
+
+    add("--bgr", "--mean", "0.5", "--std", "0.25", "--resize", "20", "--data", images.name)
+    manifest = add("--std", "0.5", "--fit", "stretch", cwd=images)
+    assert (manifest.dataset, manifest.is_unlabelled) == (str(images), False)
+    manifest = add("--unlabelled", images)
+    pictures = manifest.pictures
+    assert (pictures.colours, pictures.mean, pictures.std, pictures.fit) == ("bgr", (0.5,), (0.5,), "stretch")
+    assert (manifest.classes, manifest.is_unlabelled) == (("a", "b", "c"), True)
+    assert add("--rgb").pictures.colours == "rgb"
+
+    run_here("models", "remove", "net", cwd=tmp_path)
+    assert add().pictures.fit == "crop"
+
+
+def test_two_files_of_one_name_never_replace_each_other(tmp_path: Path) -> None:
     Path("other").mkdir()
-    with pytest.raises(InvalidConfig, match="a name of its own"):
-        resolve_models([str(write(tmp_path, NUMBERS, order=EYE)), str(write(Path("other"), NUMBERS, order=-EYE))])
+    files = [str(write(tmp_path, NUMBERS, order=EYE)), str(write(Path("other"), NUMBERS, order=-EYE))]
+    names = resolve_models(files)
+    write(Path("other"), NUMBERS, order=2 * EYE)
+    assert drlctl.add_model(files[1]) == names[1]
+    assert resolve_models(files) == names
+    assert [load_manifest(ensure_model(name)).source_hash for name in names] == [hash_source(Path(file)) for file in files]
 
 
 @pytest.mark.parametrize("command", ["up --model", "init", "train --model", "evaluate --model", "demo --model", "profile --model"])

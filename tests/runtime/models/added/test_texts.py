@@ -120,3 +120,20 @@ def test_a_module_whose_export_is_wrong_for_long_texts_keeps_its_length(tmp_path
     manifest = Engine(build_spec(spec, tmp_path)).manifest
     assert manifest.own_inputs[0].shape == (1, 5)
     assert "answers differently for 101 tokens" in manifest.warnings[0]
+
+
+class Reranker(nn.Module):
+    def forward(self, input_ids: torch.Tensor, attention_mask: torch.Tensor, token_type_ids: torch.Tensor | None = None) -> torch.Tensor:
+        return (input_ids * attention_mask + (0 if token_type_ids is None else token_type_ids)).float()
+
+
+def test_a_module_without_examples_keeps_its_token_types() -> None:
+    assert list(add_spec(f"{__name__}:Reranker", ModelOptions()).inputs) == ["input_ids", "attention_mask", "token_type_ids"]
+
+
+@pytest.mark.parametrize(("width", "variants"), [(256, ("fp32", "int8")), (16, ("fp32",))])
+def test_large_matrix_products_get_int8_by_default(width: int, variants: tuple[str, ...], tmp_path: Path) -> None:
+    graph = f"(float[1,{width}] x) => (float[1,{width}] y) {{ a = MatMul(x, first)  b = Relu(a)  y = MatMul(b, second) }}"
+    matrix = np.eye(width, dtype=np.float32)
+    file = write(tmp_path, graph, first=matrix, second=matrix)
+    assert add_spec(str(file), ModelOptions(unlabelled=arrays(tmp_path, x=matrix))).variants == variants

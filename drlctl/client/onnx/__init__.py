@@ -1,0 +1,1 @@
+"""Offloading for applications that call ONNX Runtime. Start with session.py."""

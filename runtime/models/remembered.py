@@ -1,0 +1,120 @@
+"""What a model remembers for the next `drlctl models add`: the file that owns its name, and its options."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from typing import Any, TypeVar
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+from drlctl.runtime.errors import UnknownModel
+from drlctl.runtime.models.added.sources import fingerprint_source, locate_source, name_source
+from drlctl.runtime.models.datasets.built_in import BUILT_IN
+from drlctl.runtime.models.registry import list_names, read_addition, read_known_spec, read_source
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.models.spec.settings import OPTION, Settings
+from drlctl.runtime.models.spec.zoo import ModelSpec
+
+Options = TypeVar("Options", bound=msgspec.Struct)
+
+
+def choose_name(target: str) -> str:
+    """The default name for an ONNX file or a hub model. It gets a suffix if another one has that name."""
+    name = name_source(target)
+    origin = locate_source(target)
+    qualified = f"{name[:56]}-{hashlib.sha256(os.fsencode(origin)).hexdigest()[:6]}"
+    if qualified in list_names():
+        return qualified
+
+    addition = read_addition(name)
+    if addition is None or addition.origin == origin:
+        return name
+    source = read_source(name)
+    is_copy = source is not None and source.fingerprint == fingerprint_source(target)
+    return name if is_copy else qualified
+
+
+def recall_options(name: str, named: ModelOptions) -> ModelOptions:
+    """The options of the model's last `add` that still apply beside the newly named ones."""
+    try:
+        spec = read_known_spec(name)
+    except UnknownModel:  # adding the model again repairs a damaged entry
+        return ModelOptions()
+    if spec is None or not spec.own_inputs:  # it is new, or was not added from a trained network
+        return ModelOptions()
+    addition = read_addition(name)
+    kept = addition.options if addition else _infer_options(spec)
+
+    if kept.data and (named.unlabelled or named.example):  # the labels have named the classes
+        labelled = replace(kept.settings, answer=spec.answer, classes=spec.classes or None)
+        kept = replace(kept, settings=labelled)
+    if named.data or named.unlabelled or named.example:  # they exclude each other
+        kept = replace(kept, data="", unlabelled="", example="")
+    if named.shape:
+        kept = replace(kept, further_inputs={})
+    return replace(_leave_out(kept, named), settings=_leave_out(kept.settings, named.settings))
+
+
+def merge_options(kept: ModelOptions, named: ModelOptions) -> ModelOptions:
+    """The kept options, with the named ones in their place."""
+    settings = replace(kept.settings, **select_given(named.settings))
+    return replace(kept, **select_given(named) | {"settings": settings})
+
+
+def make_portable(options: ModelOptions, spec: ModelSpec) -> ModelOptions:
+    """The options to remember, whose paths hold in any working directory."""
+    others = []
+    for option in options.other_models:
+        variant, _, model = option.partition("=")
+        others.append(option if model in list_names() else f"{variant}={_make_absolute(model)}")
+    return replace(
+        options,
+        name="",
+        data=_make_absolute(options.data),
+        unlabelled=_make_absolute(options.unlabelled),
+        example=options.example and (spec.example or ""),
+        weights=spec.weights or "",
+        other_models=tuple(others),
+    )
+
+
+def select_given(options: msgspec.Struct) -> dict[str, Any]:
+    """The fields that differ from their defaults."""
+    defaults = type(options)()
+    return {name: value for name, value in asdict(options).items() if value != getattr(defaults, name)}
+
+
+def _leave_out(kept: Options, named: Options) -> Options:
+    defaults = type(kept)()
+    return replace(kept, **{name: getattr(defaults, name) for name in select_given(named)})
+
+
+def _make_absolute(path: str) -> str:
+    is_path = path not in BUILT_IN and os.path.exists(path)
+    return os.path.abspath(path) if is_path else path
+
+
+def _infer_options(spec: ModelSpec) -> ModelOptions:
+    """The options of a model from drlctl 0.3.0, which stored only their effects."""
+    values: dict[str, Any] = asdict(spec.reading) | {
+        "answer": spec.answer,
+        "classes": spec.classes,
+        "output": ",".join(spec.own_outputs[index].name for index in spec.reading.outputs),
+        "sampling_rate_hz": spec.sampling_rate_hz,
+        "standardise": spec.standardises_sounds,
+    }
+    if spec.pictures is not None:
+        values |= asdict(spec.pictures) | {"size": spec.input.shape[2:]}
+
+    dataset = spec.dataset or ""
+    return ModelOptions(
+        settings=Settings(**{name: value for name, value in values.items() if spec.origins.get(name) == OPTION}),
+        data=dataset if spec.has_labels else "",
+        unlabelled="" if spec.has_labels else dataset,
+        example=spec.example or "",
+        weights=spec.weights or "",
+        has_exits=spec.has_exits,
+        epochs=spec.fit.epochs,
+    )

@@ -1,0 +1,120 @@
+"""A model with a tokenizer takes plain text, as samples and as requests."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given, strategies
+from tokenizers import Tokenizer, models, pre_tokenizers, processors
+
+from drlctl.client.request_inputs import to_input
+from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.artifacts.text_input import TOKEN_INPUTS, TextInput, tokenize
+from drlctl.runtime.errors import InvalidDataset, InvalidModel
+from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.models.added import hub
+from drlctl.runtime.models.added.spec import add_spec
+from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.node.config import NodeConfig
+from tests.drlctl.fronts.conftest import serving_http
+from tests.drlctl.fronts.test_http import ask
+from tests.runtime.models.added.test_texts import declare
+from tests.runtime.models.onnx_files import arrays, write
+
+WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "red", "green"]
+INPUTS = [TensorType(name=name, dtype="int64", shape=(1, None)) for name in TOKEN_INPUTS]
+ENCODER = """(int64[N,T] input_ids, int64[N,T] attention_mask, int64[N,T] token_type_ids) => (float[N,T,2] last_hidden_state) {
+    a = Gather(words, input_ids)  b = Gather(segments, token_type_ids)  last_hidden_state = Add(a, b)
+}"""
+
+
+def make_tokenizer() -> Tokenizer:
+    tokenizer = Tokenizer(models.WordLevel({word: index for index, word in enumerate(WORDS)}, "[UNK]"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.post_processor = processors.BertProcessing(("[SEP]", 3), ("[CLS]", 2))
+    return tokenizer
+
+
+@given(
+    strategies.lists(strategies.lists(strategies.sampled_from(WORDS[4:])).map(" ".join), min_size=1, max_size=2),
+    strategies.integers(5, 12),
+    strategies.sampled_from(["left", "right"]),
+)
+def test_texts_are_truncated_as_by_the_tokenizer(texts: list[str], max_tokens: int, side: Any) -> None:
+    original = make_tokenizer()
+    spec = TextInput(tokenizer=zlib.compress(original.to_str().encode()), max_tokens=max_tokens, truncation_side=side)
+    original.enable_truncation(max_tokens, direction=side)
+    expected = original.encode(*texts)
+
+    found = tokenize(spec, texts, INPUTS)
+    assert [each[0].tolist() for each in found.tensors] == [expected.ids, expected.attention_mask, expected.type_ids]
+    assert found.is_truncated == bool(expected.overflowing)
+
+
+@pytest.mark.parametrize("content", [b"", b"no zlib", zlib.compress(b"{}")])
+def test_a_broken_tokenizer_is_a_typed_error(content: bytes) -> None:
+    with pytest.raises(InvalidModel, match="tokenizer"):
+        tokenize(TextInput(tokenizer=content, max_tokens=8), ["red"], INPUTS)
+
+
+@pytest.fixture(scope="module")
+def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Serves an embedder that returns the mean of the tokens' ids, and the mean of their types."""
+    folder = tmp_path_factory.mktemp("text")
+    declare(folder, {"pooling_mode": "mean"})
+    make_tokenizer().save(str(folder / "tokenizer.json"))
+    (folder / "sentence_bert_config.json").write_text('{"max_seq_length": 8, "do_lower_case": true}')
+    (folder / "samples.txt").write_text("red green\n\ngreen\tred red\n")
+    file = write(folder, ENCODER, words=np.float32([[index, 0] for index in range(6)]), segments=np.float32([[0, 0], [0, 1]]))
+    built = build_spec(add_spec(str(file), ModelOptions(unlabelled=str(folder / "samples.txt"))), folder)
+    with serving_http(NodeConfig(name="device", tier="device", model_dirs=(str(built),))) as (place, _):
+        yield place
+
+
+@pytest.mark.live
+def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(front: str) -> None:
+    def embed(body: Any, headers: dict[str, str] | None = None) -> tuple[Any, Any]:
+        status, reply = ask(front, "/v2/models/net/infer", body, headers)
+        assert status == 200, reply
+        (output,) = reply["outputs"]
+        return pytest.approx(output["data"]), reply.get("notes")
+
+    assert embed(b"RED green") == ([(2 + 4 + 5 + 3) / 4, 0], [])
+    assert embed({"text": "red", "text_pair": "green"}) == ([(2 + 4 + 3 + 5 + 3) / 5, 2 / 5], [])
+    assert embed(b"{", {"Content-Type": "text/plain"}) == ([(2 + 1 + 3) / 3, 0], [])
+    text = {"name": "text", "shape": [1], "datatype": "BYTES", "data": ["red"]}
+    assert embed({"inputs": [text], "outputs": [{"name": "sentence_embedding"}]}) == ([3, 0], None)
+    # The tokenizer's own truncation would need gigabytes for this pair.
+    assert embed({"text": "red " * 10_000, "text_pair": "red " * 10_000})[1] == ["the text was truncated to 8 tokens"]
+
+    for broken in (b"\xff\xd8\xff", b"a" * 100_001, b"{", {"text": ["red"]}, {"text": "red", "pair": "red"}, b'{"text": "\\ud800"}'):
+        assert ask(front, "/v2/models/net/infer", broken)[0] == 400
+
+
+@pytest.mark.long
+def test_a_reranker_of_the_hub_matches_its_pipeline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    transformers = pytest.importorskip("transformers", reason="needs the extra `hub`")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+    config = transformers.BertConfig(vocab_size=8, num_labels=1, initializer_range=1.0, **sizes)
+    transformers.set_seed(0)
+    transformers.BertForSequenceClassification(config).save_pretrained(tmp_path)
+    (tmp_path / "vocab.txt").write_text("\n".join([*WORDS, "[MASK]"]))
+    (tmp_path / "tokenizer_config.json").write_text(json.dumps({"model_max_length": 64}))
+    monkeypatch.setattr(hub, "fetch", lambda _: hub.Fetched(tmp_path, None))
+
+    engine = Engine(build_spec(add_spec("hf://me/net", ModelOptions()), tmp_path))
+    pipeline = transformers.pipeline("text-classification", str(tmp_path), function_to_apply="none")
+    for pair in ({"text": "Red?", "text_pair": "green red"}, {"text": "green", "text_pair": "red green " * 50}):
+        (score,) = engine.run("fp32", *engine.manifest.whole_segment, to_input(pair, engine.manifest).tensors)
+        assert score.item() == pytest.approx(pipeline(pair, truncation=True)["score"], abs=1e-3)
+
+    ones = np.ones((2, 5), np.int64)
+    with pytest.raises(InvalidDataset, match="lack token_type_ids"):
+        add_spec("hf://me/net", ModelOptions(unlabelled=arrays(tmp_path, input_ids=ones, attention_mask=ones)))
