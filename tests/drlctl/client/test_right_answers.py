@@ -41,6 +41,12 @@ def served(run_here: RunHere, folder: Path, *options: str) -> Iterator[tuple[Cli
         yield client, [f"fp32 x0 d{p}-e{q}" for q in range(end + 1) for p in range(q + 1)], device.address
 
 
+@pytest.fixture(autouse=True)
+def _own_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each test has another net.onnx."""
+    monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
+
+
 def write_detector(folder: Path) -> None:
     """A detector with the metadata of Ultralytics, whose only box is around all red pixels of its input of 64 x 64."""
     body = """a = Conv(x, redness)  b = Relu(a)  mask = Conv(b, one)

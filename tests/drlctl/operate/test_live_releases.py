@@ -42,6 +42,7 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.process import NodeLoop
 from drlctl.runtime.node.release_record import ReleaseRecord
+from drlctl.runtime.node.workers import memory_plan, provision, release_loader
 from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
@@ -419,3 +420,33 @@ def test_the_trial_withdraws_a_model_that_does_not_take_the_clients_tensors(
 
         until(ask, 60.0)
         assert "rolled back: its requests fail" in ask().reason
+
+
+@pytest.mark.live
+def test_a_device_without_memory_serves_through_its_edge_and_loads_the_model_once_it_fits(
+    site: Path, versions: tuple[Built, Built], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(memory_plan, "SMALL_WEIGHTS_BYTES", 0)
+    monkeypatch.setattr(provision, "read_free_memory_bytes", lambda: 0)
+    monkeypatch.setattr(release_loader, "REFILL_PERIOD_S", 0.0)
+    with contextlib.ExitStack() as stack, contextlib.ExitStack() as servers:
+        controller = stack.enter_context(daemon(site))
+        edge = servers.enter_context(joined(site, "edge", controller.address))
+        device = stack.enter_context(joined(site, "device", controller.address, edge.address))
+        client = stack.enter_context(Client(device.address, keys=site / "keys"))
+
+        def ask() -> tuple[str | None, str]:
+            try:
+                answer = client.infer(red_picture(), deadline_s=30.0)
+            except PeerLost as exc:
+                return None, str(exc).rpartition(", and ")[2]
+            return answer.answer, answer.computed_on
+
+        until(lambda: ask() == ("c", "edge"), 60.0)
+        segments = load_manifest(versions[0].folder).variants["fp32"].segments.values()
+        assert not any((site.parent / "device" / file.sha256).exists() for file in segments)
+
+        servers.close()
+        until(lambda: ask() == (None, "no server is reachable"), 60.0)
+        monkeypatch.setattr(provision, "read_free_memory_bytes", lambda: 1 << 30)
+        until(lambda: ask() == ("c", "device"), 60.0)

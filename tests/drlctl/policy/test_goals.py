@@ -187,7 +187,8 @@ def test_the_goal_reports_the_counted_share_and_the_measured_agreement() -> None
 def test_every_example_of_a_batch_can_be_audited() -> None:
     batch = pack([np.zeros((3, *OWN.input.shape[1:]), OWN.input.dtype)])
     requests = [
-        SimpleNamespace(request_id=number, hosted=SimpleNamespace(manifest=OWN), wants_objects=False, payload=batch) for number in range(3)
+        SimpleNamespace(request_id=number, hosted=SimpleNamespace(manifest=OWN), wants_objects=False, omitted=(), payload=batch)
+        for number in range(3)
     ]
     logits = pack([np.diag(np.float32([1, 9, 1]))])
     assert [_summarise(request, logits).prediction for request in requests] == [0, 1, 2]

@@ -83,7 +83,7 @@ def test_adding_a_model_again_changes_only_what_is_named(tmp_path: Path, run_her
     images = Path(paint(tmp_path, a="red", b="green", c="blue"))
 
     def add(*options: object, cwd: Path = tmp_path) -> Manifest:
-        done = run_here("models", "add", file, *options, cwd=cwd)
+        done = run_here("models", "add", *map(str, (file, *options)), cwd=cwd)
         assert done.returncode == 0, done.stderr
         if is_from_0_3:
             entry = tmp_path / "models/net.model.json"

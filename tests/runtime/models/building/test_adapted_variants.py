@@ -162,7 +162,7 @@ def test_models_for_tables_can_be_variants_but_only_of_their_like(tmp_path: Path
         with pytest.raises(InvalidModel, match=reason):
             add_file(file, data=data, other_models=(f"small={other}",))
     with pytest.raises(InvalidConfig, match="examples to compare"):
-        add_file(file, other_models=("small=table",))
+        add_file(file, name="without-data", other_models=("small=table",))
 
 
 @pytest.mark.parametrize(
