@@ -58,9 +58,10 @@ def add_model(target: str | Path, **options: Any) -> str:
     `options`: `name`, `data`, `unlabelled`, `example`, `weights`, `shape`, `variants`, and settings such as `fit`, `mean`, `std`,
     `colours`, `answer` or `classes` (a list).  Raises InvalidConfig for these, InvalidDataset, InvalidModel and MissingExtra.
     """
+    given = list(options)
     settings = {name: options.pop(name) for name in Settings.__struct_fields__ if name in options}
     plain = msgspec.to_builtins(options | {"settings": settings}, enc_hook=os.fspath)
-    return building.add_model(str(target), decode_config(plain, ModelOptions, "add_model"), ignore_progress).name
+    return building.add_model(str(target), decode_config(plain, ModelOptions, "add_model"), ignore_progress, reset=given).name
 
 
 @contextmanager

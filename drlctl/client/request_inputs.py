@@ -16,7 +16,7 @@ from PIL import Image
 from drlctl.client.pictures import load_drawing
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
-from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, tokenize
+from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, decode_text, tokenize
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
 from drlctl.runtime.models.datasets.arrays import has_dtype, is_array_file, order_inputs, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
@@ -120,10 +120,7 @@ def _find_texts(data: Data) -> list[str]:
     if isinstance(data, os.PathLike) and not is_array_file(Path(data)):
         data = read_file(Path(data)).tobytes()
     if isinstance(data, bytes | bytearray | memoryview):
-        try:
-            return [bytes(data).decode("utf-8-sig")]
-        except UnicodeError as exc:
-            raise InvalidTensor(f"the model takes text, which must be UTF-8: {exc}") from exc
+        return [decode_text(data)]
     if isinstance(data, str):
         return [data]
     if isinstance(data, os.PathLike):

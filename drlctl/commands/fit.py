@@ -33,6 +33,7 @@ from drlctl.commands.options import (
     SetOption,
     SiteOption,
     WideOption,
+    find_given_options,
     read_classes,
 )
 from drlctl.commands.report import show_run
@@ -126,7 +127,7 @@ def command(
     from drlctl.site.releases import read_site_key
     from drlctl.workflows.jobs import fitting, machines
 
-    given = {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
+    given = find_given_options(context)
     refuse_between(given)
     if release and not build:
         raise typer.BadParameter("it needs a new version; leave out --no-build", param_hint="--release")

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from drlctl.commands.options import JsonOption, WideOption, read_classes, split_names
+from drlctl.commands.options import JsonOption, WideOption, find_given_options, read_classes, split_names
 from drlctl.console.completion import complete_model
 from drlctl.console.output import ProgressLine, print_json
 from drlctl.runtime.errors import InvalidConfig
@@ -41,6 +41,7 @@ def _make_setting(text: str, *names: str, **limits: float) -> Any:
 
 
 def add_command(
+    context: typer.Context,
     target: Annotated[
         str,
         typer.Argument(
@@ -103,7 +104,9 @@ def add_command(
     ] = None,
     min_confidence: Annotated[float | None, _make_setting("Confidence threshold for detections", min=0, max=1)] = None,
     max_overlap: Annotated[float | None, _make_setting("IoU threshold of non-maximum suppression", min=0, max=1)] = None,
-    exits: Annotated[bool, typer.Option("--exits", help="The outputs are early exits and the last one, the shallowest first.")] = False,
+    exits: Annotated[
+        bool, typer.Option("--exits/--no-exits", help="The outputs are early exits and the last one, the shallowest first.")
+    ] = False,
     variants: VariantsOption = "",
     variant: Annotated[
         list[str] | None,
@@ -162,11 +165,13 @@ def add_command(
         further_inputs=further,
         dtype=dtype,
         variants=split_names(variants),
-        other_models=tuple(variant or ()),
+        other_models=tuple(filter(None, variant or ())),
         epochs=epochs,
     )
+    fields = {"exits": "has_exits", "variant": "other_models"}
+    given = [fields.get(each, each) for each in find_given_options(context)]
     with ProgressLine() as progress:
-        built = add_model(target, options, progress)
+        built = add_model(target, options, progress, reset=given)
     if as_json:
         print_json(built)
     else:

@@ -192,6 +192,11 @@ OutOption = Annotated[Path, typer.Option("--out", help="Parent folder of the run
 NameOption = Annotated[str | None, typer.Option("--name", help="Name of the run's folder [default: scenario and time].")]
 
 
+def find_given_options(context: typer.Context) -> set[str]:
+    """The parameters that are on the command line, even with their default values."""
+    return {name for name in context.params if getattr(context.get_parameter_source(name), "name", "") == "COMMANDLINE"}
+
+
 def split_names(text: str) -> tuple[str, ...]:
     """Read `fp32,int8`; an empty text has no names."""
     if text:

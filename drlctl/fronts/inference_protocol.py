@@ -27,6 +27,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import BYTES, DATATYPE_NAMES, DATATYPES, TensorType
 from drlctl.runtime.artifacts.text_input import TEXT_FIELDS
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, describe_unknown_name
+from drlctl.runtime.host.limits import check_free_memory
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 
 MAX_TEXTS = 65_536
@@ -200,6 +201,7 @@ def _read_input(given: _Input, binary: memoryview | None, may_be_file: bool) -> 
         return _read_file(given, binary)
     try:
         if given.datatype == BYTES:
+            check_free_memory(f"input {given.name!r}", 12 * len(binary or given.data))  # three copies, with 4 bytes per character
             values = _pack_texts(_read_json_texts(given) if binary is None else [each.decode() for each in _split_elements(binary)])
         elif binary is None:
             values = _read_json_numbers(given, np.dtype(DATATYPES[given.datatype]))
@@ -245,6 +247,7 @@ def _read_json_texts(given: _Input) -> list[Any]:
 def _read_json_numbers(given: _Input, dtype: np.dtype[Any]) -> np.ndarray:
     """The numbers of a flat or nested list, parsed without building the inner lists.  Raises ValueError or ArithmeticError."""
     flat = b"[%b]" % bytes(given.data).translate(None, b"[]").strip(b", ")
+    check_free_memory(f"input {given.name!r}", 40 * flat.count(b","))  # each number is an object at first
     values = _decode(flat, list[_Float] if dtype.kind == "f" else list[bool] if dtype.kind == "b" else list[int], f"input {given.name!r}")
     with np.errstate(over="raise"):
         return np.array(values, dtype)
@@ -254,8 +257,10 @@ def _pack_texts(values: list[Any]) -> np.ndarray:
     """Pack texts into an array, in which each takes as much memory as the longest.  Raises ValueError."""
     if not all(isinstance(value, str) and "\0" not in value for value in values):
         raise ValueError("it has a value that is no text, or a text with a NUL character")
-    if len(values) > MAX_TEXTS or 4 * len(values) * max(map(len, values), default=0) > MAX_TENSOR_BYTES:
+    num_bytes = 4 * len(values) * max(map(len, values), default=0)
+    if len(values) > MAX_TEXTS or num_bytes > MAX_TENSOR_BYTES:
         raise ValueError("its texts are too many or too long")
+    check_free_memory("a tensor of texts", 2 * num_bytes)
     return np.array(values, np.str_)
 
 

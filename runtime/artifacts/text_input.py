@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import unicodedata
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,7 +13,8 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.tensor_types import TensorType
-from drlctl.runtime.errors import InvalidModel, InvalidTensor
+from drlctl.runtime.errors import InvalidModel, InvalidTensor, OutOfMemory
+from drlctl.runtime.host.limits import read_free_memory_bytes
 
 if TYPE_CHECKING:
     from tokenizers import Encoding, Tokenizer
@@ -25,6 +27,8 @@ MAX_TEXT_CHARS = 100_000
 """The tokenizer reads all of a text before it truncates it, with about 100 bytes for each character."""
 MAX_TOKENS = 1 << 16
 MAX_TOKENIZER_BYTES = 64 << 20
+MEMORY_FACTOR = 90
+"""A tokenizer's memory, as a multiple of its compressed file. Source: BERT, RoBERTa and XLM-R take 14, 46 and 300 MB."""
 
 
 class TextInput(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,6 +44,11 @@ class TextInput(msgspec.Struct, frozen=True, kw_only=True):
     """The maker's default prompt, which precedes the first text."""
     is_lower_case: bool = False
     """Whether the maker's pipeline lowers the case before the tokenizer gets a text."""
+
+    @property
+    def memory_bytes(self) -> int:
+        """The expected memory of the loaded tokenizer."""
+        return MEMORY_FACTOR * len(self.tokenizer)
 
 
 class Tokens(NamedTuple):
@@ -57,12 +66,25 @@ def are_token_inputs(types: Sequence[TensorType]) -> bool:
     return are_rows and {"input_ids"} <= names <= TOKEN_INPUTS.keys()
 
 
+def decode_text(content: bytes | bytearray | memoryview) -> str:
+    """The text in a body or file. Raises InvalidTensor if it is no UTF-8, or too long even with four bytes per character."""
+    if len(content) > 4 * MAX_TEXT_CHARS:
+        raise InvalidTensor(f"a request has at most {MAX_TEXT_CHARS} characters, got {len(content)} bytes; split the text")
+    try:
+        return bytes(content).decode("utf-8-sig")
+    except UnicodeError as exc:
+        raise InvalidTensor(f"the model takes text, which must be UTF-8: {exc}") from exc
+
+
 def tokenize(spec: TextInput, texts: Sequence[str], types: Sequence[TensorType]) -> Tokens:
     """Tokenize a text or a pair for a network with these inputs. A fixed length is filled with padding.
 
-    Raises InvalidTensor for texts that are too long or no Unicode, and InvalidModel for a broken tokenizer.
+    Raises InvalidTensor for texts that are too long or no Unicode, InvalidModel for a broken tokenizer, and OutOfMemory.
     """
-    if (num_chars := sum(map(len, texts))) > MAX_TEXT_CHARS:
+    num_chars = sum(map(len, texts))
+    if num_chars <= MAX_TEXT_CHARS:  # a tokenizer may expand a ligature to 18 characters
+        num_chars = sum(len(unicodedata.normalize("NFKC", char)) for text in texts for char in text)
+    if num_chars > MAX_TEXT_CHARS:
         raise InvalidTensor(f"a request has at most {MAX_TEXT_CHARS} characters, got {num_chars}; split the text")
     try:
         "".join(texts).encode()
@@ -75,7 +97,7 @@ def tokenize(spec: TextInput, texts: Sequence[str], types: Sequence[TensorType])
     fixed_length = (types[0].shape or ())[1]
     max_tokens = min(spec.max_tokens, fixed_length or MAX_TOKENS)
     with _report_broken_tokenizer():
-        tokenizer = _load_tokenizer(spec.tokenizer)
+        tokenizer = _load_tokenizer(spec)
         parts = tokenizer.encode_batch_fast(texts, add_special_tokens=False)  # it releases the GIL
         room = max_tokens - tokenizer.num_special_tokens_to_add(is_pair=len(texts) > 1)
         is_truncated = sum(map(len, parts)) > room
@@ -101,10 +123,15 @@ def _truncate(parts: list[Encoding], room: int, side: str) -> None:
 
 
 @lru_cache(maxsize=8)
-def _load_tokenizer(compressed: bytes) -> Tokenizer:
+def _load_tokenizer(spec: TextInput) -> Tokenizer:
     from tokenizers import Tokenizer  # only text models need its memory
 
-    tokenizer = Tokenizer.from_buffer(zlib.decompressobj().decompress(compressed, MAX_TOKENIZER_BYTES))
+    if spec.memory_bytes > (free_bytes := read_free_memory_bytes()):
+        raise OutOfMemory(
+            f"the model's tokenizer needs {spec.memory_bytes / 1e6:.0f} MB, but {free_bytes / 1e6:.0f} MB are free;"
+            " send tokens, or add memory"
+        )
+    tokenizer = Tokenizer.from_buffer(zlib.decompressobj().decompress(spec.tokenizer, MAX_TOKENIZER_BYTES))
     tokenizer.no_truncation()
     tokenizer.no_padding()
     return tokenizer
@@ -114,7 +141,7 @@ def _load_tokenizer(compressed: bytes) -> Tokenizer:
 def _report_broken_tokenizer() -> Iterator[None]:
     try:
         yield
-    except (KeyboardInterrupt, SystemExit):
+    except (KeyboardInterrupt, SystemExit, OutOfMemory):
         raise
     except BaseException as exc:  # a panic of its Rust code is no Exception
         raise InvalidModel(f"the model's tokenizer.json does not work: {exc}; correct it, and add the model again") from exc

@@ -50,6 +50,7 @@ class JobThread(Generic[Job, Result]):
             if result is not None:
                 self.done.append(result)
                 self._wake()
+            del job, result  # they may refer to a model that is dropped while the thread waits
 
 
 def lower_priority(niceness: int) -> None:

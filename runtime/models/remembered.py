@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Iterable, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.errors import UnknownModel
-from drlctl.runtime.models.added.sources import fingerprint_source, locate_source, name_source
+from drlctl.runtime.models.added.sources import fingerprint_source, is_source, locate_source, name_source
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.registry import list_names, read_addition, read_known_spec, read_source
 from drlctl.runtime.models.spec.options import ModelOptions
@@ -31,13 +32,24 @@ def choose_name(target: str) -> str:
     addition = read_addition(name)
     if addition is None or addition.origin == origin:
         return name
+    return name if _is_copy(target, name) else qualified
+
+
+def choose_origin(target: str, name: str) -> str:
+    """The file that owns a model's name. A copy takes it over only if the original is gone."""
+    addition = read_addition(name)
+    if addition is not None and os.path.exists(addition.origin) and _is_copy(target, name):
+        return addition.origin
+    return locate_source(target)
+
+
+def _is_copy(target: str, name: str) -> bool:
     source = read_source(name)
-    is_copy = source is not None and source.fingerprint == fingerprint_source(target)
-    return name if is_copy else qualified
+    return source is not None and is_source(target) and source.fingerprint == fingerprint_source(target)
 
 
-def recall_options(name: str, named: ModelOptions) -> ModelOptions:
-    """The options of the model's last `add` that still apply beside the newly named ones."""
+def recall_options(name: str, named: ModelOptions, reset: Sequence[str] = ()) -> ModelOptions:
+    """The options of the model's last `add` that still apply beside the newly named ones, except the fields in `reset`."""
     try:
         spec = read_known_spec(name)
     except UnknownModel:  # adding the model again repairs a damaged entry
@@ -54,7 +66,8 @@ def recall_options(name: str, named: ModelOptions) -> ModelOptions:
         kept = replace(kept, data="", unlabelled="", example="")
     if named.shape:
         kept = replace(kept, further_inputs={})
-    return replace(_leave_out(kept, named), settings=_leave_out(kept.settings, named.settings))
+    settings = _leave_out(kept.settings, [*select_given(named.settings), *reset])
+    return replace(_leave_out(kept, [*select_given(named), *reset]), settings=settings)
 
 
 def merge_options(kept: ModelOptions, named: ModelOptions) -> ModelOptions:
@@ -86,9 +99,9 @@ def select_given(options: msgspec.Struct) -> dict[str, Any]:
     return {name: value for name, value in asdict(options).items() if value != getattr(defaults, name)}
 
 
-def _leave_out(kept: Options, named: Options) -> Options:
+def _leave_out(kept: Options, fields: Iterable[str]) -> Options:
     defaults = type(kept)()
-    return replace(kept, **{name: getattr(defaults, name) for name in select_given(named)})
+    return replace(kept, **{name: getattr(defaults, name) for name in fields if name in kept.__struct_fields__})
 
 
 def _make_absolute(path: str) -> str:

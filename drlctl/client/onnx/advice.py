@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import shlex
+import zipfile
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -40,8 +40,10 @@ def _capture(source: Path | bytes, feed: Mapping[str, np.ndarray], folder: Path,
     """Save a call's inputs, and a model without a file. Returns the arguments that add them."""
     folder.mkdir(parents=True, exist_ok=True)
     example = folder / f"{name}.npz"
-    arrays: dict[str, Any] = {key: [each.astype(str) if each.dtype == object else each] for key, each in feed.items()}
-    np.savez(example, **arrays)
+    with zipfile.ZipFile(example, "w") as archive:  # `numpy.savez` cannot save an input that is called `file`
+        for key, tensor in feed.items():
+            with archive.open(f"{key}.npy", "w", force_zip64=True) as member:
+                np.save(member, [tensor.astype(str) if tensor.dtype == object else tensor])
 
     if isinstance(source, bytes):
         file = folder / f"{name}.onnx"

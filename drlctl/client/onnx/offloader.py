@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from functools import cache
 from pathlib import Path
@@ -23,7 +23,7 @@ from drlctl.client.answers import Answer
 from drlctl.client.onnx.advice import advise_release
 from drlctl.client.onnx.backoff import Backoff
 from drlctl.client.onnx.options import Randomness, find_changing_entry, find_randomness, find_watched_call
-from drlctl.client.onnx.values import StaysLocal, convert_feed, convert_output, is_same_output
+from drlctl.client.onnx.values import StaysLocal, convert_feed, convert_output, is_same_output, name_warm_up
 from drlctl.client.submitter import ServedModel, Submitter, prepare_request
 from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.errors import DrlctlError, UnknownModel
@@ -63,14 +63,17 @@ class LocalCall:
 
 
 class Offloader:
-    """Offloads the calls of a session. Several threads may call it at once."""
+    """Offloads the calls of a session. Several threads may call it at once.
 
-    def __init__(self, session: onnxruntime.InferenceSession) -> None:
+    `is_new`: whether the session has just been created. An older one may have read another file.
+    """
+
+    def __init__(self, session: onnxruntime.InferenceSession, *, is_new: bool) -> None:
         path = session._model_path
         self._source: Path | bytes = Path(path).absolute() if path else session._model_bytes or b""
         self._hash = ""
         self._randomness: Randomness = "none"
-        self._obstacle = self._inspect(session)
+        self._obstacle = self._inspect(session, is_new)
         """Why no call is offloaded; empty if they may be."""
         self._label = str(self._source) if path else f"the model in memory {self._hash[-8:]}".strip()
 
@@ -78,8 +81,8 @@ class Offloader:
         self._num_pauses = 0
         self._local_s_per_value = 0.0
         self._total_local_s = 0.0
-        self._verified: set[tuple[str, str, str]] = set()
-        """The model versions, tiers and output names whose results have matched this session's."""
+        self._verified: set[tuple[str, ...]] = set()
+        """The model versions, tiers, output names and any warm-up input whose results have matched this session's."""
         self._mismatched_versions: set[str] = set()
 
         self._model: ServedModel | None = None
@@ -88,7 +91,7 @@ class Offloader:
         if not self._obstacle:
             self._adopt(self._look_up())
 
-    def _inspect(self, session: onnxruntime.InferenceSession) -> str:
+    def _inspect(self, session: onnxruntime.InferenceSession, is_new: bool) -> str:
         """Read the model. Returns why it cannot be offloaded, or an empty text."""
         try:
             self._hash = hash_source(self._source)
@@ -102,6 +105,8 @@ class Offloader:
             return f"{option} can change its results"
         if self._randomness == "seeded":
             return "its results follow a random seed"
+        if self._randomness == "unseeded" and not is_new:
+            return "its random results cannot be verified; create its session after `patch_onnxruntime()`"
         if not self._hash:
             return "its external weights are not beside its file"
         return ""
@@ -121,11 +126,15 @@ class Offloader:
         try:
             if self._obstacle:
                 raise StaysLocal(self._obstacle)
+            if isinstance(names, str) or not isinstance(names, Collection | None):
+                raise StaysLocal("its output names are no list")
+            if run_options is not None and not isinstance(run_options, onnxruntime.RunOptions):
+                raise StaysLocal("its options are no RunOptions")
             if method := find_watched_call(run_options):
                 raise StaysLocal(f"{method} can change its results")
-            types = {each.name: each.type for each in session.get_outputs()}
+            types = {each.name: each.type for each in session._outputs_meta}  # a subclass may override `get_outputs`
             wanted = [(name, types.get(name, "")) for name in names or types]
-            return self._run_tensors(wanted, convert_feed(feed, session.get_inputs()), local)
+            return self._run_tensors(wanted, convert_feed(feed, session._inputs_meta), local)
         except StaysLocal as exc:
             reason = str(exc)
 
@@ -161,7 +170,9 @@ class Offloader:
 
         types = {own.name: own for own in model.manifest.own_outputs}
         outputs = [convert_output(answer.tensors[name], types[name]) for name in names]
-        keys = {(answer.version, answer.computed_on, name) for name in names}
+        keys: set[tuple[str, ...]] = {(answer.version, answer.computed_on, name) for name in names}
+        if not keys <= self._verified and (warm_up := name_warm_up(feed)):
+            keys = {(*key, warm_up) for key in keys}  # zeros can hide other weights, so they verify no real input
         if keys <= self._verified:
             return outputs, answer.computed_on
 
@@ -194,7 +205,7 @@ class Offloader:
         served = {own.name: own for own in manifest.own_outputs}
         for name, kind in wanted:
             if name not in served or not (kind.startswith("tensor") or served[name].map_keys):
-                raise StaysLocal(f"the site's model lacks the output {name}; add and release it again, without --exits")
+                raise StaysLocal(f"the site's model lacks the output {name}; add it again with --no-exits, and release it")
 
     def _request(self, model: ServedModel, names: list[str], feed: dict[str, np.ndarray], local_s: float) -> Answer | None:
         """The site's response; None after a failure. `local_s`: the call's expected time in this process."""
@@ -226,14 +237,17 @@ class Offloader:
 
     def _find_model(self) -> ServedModel | None:
         """The last known model. Unless a response has just confirmed it, it is looked up again now and then."""
-        if not self._is_current and time.perf_counter() > self._looked_up_at_s + LOOK_UP_EVERY_S:
+        if self._pid != os.getpid():  # a forked process has no connection yet
+            self._adopt(self._look_up())
+        elif not self._is_current and time.perf_counter() > self._looked_up_at_s + LOOK_UP_EVERY_S:
             self._look_up().add_done_callback(self._adopt)
         self._is_current = False
         return self._model
 
     def _look_up(self) -> Future[ServedModel]:
         self._looked_up_at_s = time.perf_counter()
-        return _get_submitter(os.getpid()).ask_in_thread(self._hash)
+        self._pid = os.getpid()
+        return _get_submitter(self._pid).ask_in_thread(self._hash)
 
     def _adopt(self, found: Future[ServedModel]) -> None:
         """Take the result of a look-up. A device that has not answered probably still has the model."""

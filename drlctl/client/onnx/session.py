@@ -40,7 +40,7 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         _get_plain("__init__")(self, *args, **kwargs)
         self.__dict__.pop(_OFFLOADER, None)  # some libraries load another model into the same object
-        _find_offloader(self)  # now, because the file may be a temporary one
+        _find_offloader(self, is_new=True)  # now, because the file may be a temporary one
 
     def run(self, output_names: Sequence[str] | None, input_feed: Mapping[str, Any], run_options: Any = None) -> Any:
         """Compute the named outputs, or all. Only ONNX Runtime's own errors are raised."""
@@ -56,7 +56,7 @@ class InferenceSession(onnxruntime.InferenceSession):  # type: ignore[misc]  # O
     ) -> Any:
         """Like `run`, with OrtValues as inputs and outputs."""
         offloader = _find_offloader(self)
-        if offloader is None or not all(_NUMERIC_TENSOR.fullmatch(each.type) for each in self.get_outputs()):
+        if offloader is None or not all(_NUMERIC_TENSOR.fullmatch(each.type) for each in self._outputs_meta):
             _stay_local(self, offloader, "it asks for OrtValues that NumPy cannot fill")
             return _get_plain("run_with_ort_values")(self, output_names, input_dict_ort_values, run_options)
         outputs = InferenceSession.run(self, output_names, input_dict_ort_values, run_options)
@@ -112,12 +112,12 @@ def _get_plain(name: str) -> Any:
     return _replaced.get(name) or getattr(_PlainSession, name)
 
 
-def _find_offloader(session: InferenceSession) -> Offloader | None:
+def _find_offloader(session: InferenceSession, *, is_new: bool = False) -> Offloader | None:
     """The offloader of a session, which its first method call adds; None for drlctl's own sessions."""
     if _OFFLOADER not in session.__dict__:
         caller = sys._getframe(2).f_globals.get("__name__", "")
         is_internal = caller.startswith(("drlctl.", "onnxruntime.quantization."))
-        session.__dict__[_OFFLOADER] = None if is_internal else Offloader(session)
+        session.__dict__[_OFFLOADER] = None if is_internal else Offloader(session, is_new=is_new)
     return session.__dict__[_OFFLOADER]
 
 

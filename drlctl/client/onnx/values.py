@@ -52,6 +52,12 @@ def _convert_input(name: str, value: Any, kind: str) -> np.ndarray:
     return value
 
 
+def name_warm_up(feed: Mapping[str, np.ndarray]) -> str:
+    """A digit for each input but scalars, if each has only zeros or only ones, as in a warm-up call; else an empty text."""
+    digits = [str(value) for tensor in feed.values() for value in (0, 1) if tensor.size > 1 and np.all(tensor == value)]
+    return "".join(digits) if len(digits) == sum(tensor.size > 1 for tensor in feed.values()) else ""
+
+
 def convert_output(tensor: np.ndarray, own: TensorType) -> Any:
     """An output of a response as ONNX Runtime returns it: a writable array, or a list of sorted maps."""
     if own.map_keys:

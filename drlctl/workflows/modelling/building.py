@@ -6,7 +6,7 @@ All other commands, and the Python API, turn an ONNX file or an hf:// name into 
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -25,7 +25,7 @@ from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_devia
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added.description import Setting, describe, describe_assumptions
-from drlctl.runtime.models.added.sources import fingerprint_source, is_source, locate_source, name_target
+from drlctl.runtime.models.added.sources import fingerprint_source, is_source, name_target
 from drlctl.runtime.models.build import build_own, build_spec, ensure_model
 from drlctl.runtime.models.building.memory_use import measure_loaded_bytes
 from drlctl.runtime.models.registry import (
@@ -40,7 +40,7 @@ from drlctl.runtime.models.registry import (
     read_source,
     register,
 )
-from drlctl.runtime.models.remembered import choose_name, make_portable, merge_options, recall_options, select_given
+from drlctl.runtime.models.remembered import choose_name, choose_origin, make_portable, merge_options, recall_options, select_given
 from drlctl.runtime.models.spec.options import ModelOptions, add_variant, name_option
 from drlctl.runtime.models.spec.zoo import ZOO
 from drlctl.runtime.progress import Progress
@@ -117,10 +117,11 @@ def build_model(target: str, options: ModelOptions, progress: Progress) -> Built
     return report(build_own(make_spec(target, options), progress=progress))
 
 
-def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
+def add_model(target: str, options: ModelOptions, progress: Progress, reset: Sequence[str] = ()) -> Built:
     """Build and register a trained network, without training it; or copy the folder of a built model.
 
-    A model that exists keeps the options that are not given again.  Raises like `add_spec`, `build_own` and `add_folder`.
+    A model that exists keeps the options that are not given again, except the fields in `reset`.
+    Raises like `add_spec`, `build_own` and `add_folder`.
     """
     if (Path(target) / MANIFEST_NAME).exists():
         if options != ModelOptions():
@@ -132,7 +133,7 @@ def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
 
     import_from_here()
     named = options
-    options = _complete_options(target, named)
+    options = _complete_options(target, named, reset)
     others = {}
     for name, model in map(split_option, options.other_models):
         if name in others:
@@ -140,18 +141,18 @@ def add_model(target: str, options: ModelOptions, progress: Progress) -> Built:
         others[name] = describe_built(ensure_model(model)) if model in list_names() else describe_file(model, options)
     spec = replace(add_spec(target, options, named), other_models=others)
     source = ModelSource(fingerprint_source(target)) if is_source(target) else None
-    addition = Addition(locate_source(target), make_portable(options, spec))
+    addition = Addition(choose_origin(target, spec.name), make_portable(options, spec))
     return report(build_own(spec, progress, source, addition))
 
 
-def _complete_options(target: str, named: ModelOptions) -> ModelOptions:
+def _complete_options(target: str, named: ModelOptions, reset: Sequence[str]) -> ModelOptions:
     """The options with the model's name, and with those that it remembers.  The user is told about both."""
     name = named.name or name_target(target, named)
     if not named.name and is_source(target) and (own_name := choose_name(target)) != name:
         note(f"{name} is another file's model, so this one is called {own_name}; `drlctl models add --name {name}` would replace that one")
         name = own_name
 
-    kept = recall_options(name, named)
+    kept = recall_options(name, named, reset)
     fields = (select_given(kept) | select_given(kept.settings)).keys() - {"settings"}
     if fields:
         listed = ", ".join(sorted(set(map(name_option, fields))))

@@ -162,6 +162,8 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
     usual = sorted(devices, key=lambda one: one.find_slowdown("device"))[len(devices) // 2]
     profile = fit_to_requests(complete_reference(reference, model_dir, None), scenario, usual.requests)
     profile = replace(profile, speed_trace=trace_speeds(profile, scenario, usual))
+    if profile.speeds and (absent := profile.speeds[0].absent):
+        notices.append(f"the device's time is a placeholder for {', '.join(absent)}, for which it has too little memory")
     clouds = [machine.name for machine in machines if machine.tier == "cloud"]
     if not profile.has_cloud:
         scenario = replace(scenario, topology=replace(scenario.topology, cloud_uplink=None))
@@ -247,6 +249,8 @@ def _probe(site: Path, name: str, described: Pair, model_dir: Path) -> Timeline:
     allowed = list_allowed_decisions(reference, scenario)
     # The list has the whole model on device, edge and cloud.  `speeds` has only the tiers that the device reaches.
     decisions = [decision for decision in reference.list_tier_decisions(reference.full_variant)[: len(speeds)] if decision in allowed]
+    if reference.full_variant in speeds["device"].speed.absent:
+        decisions = [decision for decision in decisions if decision.cuts[0] == 0]
     requests = []
     with contextlib.closing(SiteDevice(site, name, Pair(replace(scenario, workload=light), reference), model_dir, decisions)) as device:
         for decision in decisions:

@@ -6,6 +6,7 @@ of the cheapest allowed decision and the round trip, but no queues, transfers or
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -47,7 +48,7 @@ def find_infeasible_slo(
         allowance = node.limits.allowance
         allowed = [each for each in policy.decisions if allowance.allows(hosted.manifest, each)]
         least_s = min((_estimate_least_s(hosted, each, machines) for each in allowed), default=0.0)
-        if least_s > NOISE_FACTOR * slo_s:
+        if NOISE_FACTOR * slo_s < least_s < math.inf:  # too little memory has its own warning
             return InfeasibleSlo(model, slo_s, least_s)
     return None
 
@@ -78,6 +79,7 @@ def _estimate_least_s(
     reference_s = sum(hosted.plan(decision).reference_s)
     latencies_s = []
     for telemetry, round_trip_s in machines:
-        slowdown = telemetry.speeds[hosted.version].get_slowdown(decision.variant)
-        latencies_s.append(round_trip_s + reference_s * slowdown * telemetry.time_factor)
-    return min(latencies_s)
+        speed = telemetry.speeds[hosted.version]
+        if decision.variant not in speed.absent:
+            latencies_s.append(round_trip_s + reference_s * speed.get_slowdown(decision.variant) * telemetry.time_factor)
+    return min(latencies_s, default=math.inf)

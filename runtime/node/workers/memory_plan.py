@@ -53,6 +53,8 @@ def plan_memory(
     """
     ranked = sorted({*wanted, *loaded.variants}, key=lambda name: _rank(manifest, name))
     room_bytes = free_bytes - RESERVE_BYTES
+    if manifest.text is not None and manifest.text.memory_bytes < room_bytes:
+        room_bytes -= manifest.text.memory_bytes  # without the tokenizer, the device could not even offload a text
     added = []
     added_bytes = 0
     for name in ranked:

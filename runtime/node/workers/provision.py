@@ -10,7 +10,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.fetch import fetch_file
 from drlctl.runtime.artifacts.losses import Allowance
-from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, name_segment
+from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.errors import PeerLost
 from drlctl.runtime.host.limits import read_free_memory_bytes, return_free_memory
@@ -58,8 +58,12 @@ class Provision:
         return plans
 
     def _list_unfetched(self, manifest: Manifest) -> list[str]:
-        whole = name_segment(*manifest.whole_segment)
-        return [name for name, info in manifest.variants.items() if not self.store.count_bytes(info.segments[whole].sha256)]
+        unfetched = []
+        for name in manifest.variants:
+            files = list_files(manifest, self._config.tier, absent=manifest.variants.keys() - {name})
+            if not all(self.store.count_bytes(file.sha256) for file in files):
+                unfetched.append(name)
+        return unfetched
 
     @property
     def lacks_variants(self) -> bool:

@@ -55,7 +55,7 @@ START_PAUSE_S = 2.0
 """Time between two attempts of a node that cannot start without its controller's release."""
 NUM_CHILD_ATTEMPTS = 4
 """Number of attempts after which a node gives up if its parent process waits for it, so that the parent can report the reason."""
-REFILL_PERIOD_S = 30.0
+REFILL_PERIOD_S = 10.0
 """How often a device checks whether variants fit now, for example because an old version has been dropped."""
 FAILED_REFILL_PAUSE_S = 3600.0
 

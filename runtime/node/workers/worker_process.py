@@ -6,6 +6,7 @@ The process has no orderly exit: it is killed, or ends at once when a channel cl
 
 from __future__ import annotations
 
+import gc
 import itertools
 import logging
 import os
@@ -25,7 +26,7 @@ from drlctl.runtime.artifacts.store import StoredModel
 from drlctl.runtime.energy.meter import measure_power
 from drlctl.runtime.errors import UnknownModel, describe_error
 from drlctl.runtime.host.job_thread import lower_priority
-from drlctl.runtime.host.limits import count_usable_cores, read_peak_memory_bytes
+from drlctl.runtime.host.limits import count_usable_cores, read_peak_memory_bytes, return_free_memory
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.inference.sessions import Cancellation
 from drlctl.runtime.node.config import NodeConfig
@@ -102,6 +103,8 @@ class _Worker:
         self._cancellations: list[dict[int, Cancellation]] = [{} for _ in slots]
         """By slot and number of the job. Whichever comes first, the job or its Interrupt, adds the entry."""
         self._inherited_bytes = read_peak_memory_bytes()
+        self._has_dropped = False
+        """Whether the memory of a dropped engine is yet to be returned to the system."""
 
     def answer(self, call: Call) -> CallReply:
         match call:
@@ -110,6 +113,7 @@ class _Worker:
                 return CallReply()
             case DropModel():
                 self._engines.pop(call.key, None)
+                self._has_dropped = True
                 return CallReply()
             case MeasurePower():
                 engine = self._engines[call.key]
@@ -188,7 +192,12 @@ class _Worker:
             if isinstance(message, Interrupt):
                 self._cancellations[message.slot].setdefault(message.number, Cancellation()).cancel()
             else:
+                has_dropped = self._has_dropped
                 self._control.send(self._read_status(message))
+                if has_dropped:  # only now has the meter forgotten the engine
+                    self._has_dropped = False
+                    gc.collect()
+                    return_free_memory()
 
     def _read_status(self, poll: Poll) -> WorkerStatus:
         engines = {key: EngineStatus(engine.list_providers(), engine.fallback) for key, engine in self._engines.copy().items()}

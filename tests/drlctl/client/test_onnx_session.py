@@ -189,6 +189,23 @@ def test_usual_forms_of_calls_are_offloaded(session: Any, caplog: pytest.LogCapt
 
 
 @pytest.mark.live
+def test_a_new_process_offloads_at_once(session: Any) -> None:
+    offloader._get_submitter(os.getpid()).close()
+    offloader._get_submitter.cache_clear()
+    session._drlctl_offloader._pid = 0  # as after a fork
+    assert call(session) == "edge"
+
+
+@pytest.mark.live
+def test_subclasses_and_wrong_arguments_behave_as_in_onnx_runtime(session: Any) -> None:
+    session.get_inputs = session.get_outputs = list
+    assert (len(session.run(None, FEED)), session.computed_on) == (2, "edge")
+    for arguments in (("y", FEED), (["y"], FEED, {})):
+        with pytest.raises(TypeError):
+            session.run(*arguments)
+
+
+@pytest.mark.live
 def test_strings_and_maps_are_offloaded(tmp_path: Path, serve: Serve) -> None:
     graph = """(string[N] words, float[N,2] x) => (string[N] same, seq(map(string, float)) scores) {
         same = Identity(words)
@@ -210,9 +227,7 @@ def test_other_weights_never_get_the_sites_result(session: Any, file: Path, is_w
     if not is_watched:  # as if that had happened before drlctl was imported
         options._called.clear()
     own = drlctl.InferenceSession(file, adapted)
-    if is_watched:  # an input on which the weights agree would pass the verification
-        own.run(["y"], FEED | {"x": 0 * IMAGE})
-
+    own.run(["y"], FEED | {"x": 0 * IMAGE})  # the weights agree on a warm-up
     own.run(["z"], FEED)  # this output does not depend on the weight
     for _ in range(3):
         np.testing.assert_array_equal(own.run(["y"], FEED)[0], 5 * IMAGE)

@@ -14,9 +14,11 @@ from hypothesis import given, strategies
 from tokenizers import Tokenizer, models, pre_tokenizers, processors
 
 from drlctl.client.request_inputs import to_input
+from drlctl.runtime.artifacts import text_input
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TOKEN_INPUTS, TextInput, tokenize
 from drlctl.runtime.errors import InvalidDataset, InvalidModel
+from drlctl.runtime.host import limits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added import hub
 from drlctl.runtime.models.added.spec import add_spec
@@ -96,6 +98,24 @@ def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(front: str) 
 
     for broken in (b"\xff\xd8\xff", b"a" * 100_001, b"{", {"text": ["red"]}, {"text": "red", "pair": "red"}, b'{"text": "\\ud800"}'):
         assert ask(front, "/v2/models/net/infer", broken)[0] == 400
+
+
+@pytest.mark.live
+def test_texts_and_tokenizers_that_would_exhaust_the_memory_are_refused(front: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    text_input._load_tokenizer.cache_clear()
+    for module in (text_input, limits):
+        monkeypatch.setattr(module, "read_free_memory_bytes", lambda: 0)
+    long = {"name": "text", "shape": [1], "datatype": "BYTES", "data": ["a" * 3_000_000]}
+
+    for body, expected_status, reason in (
+        (b"red", 503, "tokenizer needs"),
+        ({"inputs": [long]}, 503, "needs 36 MB"),
+        (b"a" * 500_000, 400, "500000 bytes"),
+        ("\ufdfa".encode() * 10_000, 400, "got 180000"),
+    ):
+        status, reply = ask(front, "/v2/models/net/infer", body)
+        assert status == expected_status
+        assert reason in reply["error"]
 
 
 @pytest.mark.long

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 
 from drlctl.runtime.host.job_thread import JobThread
 
@@ -43,3 +44,14 @@ def test_closing_waits_for_the_running_job_and_drops_the_others() -> None:
         thread.close()
     assert list(thread.done) == ["first"]
     JobThread("idle", wait, lambda: None).close()
+
+
+def test_an_idle_thread_does_not_keep_its_last_job_alive() -> None:
+    thread = JobThread[set[int], None]("test", lambda _: None, lambda: None)
+    job = {1}
+    freed = threading.Event()
+    weakref.finalize(job, freed.set)
+    thread.submit(job)
+    del job
+    assert freed.wait(30)
+    thread.close()

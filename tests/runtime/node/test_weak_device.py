@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts import manifest as manifests
 from drlctl.runtime.artifacts.losses import Allowance, Evidence
-from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
+from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, StoredFile, name_segment
 from drlctl.runtime.errors import OutOfMemory
 from drlctl.runtime.inference import engine as engines
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
@@ -22,8 +23,10 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.building import builder
 from drlctl.runtime.models.spec.options import ModelOptions
+from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.device.failover import decide_device_only
 from drlctl.runtime.node.workers.memory_plan import plan_memory
+from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.protocol.events import Tick
 from drlctl.runtime.protocol.policy import RequestLimits
 from tests.runtime.exact_site import DEVICE, ExactSite, tiny_manifest
@@ -161,3 +164,15 @@ def test_graphs_with_other_constants_are_not_merged(tmp_path: Path) -> None:
 
     assert merge_shapes([make(2, 1), make(3, 1)]) is not None
     assert merge_shapes([make(2, 1), make(3, 2)]) is None
+
+
+def test_offline_it_leaves_out_a_variant_whose_graph_is_stored_without_its_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    manifest = make_manifest()
+    graph = SegmentFile(path="graph", sha256="1" * 64, num_bytes=1, weights=("w",))  # a retrained model has its predecessor's
+    info = replace(manifest.variants["fp32"], segments={name_segment(*manifest.whole_segment): graph})
+    manifest = replace(manifest, variants={"fp32": info})
+    provision = Provision(NodeConfig(name="device", tier="device"), Mock(models={}))
+
+    for stored, absent in (({"1" * 64}, ("fp32",)), ({"0" * 64, "1" * 64}, ())):
+        monkeypatch.setattr(provision.store, "count_bytes", stored.__contains__)
+        assert provision.plan([manifest], Allowance(), can_fetch=False)[0].absent == absent

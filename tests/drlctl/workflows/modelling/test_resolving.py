@@ -113,6 +113,21 @@ def test_two_files_of_one_name_never_replace_each_other(tmp_path: Path) -> None:
     assert [load_manifest(ensure_model(name)).source_hash for name in names] == [hash_source(Path(file)) for file in files]
 
 
+def test_a_copy_that_is_retrained_does_not_replace_the_original(tmp_path: Path) -> None:
+    Path("other").mkdir()
+    name = drlctl.add_model(write(tmp_path, NUMBERS, order=EYE))
+    assert drlctl.add_model(write(Path("other"), NUMBERS, order=EYE)) == name
+    assert drlctl.add_model(write(Path("other"), NUMBERS, order=-EYE)) != name
+
+
+def test_an_empty_option_forgets_the_remembered_one(tmp_path: Path, run_here: RunHere) -> None:
+    images = Path(paint(tmp_path, blue="blue", red="red"))
+    file = write(tmp_path, IMAGES, order=EYE)
+    drlctl.add_model(file, unlabelled=images, variants=["fp32"])
+    done = run_here("models", "add", str(file), "--unlabelled", "", cwd=tmp_path)
+    assert "keeps its earlier --variants;" in done.stderr
+
+
 @pytest.mark.parametrize("command", ["up --model", "init", "train --model", "evaluate --model", "demo --model", "profile --model"])
 def test_each_command_refuses_tflite_with_the_way_forward(command: str, tmp_path: Path, run_here: RunHere) -> None:
     Path("net.tflite").write_bytes(b"\x1c\0\0\0TFL3")
