@@ -34,6 +34,8 @@ log = logging.getLogger(__name__)
 APPLICATION = "application"
 WARM_UP_S = 0.02
 """A session first computes this long itself, to measure its own speed."""
+QUICK_S = 0.002
+"""During a pause, calls renew that measurement, unless they are so quick that it would slow them down."""
 PATIENCE = 2.0
 """A request is cancelled after this multiple of the local time, plus a second."""
 LOOK_UP_EVERY_S = 10.0
@@ -81,6 +83,7 @@ class Offloader:
         self._num_pauses = 0
         self._local_s_per_value = 0.0
         self._total_local_s = 0.0
+        self._is_quick = False
         self._verified: set[tuple[str, ...]] = set()
         """The model versions, tiers, output names and any warm-up input whose results have matched this session's."""
         self._mismatched_versions: set[str] = set()
@@ -120,7 +123,7 @@ class Offloader:
         local: LocalCall,
     ) -> tuple[list[Any], str]:
         """The outputs of a call, and where they were computed. Raises only the errors of `local`."""
-        if time.perf_counter() < self._backoff.paused_until_s or getattr(run_options, "terminate", False):
+        if (self._is_quick and self._is_paused()) or getattr(run_options, "terminate", False):
             return local.run(), APPLICATION
 
         try:
@@ -163,7 +166,7 @@ class Offloader:
             self._measure(local, size)
         names = [name for name, _ in wanted]
         answer = None
-        if self._total_local_s >= WARM_UP_S:
+        if self._total_local_s >= WARM_UP_S and not self._is_paused():
             answer = self._request(model, names, feed, size * self._local_s_per_value)
         if answer is None:
             return self._measure(local, size), APPLICATION
@@ -183,12 +186,16 @@ class Offloader:
             self._mismatched_versions.add(answer.version)
         return expected, APPLICATION
 
+    def _is_paused(self) -> bool:
+        return time.perf_counter() < self._backoff.paused_until_s
+
     def _measure(self, local: LocalCall, size: int) -> list[Any]:
         """Compute a call with `size` input values locally, and note the speed."""
         if local.outputs is None:
             local.run()
             self._local_s_per_value = local.took_s / size
             self._total_local_s += local.took_s
+            self._is_quick = local.took_s < QUICK_S
         return local.run()
 
     def _check_call(self, model: ServedModel, wanted: list[tuple[str, str]], feed: dict[str, np.ndarray]) -> None:

@@ -299,6 +299,14 @@ def test_a_stall_is_soon_forgotten_and_a_lost_site_changes_no_result(session: An
         assert call(session) == "application"
 
 
+@pytest.mark.live
+def test_a_pause_corrects_a_local_time_that_was_too_low(session: Any, world: World) -> None:
+    session._drlctl_offloader._local_s_per_value *= 0.6
+    world.request_s = 0.9 * LOCAL_S
+    places = [call(session) for _ in range(12)]
+    assert places.count("application") == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("imports", ["drlctl, onnxruntime", "onnxruntime, drlctl"])
 def test_the_patch_reaches_aliases_subclasses_and_older_sessions_but_not_drlctl(file: Path, imports: str) -> None:
