@@ -77,7 +77,7 @@ lock: $(STAMP)  ## write constraints.txt for the ranges in pyproject.toml; ARGS=
 	  $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --all-extras --no-annotate --custom-compile-command 'make lock' \
 	  --output-file constraints.txt $(ARGS) pyproject.toml -
 
-kept: $(STAMP)  ## write this version's messages, model folder, bundle and profile into tests/kept, for the tests of later versions
+kept: $(STAMP)  ## write this version's messages, model folder, bundle, profile and settings into tests/kept, for the tests of later versions
 	@$(BIN)/python -m tests.kept
 
 scorecard: $(STAMP)  ## rewrite tests/scorecard/scores.txt, and print how behaviour has changed

@@ -39,6 +39,8 @@ from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, 
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"
 BUNDLE_SCHEMA = 4
+FIRST_LASTING_SCHEMA = 4
+"""The schema of drlctl 0.3.0. From it on, every later version can read an `OutdatedBundle`."""
 VARIED = ", varied"
 """Suffix of the names of scores that were measured on episodes with varied links and loads."""
 TAU_PREFIX = "tau_"
@@ -82,6 +84,16 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     """Policy -> mean cost per request on the same held-out simulated episodes.  `learned` is this bundle's policy."""
     digest: str = ""
     """SHA-256 of this manifest with this field empty.  Only fields that are in the file count, so that later versions can add some."""
+
+
+class OutdatedBundle(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a manifest that stays usable when a later drlctl cannot run its network."""
+
+    schema: int
+    feature_schema: str
+    cost_model: CostModel
+    provenance: Provenance
+    digest: str
 
 
 class BundleFiles(NamedTuple):
@@ -264,6 +276,28 @@ def open_bundle(files: BundleFiles, path: Path) -> Bundle:
     return Bundle(manifest=manifest, arrays=arrays, files=files)
 
 
+def find_outdated(files: BundleFiles) -> OutdatedBundle | None:
+    """The usable part of a bundle from an older drlctl; None for any other bundle.
+
+    It verifies no digest, so the files must be trusted, like those of a signed release.
+    """
+    try:
+        found = msgspec.json.decode(files.manifest, type=OutdatedBundle)
+    except (msgspec.MsgspecError, ValueError, RecursionError):  # `open_bundle` explains the error
+        return None
+
+    features = _read_feature_number(found.feature_schema)
+    has_older_format = FIRST_LASTING_SCHEMA <= found.schema < BUNDLE_SCHEMA
+    has_older_features = found.schema == BUNDLE_SCHEMA and 0 < features < int(SCHEMA)
+    return found if has_older_format or has_older_features else None
+
+
+def _read_feature_number(feature_schema: str) -> int:
+    """The number in a text like "6+job"; 0 if it has none."""
+    number = feature_schema.partition("+")[0][:9]
+    return int(number) if number.isdecimal() else 0
+
+
 def _read(path: Path, limit: int) -> bytes:
     try:
         status = path.stat()
@@ -314,8 +348,8 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
     schema = get_schema(manifest.cost_model)
     num_state = len(list_state_fields(manifest.cost_model))
     num_candidate = len(CANDIDATE_FIELDS)
-    number = manifest.feature_schema.partition("+")[0][:9]
-    if number.isdecimal() and int(number) > int(SCHEMA):
+    number = _read_feature_number(manifest.feature_schema)
+    if number > int(SCHEMA):
         raise InvalidBundle(describe_newer_file(where, f"features {number} against {SCHEMA}"))
     if manifest.feature_schema != schema:
         raise InvalidBundle(f"{where} was trained on features {manifest.feature_schema[:40]}, expected {schema}; train it with this drlctl")

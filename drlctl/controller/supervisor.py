@@ -166,6 +166,8 @@ class Supervisor:
                     f"{self._last_verdict}; fix that and run `drlctl release`, or drop it, with any new limits, by `drlctl rollback`",
                 )
             )
+        warnings = [policy.warning for policy in self.loaded.policies.values()]
+        problems += [Problem("fallback", "controller", text) for text in warnings if text]
         nodes = self.holdings.reports
         reports = {node.name: node for node in nodes} | {device.name: device.report for device in self.devices.copy().values()}
         number = self.loaded.release.number

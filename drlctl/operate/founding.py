@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.learned.bundle import find_outdated, load_bundle, read_bundle
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.monitoring.http_server import parse_host_port
@@ -136,7 +136,7 @@ def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str
     """Do `prepare_site`, and release the bundle unless the site has it.  Raises like `publish`, and InvalidConfig if the site runs."""
     if is_served(folder):
         raise InvalidConfig(f"another controller serves {folder}; `drlctl release --bundle` changes its policy")
-    if bundle is None:
+    if bundle is None or _is_released_and_outdated(folder, bundle):
         read_members(folder)  # raises if there is no site, because a new one needs a bundle
         prepare_site(folder, listen, http, hosts)
         return
@@ -153,6 +153,16 @@ def prepare_controller(folder: Path, bundle: Path | None, listen: str, http: str
     if model_dirs or released[model].digest != policy.digest:
         release, _ = publish(folder, model_dirs, [policy], "direct", tell=note)
         note(f"release {release.number}: {release.label}", "`drlctl token new TIER` prints the line with which a machine joins")
+
+
+def _is_released_and_outdated(folder: Path, bundle: Path) -> bool:
+    """Whether a service repeats its first command after an upgrade, with a bundle that no longer loads."""
+    outdated = find_outdated(read_bundle(bundle))
+    if outdated is None:
+        return False
+    releases = ReleaseFolder(folder)
+    known = (policy for each in releases.read_intact(releases.numbers()) for policy in each.release.policies.values())
+    return any(policy.digest == outdated.digest for policy in known)
 
 
 def prepare_node(folder: Path, name: str, tier: Tier | None, options: NodeOptions, subfolder: str = NODE_NAME) -> Machine | None:

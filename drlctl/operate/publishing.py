@@ -37,6 +37,7 @@ from drlctl.runtime.topology import Topology
 from drlctl.site.description import (
     apply_settings,
     check_change,
+    drop_unreadable_keys,
     format_description,
     list_changes,
     list_values,
@@ -139,6 +140,7 @@ def change_description(before: str, description: Scenario | None, settings: Sequ
         raise InvalidConfig(f"--set cannot change a site's models; {HOW_TO_CHANGE_MODELS}")
     given = before if description is None else format_description(description)
     after = apply_settings(given, settings)
+    before = drop_unreadable_keys(before, after)
     check_change(before or given, after)
     shortfall = _describe_shortfall(parse_description(after))
     if shortfall and shortfall != _describe_shortfall(parse_description(before)):
@@ -260,7 +262,11 @@ def _ensure_privacy(
     """
 
     def is_measured(one: ReleasedModel) -> bool:
-        return any(info.reconstruction_ssim for info in folder.manifest(one).variants.values())
+        try:
+            manifest = folder.manifest(one)
+        except DrlctlError:  # a release may replace a damaged or outdated model
+            return False
+        return any(info.reconstruction_ssim for info in manifest.variants.values())
 
     measured = {one.version: one for one in (*base.models, model) if one.model == model.model and is_measured(one)}
     if not measured and scenario.workload.max_similarity in (0, 1):  # nothing may leave the device, or everything
@@ -313,11 +319,11 @@ def _choose_policies(
             policy = follow_prices(given[name], scenario, tell)
             if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):
                 tell(f"the policy for {name} has lossy actions that the site's configuration does not allow, so devices leave them out")
-        elif name in choosers or name not in base.policies:
-            chooser = choosers.get(name, "")
+        elif name in choosers or (kept := _find_kept_policy(folder, base, name, tell)) is None:
+            chooser = choosers.get(name, base.policies[name].chooser if name in base.policies else "")
             policy = make_general_policy(measure_reference(folder.get_model_dir(model), scenario, chooser), scenario, chooser)
         else:
-            policy = folder.policy(base, name)
+            policy = kept
             if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
                 policy = follow_description(
                     policy, measure_reference(folder.get_model_dir(model), scenario, policy.chooser), scenario, tell
@@ -326,6 +332,18 @@ def _choose_policies(
         _check_rule(policy)
         chosen[name] = policy
     return chosen
+
+
+def _find_kept_policy(folder: ReleaseFolder, base: Release, model: str, tell: Callable[[str], None]) -> ModelPolicy | None:
+    """The policy that a model has so far; None if it has none that still loads."""
+    if model not in base.policies:
+        return None
+    try:
+        return folder.policy(base, model)
+    except DrlctlError:
+        successor = base.policies[model].chooser or "the pretrained policy"
+        tell(f"warning: the released policy for {model} no longer loads, so {successor} is set up anew")
+        return None
 
 
 def _check_rule(policy: ModelPolicy) -> None:

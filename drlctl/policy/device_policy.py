@@ -186,6 +186,8 @@ class PolicyLoader:
         if policy.cost_model.model != manifest.model:
             raise InvalidBundle(f"the policy is for model {policy.cost_model.model!r}, expected {manifest.model!r}")
         policy.bundle.check_built(manifest)
+        if policy.warning:
+            log.warning("%s", policy.warning)
         catalogue = _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
         all_decisions = _keep_allowed(policy.cost_model, manifest, allowance)  # may have more than the catalogue
         chooser: Chooser | ChooserProcess | None = None

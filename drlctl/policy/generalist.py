@@ -84,6 +84,8 @@ def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario
     """
     general = make_general_policy(profile, scenario, policy.chooser)
     trained = policy.bundle.manifest
+    if policy.is_substitute:
+        tell(f"warning: the pretrained policy replaces the one that an older drlctl has trained for {profile.model}")
     if not trained.provenance.timesteps:  # nobody has trained it for this model, so there is nothing to keep
         return general
     tell(f"the trained policy for {profile.model} follows this change; `drlctl train --site` may find a better one now")

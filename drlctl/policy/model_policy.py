@@ -3,6 +3,9 @@
 A release brings models and their policies to the nodes of a site.  A bundle is a trained network with the cost model of its candidate
 decisions, the catalogue.  A chooser is a rule, class or agent that decides in place of that network, and a release has only its name.
 `pack_policy` turns a policy into files for a release, and `open_policy` reads them back.
+
+An upgrade rewrites no release. If this version cannot run a released network, each process puts the
+pretrained one in its place when it opens the policy. So older machines can keep the same release.
 """
 
 from __future__ import annotations
@@ -15,7 +18,8 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.learned.bundle import Bundle, BundleFiles, open_bundle, pack_bundle
+from drlctl.agents.heuristics.generalist import build_generalist
+from drlctl.agents.learned.bundle import Bundle, BundleFiles, OutdatedBundle, find_outdated, open_bundle, pack_bundle
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 
@@ -33,6 +37,19 @@ class ModelPolicy(NamedTuple):
     """The name of the rule, class or agent, from `identify_code` (runtime/factory.py); empty if the bundle's network chooses."""
     all_decisions: CostModel | None = None
     """With a chooser: the cost model of all allowed decisions, because it may choose outside of the catalogue."""
+    is_substitute: bool = False
+    """Whether the pretrained network stands in for one that an older drlctl has trained."""
+
+    @property
+    def warning(self) -> str:
+        """A sentence for the owner if this is not the policy that was released; else empty."""
+        if not self.is_substitute:
+            return ""
+        return (
+            f"the policy for {self.cost_model.model} was trained by an older drlctl, so the"
+            " pretrained policy decides in its place; run `drlctl train --site --release`,"
+            " or accept that with `drlctl release --policy generalist --no-canary`"
+        )
 
     @property
     def cost_model(self) -> CostModel:
@@ -55,7 +72,8 @@ class ModelPolicy(NamedTuple):
     def change_costs(self, **fields: object) -> ModelPolicy:
         """The same policy with other values in these fields of its cost models.  It keeps its digest until it is packed again."""
         bundle = self.bundle.replace_cost_model(replace(self.bundle.manifest.cost_model, **fields))
-        return ModelPolicy(bundle, self.chooser, self.all_decisions and replace(self.all_decisions, **fields))
+        all_decisions = self.all_decisions and replace(self.all_decisions, **fields)
+        return self._replace(bundle=bundle, all_decisions=all_decisions)
 
 
 def pack_policy(policy: ModelPolicy) -> tuple[str, list[bytes]]:
@@ -74,10 +92,28 @@ def open_policy(chooser: str, files: Sequence[bytes]) -> ModelPolicy:
     num_expected = num_of_bundle + bool(chooser)
     if len(files) != num_expected:
         raise InvalidBundle(f"expected the {num_expected} files of a policy, got {len(files)}")
-    bundle = open_bundle(BundleFiles(*files[:num_of_bundle]), Path("BUNDLE"))
+
+    bundle_files = BundleFiles(*files[:num_of_bundle])
+    if outdated := find_outdated(bundle_files):
+        bundle = _substitute_pretrained(outdated, bundle_files)
+    else:
+        bundle = open_bundle(bundle_files, Path("BUNDLE"))
+
     if not chooser:
-        return ModelPolicy(bundle)
+        was_trained = outdated is not None and outdated.provenance.timesteps > 0
+        return ModelPolicy(bundle, is_substitute=was_trained)
     try:
         return ModelPolicy(bundle, chooser, msgspec.json.decode(files[-1], type=CostModel))
     except (msgspec.MsgspecError, RecursionError) as exc:
         raise InvalidBundle(f"the decisions for {chooser} are no cost model: {exc}") from exc
+
+
+def _substitute_pretrained(outdated: OutdatedBundle, files: BundleFiles) -> Bundle:
+    """The pretrained network with the actions, weights of the cost and limits of an older bundle.
+
+    It keeps that bundle's digest and files, so that all versions mean the same policy by them.
+    """
+    # The pretrained network decides no tau, and no link or load counts as drift for it.
+    catalogue = replace(outdated.cost_model, job=None, link_ranges=(), shortest_gap_s=0.0)
+    bundle = build_generalist(catalogue, replace(outdated.provenance, timesteps=0))
+    return replace(bundle, manifest=replace(bundle.manifest, digest=outdated.digest), files=files)

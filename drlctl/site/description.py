@@ -66,7 +66,7 @@ def read_description(site: Path) -> str:
         return ""
     text = folder.read(number).release.description
     for ordered, _ in folder.read_intact([folder.read_last_order().number]):
-        if read_limits(ordered.description) != read_limits(text):
+        if ordered.description != text and read_limits(ordered.description) != read_limits(text):
             return name_models(ordered.description, parse_description(text).models)
     return text
 
@@ -109,7 +109,26 @@ def list_fit_settings(text: str) -> list[str]:
 
 def parse_description(text: str) -> Scenario:
     """The scenario in a description's text.  It opens no file that the text names.  Raises InvalidConfig."""
-    return _decode(_parse_tables(text))
+    tables = _parse_tables(text)
+    try:
+        return _decode(tables)
+    except InvalidConfig as exc:
+        raise InvalidConfig(
+            f"{exc}; if another version of drlctl wrote that key, upgrade this host, or remove the key with `drlctl release --set KEY=`"
+        ) from exc
+
+
+def drop_unreadable_keys(before: str, after: str) -> str:
+    """The description `before`, in a form that this version can compare with the valid `after`.
+
+    If `before` has keys that only another version knows, it loses all keys that `after` lacks.
+    """
+    try:
+        parse_description(before)
+    except InvalidConfig:
+        removed = list_values(before).keys() - list_values(after).keys()
+        return apply_settings(before, [f"{key}=" for key in removed])
+    return before
 
 
 def format_description(scenario: Scenario) -> str:

@@ -35,11 +35,12 @@ from drlctl.runtime.artifacts.release import (
     write_release,
 )
 from drlctl.runtime.artifacts.store import ArtifactStore, list_stored_files
-from drlctl.runtime.errors import InvalidConfig, InvalidRelease, NotStored, describe_unknown_name
+from drlctl.runtime.errors import InvalidBundle, InvalidConfig, InvalidRelease, NotStored, UnknownModel, describe_unknown_name
 from drlctl.runtime.files import encode_json, get_spare_path, hold_lock, read_with_spare, write_with_spare
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
 from drlctl.runtime.messages import RolloutView
+from drlctl.runtime.newer_data import UPGRADE
 from drlctl.site.folder import RELEASES_NAME
 
 RESTORE_FILE = "restore it from a backup, or from the folder files/ of a device"
@@ -119,15 +120,29 @@ class ReleaseFolder:
                 yield self.read(number)
 
     def policy(self, release: Release, model: str) -> ModelPolicy:
-        """The policy of one of a release's models.  Raises InvalidRelease and InvalidBundle."""
+        """The policy of one of a release's models.  Raises InvalidRelease, and UnknownModel like `manifest`."""
         if model not in release.policies:
             raise InvalidRelease(describe_unknown_name("model of the site", model, list(release.policies)))
         released = release.policies[model]
-        return open_policy(released.chooser, [self._read_content(file) for file in released.files])
+        try:
+            return open_policy(released.chooser, [self._read_content(file) for file in released.files])
+        except InvalidBundle as exc:
+            for each in release.models:  # if these are too old as well, their advice comes first
+                self.manifest(each)
+            raise InvalidRelease(
+                f"the policy for {model} in release {release.number} does not load ({exc});"
+                " `drlctl release --policy generalist` replaces it"
+            ) from exc
 
     def manifest(self, model: ReleasedModel) -> Manifest:
         """The manifest of a released model.  Raises InvalidRelease and UnknownModel."""
-        return parse_manifest(self._read_content(model.manifest), f"the manifest of {model.model!r} in {self._files}")
+        content = self._read_content(model.manifest)
+        try:
+            return parse_manifest(content, f"the site's model {model.model!r}")
+        except UnknownModel as exc:
+            if str(exc).startswith(UPGRADE):
+                raise
+            raise UnknownModel(f"{exc}, and then name all such models in one `drlctl release --no-canary`") from exc
 
     def get_model_dir(self, model: ReleasedModel) -> Path:
         """The site's own copy of a released model's folder, with its examples."""
@@ -209,7 +224,7 @@ class ReleaseFolder:
         data = write_release(release, key)
         stored = StoredRelease(release, self._keep("release", data))
         write_with_spare(self.path / f"{release.number}.json", data)
-        with suppress(InvalidRelease):  # nothing is removed while it is unknown what is needed
+        with suppress(InvalidRelease, UnknownModel):  # nothing is removed while it is unknown what is needed
             self._remove_old()
         return stored
 

@@ -7,13 +7,16 @@ import itertools
 import shutil
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import numpy as np
+import tomli_w
 from PIL import Image
 
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.runtime.files import write_json
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import WIRE_VERSION, Work
 from drlctl.runtime.models.added.spec import add_spec
@@ -25,9 +28,10 @@ from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import from_frames, seal, to_frames
+from drlctl.site.description import apply_settings, parse_description, read_limits
 from tests.drlctl.bundles import make_bundle
 from tests.envs.profiles import make_observation
-from tests.kept.contents import PRESENT, KeptAnswers, KeptDecisions, KeptMessage, KeptMessages, plain
+from tests.kept.contents import PRESENT, KeptAnswers, KeptDecisions, KeptMessage, KeptMessages, KeptSettings, plain
 from tests.runtime.models.onnx_files import paint, write
 from tests.runtime.transport.test_frames import CASES, DECISION
 
@@ -35,6 +39,24 @@ NETWORK = """(float[1,3,16,16] x) => (float[1,2] y) {
     a = Conv<pads=[1,1,1,1]>(x, first)  b = Relu(a)  c = Conv<pads=[1,1,1,1]>(b, second)  d = Relu(c)
     e = GlobalAveragePool(d)  f = Flatten(e)  y = MatMul(f, last)
 }"""
+SETTINGS = (
+    "workload.deadline_s=0.4",
+    "workload.timeout_s=9",
+    "workload.max_similarity=0.6",
+    'workload.allow_lossy=["int8"]',
+    "goals.in_time=0.97",
+    "goals.degrade=true",
+    "goals.max_degraded=0.3",
+    "goals.traffic_bytes=2GB",
+    "goals.energy_joules=500Wh",
+    "techniques.early_exit=true",
+    "techniques.cascade_below=0.7",
+    "fit.data.private=true",
+    "topology.edge.cores=3",
+    "topology.edge.cache.max_distance=5",
+    "topology.device.filter.threshold=0.02",
+    'topology.device.tenancy.tenants=[{name="door"}, {name="till", max_similarity=0.2}]',
+)
 
 
 def keep_messages(folder: Path) -> None:
@@ -79,6 +101,24 @@ def keep_bundle(folder: Path) -> None:
     write_lines(folder / "decisions.json", KeptDecisions(bundle.manifest.digest, cases))
 
 
+def keep_settings(folder: Path) -> None:
+    """A site's configuration with each of the owner's limits."""
+    stored = apply_settings("", SETTINGS)
+    tables = msgspec.json.decode(msgspec.json.encode(parse_description(stored)))
+    complete = tomli_w.dumps(drop_nulls(tables))
+    limits = msgspec.json.encode(read_limits(stored)).decode()
+    write_json(folder / "settings.json", KeptSettings(stored, complete, limits))
+
+
+def drop_nulls(value: object) -> Any:
+    """TOML has no null, and leaves such keys out."""
+    if isinstance(value, dict):
+        return {key: drop_nulls(part) for key, part in value.items() if part is not None}
+    if isinstance(value, list):
+        return list(map(drop_nulls, value))
+    return value
+
+
 def write_lines(path: Path, value: object) -> None:
     """JSON with a line for each message, so that a diff shows which have changed."""
     path.write_bytes(msgspec.json.encode(value).replace(b'{"kind":', b'\n{"kind":') + b"\n")
@@ -91,6 +131,7 @@ def main() -> None:
         keep_messages(folder)
         keep_model(folder, Path(scratch))
         keep_bundle(folder)
+        keep_settings(folder)
         if PRESENT.exists():
             shutil.rmtree(PRESENT)
         shutil.copytree(folder, PRESENT)

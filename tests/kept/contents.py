@@ -4,6 +4,7 @@ messages.json     frames, and the values that they had
 model/            a model folder; answers.json has an input and its outputs
 bundle/           a bundle; decisions.json has observations and its decisions
 profile.json      a profile; profile-values.json has the values that it had
+settings.json     a site's configuration, and the limits that its nodes got; from 0.3.0 on
 """
 
 from __future__ import annotations
@@ -45,6 +46,15 @@ class KeptDecisions(msgspec.Struct):
     digest: str
     cases: list[tuple[Observation, Decision, float]]
     """With the decision's score."""
+
+
+class KeptSettings(msgspec.Struct):
+    stored: str
+    """A configuration as a release has it, without default values."""
+    complete: str
+    """The same configuration with every key."""
+    limits: str
+    """Its limits, as a controller sends them and a node stores them."""
 
 
 def plain(value: object) -> Any:

@@ -10,8 +10,9 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.learned.bundle import BUNDLE_SCHEMA, load_bundle
+from drlctl.agents.learned.bundle import BUNDLE_SCHEMA, load_bundle, read_bundle
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.policy.model_policy import open_policy
 from drlctl.runtime.artifacts.manifest import FORMAT, load_manifest
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile, OtherVersion, UnknownModel
@@ -19,10 +20,17 @@ from drlctl.runtime.files import read_json
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import WIRE_VERSION, Message
 from drlctl.runtime.profiling.profile import SCHEMA, load_profile
+from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, decode_limits
 from drlctl.runtime.transport.frames import from_frames
-from tests.kept.contents import KEPT, PRESENT, KeptAnswers, KeptDecisions, KeptMessages, plain
+from drlctl.site.description import parse_description, read_limits
+from tests.kept.contents import KEPT, PRESENT, KeptAnswers, KeptDecisions, KeptMessages, KeptSettings, plain
 
 EVERY_VERSION = pytest.mark.parametrize("folder", sorted(KEPT.glob("[0-9]*")), ids=lambda folder: folder.name)
+LASTING = sorted(path.parent for path in KEPT.glob("*/settings.json"))
+"""The versions whose sites survive every upgrade: 0.3.0 and all later ones."""
+EVERY_LASTING_VERSION = pytest.mark.parametrize("folder", LASTING, ids=lambda folder: folder.name)
+CHANGED_DEFAULTS = {"0.3.0": (".threads", ".batching.max_batch")}
+"""Version -> the ends of the keys that have other defaults now. The changelog must name them."""
 ADVICE = "only add to messages and files (CONTRIBUTING.md); if this version is not released yet, run `make kept`"
 
 
@@ -78,7 +86,7 @@ def test_messages_have_their_values(folder: Path) -> None:
 
 @EVERY_VERSION
 def test_the_model_has_its_version_and_gives_its_answers_at_every_cut(folder: Path) -> None:
-    if json_in(folder / "model" / "manifest.json")["format"] < FORMAT:
+    if json_in(folder / "model" / "manifest.json")["format"] < FORMAT and folder not in LASTING:
         with pytest.raises(UnknownModel, match="add the model again"):
             load_manifest(folder / "model")
         return
@@ -110,6 +118,33 @@ def test_the_bundle_has_its_signature_and_makes_its_decisions(folder: Path) -> N
         assert policy.decide(observation) == decision, ADVICE
         assert policy.compute_scores(observation).max() == pytest.approx(score, rel=1e-3, abs=1e-3), ADVICE
     assert len({decision for _, decision, _ in kept.cases}) > 1
+
+
+@EVERY_LASTING_VERSION
+def test_a_released_bundle_still_opens_with_its_digest_and_its_actions(folder: Path) -> None:
+    kept = read_json(folder / "decisions.json", KeptDecisions, "kept decisions")
+    policy = open_policy("", read_bundle(folder / "bundle"))
+    assert policy.digest == kept.digest
+    assert {decision for _, decision, _ in kept.cases} <= set(policy.cost_model.decisions)
+
+
+@EVERY_LASTING_VERSION
+def test_a_site_keeps_every_setting_and_default(folder: Path) -> None:
+    """A key that is renamed or merged needs a translation in `_parse_tables` (drlctl/site/description.py)."""
+    kept = read_json(folder / "settings.json", KeptSettings, "kept settings")
+    stored = plain(parse_description(kept.stored))
+    complete = plain(parse_description(kept.complete))
+    changed = [key for key, _, _ in differences(stored, complete)]
+    assert not [key for key in changed if not key.endswith(CHANGED_DEFAULTS.get(folder.name, ()))]
+
+
+@EVERY_LASTING_VERSION
+def test_a_node_keeps_the_limits_that_an_older_controller_has_sent(folder: Path) -> None:
+    kept = read_json(folder / "settings.json", KeptSettings, "kept settings")
+    limits = decode_limits(kept.limits.encode(), DEFAULT_LIMITS)
+    assert limits == read_limits(kept.stored)
+    assert (limits.deadline_s, limits.find_max_similarity("door"), limits.find_max_similarity("till")) == (0.4, 0.6, 0.2)
+    assert (limits.goals.traffic_bytes, limits.goals.energy_joules) == (2e9, 500 * 3600)
 
 
 @EVERY_VERSION

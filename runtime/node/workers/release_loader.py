@@ -366,12 +366,21 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
     def _load_policies(
         self, release: Release, manifests: Sequence[Manifest], max_drift: float, allowance: Allowance, session: Session | None
     ) -> dict[str, DevicePolicy]:
+        """A starting device that cannot run a custom policy uses the pretrained one that comes with it."""
         policies = {}
         for manifest in manifests:
-            if self._policies is not None and (released := release.policies.get(manifest.model)) is not None:
+            released = release.policies.get(manifest.model)
+            if self._policies is None or released is None:
+                continue
+
+            choices = [(released.chooser, released.files)]
+            if released.chooser:
+                choices.append(("", released.files[:-1]))
+            for chooser, stored in choices:
                 with self._optional():
-                    files = [fetch_small(session, file, self._store) for file in released.files]
-                    policies[manifest.model] = self._policies.load(released.chooser, files, manifest, max_drift, allowance, self.power)
+                    files = [fetch_small(session, file, self._store) for file in stored]
+                    policies[manifest.model] = self._policies.load(chooser, files, manifest, max_drift, allowance, self.power)
+                    break
         return policies
 
     @contextmanager

@@ -359,6 +359,20 @@ def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Pa
         assert [ask(model) for model in choosers] == [("policy", False), ("policy", True)]
 
 
+@pytest.mark.live
+def test_a_custom_policy_that_no_longer_starts_gives_way_to_the_pretrained_one(site: Path) -> None:
+    (site.parent / "own.py").write_text("from drlctl import a_name_that_an_upgrade_has_removed as make")
+    own = f"{site.parent}/own.py:make"
+    publish(site, choosers={"net": identify_code(own)}, mode="direct")
+    with (
+        daemon(site) as controller,
+        joined(site, "device", controller.address, allowed_policies=(own,)) as device,
+        Client(device.address, keys=site / "keys") as client,
+    ):
+        assert client.infer(red_picture(), deadline_s=30.0).outcome.decided_by == "policy"
+        assert "does not start" in device.machine.node.get_feature(Releases).view.error
+
+
 def test_a_release_warns_of_another_signature_and_its_limits_outlast_its_failure(site: Path, versions: tuple[Built, Built]) -> None:
     told: list[str] = []
     new = versions[1]

@@ -1,0 +1,284 @@
+"""A busy site of drlctl 0.3.0, taken from the Git history, is upgraded one machine at a time.
+
+The tests use only commands and HTTP, so that they can guard a change of any name or format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import threading
+import urllib.request
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from drlctl.operate.local_site import find_free_port
+from drlctl.runtime.files import read_file_state
+from tests.drlctl.processes import ENVIRONMENT, page, until
+from tests.runtime.models.onnx_files import write
+
+pytestmark = [pytest.mark.long, pytest.mark.timed]
+
+ROOT = Path(__file__).parents[3]
+OLD_COMMIT = "10375707"
+LIMIT_S = 120.0
+GAINS = {"trained": 2.0, "plain": 3.0}
+"""Each model multiplies the positive values of its input by its gain."""
+TENANTS = '[{name="open"}, {name="secret", max_similarity=0}]'
+SETTINGS = (
+    *("--slo", "20s", "--on-time", "90%", "--traffic", "2GB", "--energy", "500Wh"),
+    *("--set", f"topology.device.tenancy.tenants={TENANTS}"),
+    *("--set", "topology.peer_timeout_s=5"),
+    *("--set", "site.max_drift=1e9"),
+)
+OFFLOADED = "decision=fp32+x0+d0-e1"
+MARK_AS_TRAINED = """
+import sys
+from pathlib import Path
+from msgspec.structs import replace
+from drlctl.agents.learned.bundle import save_bundle
+from drlctl.site.releases import ReleaseFolder
+
+releases = ReleaseFolder(Path(sys.argv[1]))
+bundle = releases.policy(releases.read(1).release, "trained").bundle
+provenance = replace(bundle.manifest.provenance, timesteps=1000)
+save_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)), Path("bundle"))
+"""
+"""A script for the old version. A real training would take minutes."""
+
+
+class Machine:
+    """A home folder, the version that is installed there, and its long-running command."""
+
+    def __init__(self, home: Path, installed: Path) -> None:
+        home.mkdir()
+        self.home = home
+        self.installed = installed
+        self.http = f"127.0.0.1:{find_free_port()}"
+        self.arguments: tuple[str, ...] = ()
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def _describe(self) -> dict[str, Any]:
+        folders = {f"DRLCTL_{name.upper()}": str(self.home / name) for name in ("site", "machine", "models")}
+        return {"cwd": self.home, "env": ENVIRONMENT | folders | {"PYTHONPATH": str(self.installed)}}
+
+    def run_python(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-P", *arguments]
+        return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False, **self._describe())
+
+    def run(self, *arguments: str) -> str:
+        done = self.run_python("-m", "drlctl", *arguments)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def start(self) -> None:
+        """Run its command, which stays the same across upgrades, as that of a service does."""
+        command = [sys.executable, "-P", "-m", "drlctl", *self.arguments]
+        with (self.home / "log").open("a") as log:
+            self._process = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True, **self._describe())
+
+    def wait_until_ready(self) -> None:
+        def is_ready() -> bool:
+            assert self._process is not None
+            assert self._process.poll() is None, (self.home / "log").read_text()
+            with contextlib.suppress(OSError):
+                return page(f"http://{self.http}/readyz")[0] == 200
+            return False
+
+        until(is_ready, LIMIT_S)
+
+    def stop(self) -> None:
+        assert self._process is not None
+        self._process.terminate()
+        self._process.wait(LIMIT_S)
+
+    def kill(self) -> None:
+        if self._process is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+
+    def upgrade(self) -> None:
+        """Install this checkout. Its first start is killed as soon as it changes a file or logs a line."""
+        self.stop()
+        self.installed = ROOT
+        before = self._list_changes()
+        self.start()
+        until(lambda: self._list_changes() != before, LIMIT_S)
+        self.kill()
+
+        self.start()
+        self.wait_until_ready()
+
+    def _list_changes(self) -> dict[Path, object]:
+        """drlctl replaces files by renaming, which changes the time of their folder."""
+        folders = [Path(folder) for top in ("site", "machine") for folder, _, _ in os.walk(self.home / top)]
+        return {path: read_file_state(path) for path in (*folders, self.home / "log")}
+
+    def read_status(self) -> Any:
+        return json.loads(page(f"http://{self.http}/status")[1])
+
+    def infer(self, model: str, values: np.ndarray, query: str = "") -> tuple[int, Any]:
+        body = json.dumps({"inputs": [{"name": "x", "datatype": "FP32", "shape": [1, 3], "data": values.tolist()}]})
+        status, text = page(urllib.request.Request(f"http://{self.http}/v2/models/{model}/infer?{query}", body.encode()))
+        return status, json.loads(text)
+
+
+class Traffic:
+    """Requests for both models on one device. Each must get the right response."""
+
+    def __init__(self, device: Machine, pool: ThreadPoolExecutor) -> None:
+        self._device = device
+        self._stopping = threading.Event()
+        self._sending: Future[None] = pool.submit(self._send)
+
+    def _send(self) -> None:
+        rng = np.random.default_rng(0)
+        while True:
+            for model, gain in GAINS.items():
+                values = rng.normal(size=3).astype(np.float32)
+                status, response = self._device.infer(model, values)
+                assert status == 200, response
+                np.testing.assert_allclose(response["outputs"][0]["data"], gain * np.maximum(values, 0), rtol=1e-6)
+            if self._stopping.wait(0.1):
+                return
+
+    def cancel(self) -> None:
+        self._stopping.set()
+
+    def finish(self) -> None:
+        self.cancel()
+        self._sending.result()
+
+
+@pytest.fixture
+def old_version(tmp_path: Path, has_other_features: bool) -> Path:
+    """A checkout of 0.3.0. With other features, this version cannot run any of its networks."""
+    archive = subprocess.run(["git", "-C", ROOT, "archive", OLD_COMMIT], capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"needs commit {OLD_COMMIT} in the Git history")
+    folder = tmp_path / "0.3.0"
+    folder.mkdir()
+    subprocess.run(["tar", "-xC", folder], input=archive.stdout, check=True)
+
+    if has_other_features:
+        encoder = folder / "envs/features/encoder.py"
+        encoder.write_text(encoder.read_text().replace('SCHEMA = "6"', 'SCHEMA = "5"'))
+    return folder
+
+
+@pytest.fixture
+def machines(old_version: Path, tmp_path: Path) -> Iterator[list[Machine]]:
+    """A running site of the old version: its first machine, with the controller and an edge, and two devices."""
+    machines = [Machine(tmp_path / name, old_version) for name in ("first", "door", "till")]
+    first, *devices = machines
+    for model, gain in GAINS.items():
+        graph = "(float[1,3] x) => (float[1,3] y) { active = Relu(x)  y = MatMul(active, gain) }"
+        file = write(first.home, graph, gain=gain * np.eye(3, dtype=np.float32))
+        first.run("models", "add", str(file), "--name", model)
+
+    with contextlib.ExitStack() as stack:
+        for machine in machines:
+            stack.callback(machine.kill)
+        places = ("--listen", _find_address(), "--node-listen", _find_address(), "--node-http", first.http)
+        first.arguments = ("init", *GAINS, "--name", "first", "--address", "127.0.0.1", "--http", "127.0.0.1:0", *places)
+        first.start()
+        first.wait_until_ready()
+
+        first.run_python("-c", MARK_AS_TRAINED, str(first.home / "site")).check_returncode()
+        first.run("release", "--bundle", "bundle", "--no-canary", *SETTINGS)
+        token = json.loads(first.run("token", "new", "device", "--uses", "2", "--json"))["token"]
+        for device in devices:
+            device.arguments = ("join", token, "--name", device.home.name, "--listen", _find_address(), "--http", device.http)
+            device.start()
+        for device in devices:
+            device.wait_until_ready()
+        yield machines
+
+
+def _find_address() -> str:
+    return f"tcp://127.0.0.1:{find_free_port()}"
+
+
+def assert_offloads_within_its_privacy_limit(device: Machine) -> None:
+    values = np.float32([1, -2, 3])
+
+    def offloads() -> bool:
+        status, response = device.infer("trained", values, OFFLOADED)
+        return status == 200 and response["parameters"]["computed_on"] == "edge" and response["outputs"][0]["data"] == [2, 0, 6]
+
+    until(offloads, LIMIT_S)
+    status, response = device.infer("trained", values, f"{OFFLOADED}&tenant=secret")
+    assert status == 400, response
+    assert "allows at most 0.00" in response["error"]
+
+
+def read_spent_budgets(device: Machine) -> dict[str, float]:
+    goals = device.read_status()["goals"]
+    return {name: value for name, _, _, value, *_ in goals if name in ("traffic_bytes", "energy_joules")}
+
+
+def list_problems(first: Machine) -> list[str]:
+    return json.loads(first.run_python("-m", "drlctl", "status", "--json").stdout)["problems"]
+
+
+def read_releases(first: Machine) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in (first.home / "site/releases").glob("[0-9]*")}
+
+
+@pytest.mark.parametrize("has_other_features", [False, True], ids=["0.3.0", "other features"])
+@pytest.mark.parametrize("is_controller_first", [True, False], ids=["controller first", "devices first"])
+def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first: bool, has_other_features: bool) -> None:
+    first, *devices = machines
+    configuration = first.run("release", "--describe")
+    releases = read_releases(first)
+
+    with ThreadPoolExecutor() as pool, contextlib.ExitStack() as stack:
+        traffic = {device: Traffic(device, pool) for device in devices}
+        stack.callback(lambda: [each.cancel() for each in traffic.values()])
+        for device in devices:
+            assert_offloads_within_its_privacy_limit(device)
+
+        for machine in machines if is_controller_first else reversed(machines):
+            if machine in devices:
+                traffic[machine].finish()
+                spent = read_spent_budgets(machine)
+                machine.upgrade()
+                assert all(read_spent_budgets(machine)[name] >= value > 0 for name, value in spent.items())
+                assert len(spent) == 2
+                traffic[machine] = Traffic(machine, pool)
+            else:
+                machine.upgrade()
+            for device in devices:
+                assert_offloads_within_its_privacy_limit(device)
+
+        assert first.run("release", "--describe") == configuration
+        assert read_releases(first) == releases
+        until(lambda: len(list_problems(first)) == has_other_features, LIMIT_S)
+        if has_other_features:
+            _follow_advice(first)
+
+        assert json.loads(first.run("release", "--slo", "25s", "--json"))["result"] == "everywhere"
+        rollout = json.loads(first.run("rollback", "--json"))["rollout"]
+        assert {node["name"] for node in rollout["nodes"]} == {"first", "door", "till"}
+        for device in devices:
+            traffic[device].finish()
+            assert device.infer("trained", np.zeros(3))[1]["parameters"]["decided_by"] == "policy"
+
+
+def _follow_advice(first: Machine) -> None:
+    """Only the trained policy gets a warning, because the other model had the pretrained one anyway."""
+    (warning,) = list_problems(first)
+    assert warning.startswith("the policy for trained was trained by an older drlctl")
+    first.run(*re.findall(r"`drlctl (release.*?)`", warning)[0].split())
+    until(lambda: not list_problems(first), LIMIT_S)
