@@ -152,6 +152,8 @@ def command(
         site = machines.locate_site(site)
         chosen = load_site_job(site, options, data)
         found = machines.select_machines(site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
+        if release and len(found.devices) == 1:
+            note("--release needs two devices to check each other; release the result yourself")
         start = partial(fitting.fit_on_machines, chosen, found, root=out, run_name=name, on_clients=on_clients)
     else:
         if model and not scenario:

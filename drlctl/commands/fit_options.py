@@ -29,7 +29,7 @@ JobSeedOption = Annotated[
 LEARNING_RATES = {"adamw": 1e-3, "sgd": 1e-2}
 """Default learning rates for a model.  Source: torch's default for AdamW, and its tutorial on transfer learning for the order of SGD's."""
 OWN_DATA_DEADLINE_S = 3600.0
-"""Default time limit of a round on the clients' own data.  A round notices a lost client long before this limit."""
+"""Default time limit of a round on the clients' own data.  A round leaves out a lost or hung client long before this limit."""
 MINIBATCH_SEEDS = 1000
 """Distance between the minibatch seeds of two jobs; each client adds its number."""
 

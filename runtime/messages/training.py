@@ -142,6 +142,13 @@ class VersionOutcomes(msgspec.Struct, frozen=True):
     by_class: list[Outcomes]
     """In the order of the job's classes, over all clients. Zeros if too few have answered for secure aggregation."""
     by_client: dict[str, Outcomes] = {}
+    worst_without: list[tuple[Count, Outcomes]] | None = None
+    """For each client in `by_client`, sorted by name: the index of the class that does worst at all
+    other clients, and its outcomes there. None if the server has only the sums of the classes."""
+    scarce: bytes = b""
+    """One bit for each class: whether it has too few examples without some client."""
+    silent: list[Name] = []
+    """The clients, or whole edges, that have sent no valid outcomes."""
 
 
 class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -261,6 +268,8 @@ class Join(Routed, kw_only=True):
     """Digest of the base network that the client holds. A client that needs another one receives it with its next Round."""
     is_busy: bool = False
     """Whether the client works on a call, or tensors are in transit."""
+    progress: Count = 0
+    """A counter that rises while the client's work advances. Version 0.3.0 always sends 0."""
 
 
 class Round(Tagged, kw_only=True, omit_defaults=True):
@@ -317,7 +326,11 @@ class UpdateHeader(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Contribution(Tagged, kw_only=True, omit_defaults=True):
-    """Client to aggregator: its update. The compressor's frames follow as tensors of bytes, and then the gradient of `estimate`, if any."""
+    """Client to aggregator: its update. The compressor's frames follow as tensors of bytes, and then the gradient of `estimate`, if any.
+
+    If the round compares versions, an edge sends one tensor instead: int64 [K, C, 4], with the
+    outcomes of each class at each device of `scores.by_client`, sorted by name.
+    """
 
     header: UpdateHeader | None = None
     """None if the round only evaluates."""

@@ -104,6 +104,8 @@ class Participant:
             return []
         if self._decides_rounds:  # the trainer sends nothing else while it moves weights
             self._wanted_at_s = event.at_s
+        if self._node:
+            self._node.progress += 1
         return [*self._parts.on_part(event, event.message)]
 
     def _on_whole(self, event: Received) -> None:
@@ -166,6 +168,7 @@ class Participant:
         if self._start and result.number == self._preparing:
             self._on_prepared(self._start, result, at_s)
         elif self._node and result.number in self._node.results:
+            self._node.progress += 1
             if not isinstance(result, StepsTaken):
                 self._node.results[result.number] = result
             elif isinstance(self.role, FederatedClient):

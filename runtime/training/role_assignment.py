@@ -18,6 +18,8 @@ NAMES_BYTES = MAX_HEADER_BYTES // 3
 """Limit on the names of all clients of a job, because the server's role and each record list them in one header."""
 TALLY_BYTES = 20
 """Size of a client's result on its held-back data. A record has up to two such results per client, each with the client's name."""
+WORST_CLASS_BYTES = 14
+"""Size of the class that does worst without a client: its index and four counts."""
 
 BETWEEN: tuple[Role, ...] = ("aggregator", "relay", "server")
 """Roles of the nodes between the clients and the top. `server` is the edge in split learning; the node that aggregates is `root`."""
@@ -54,7 +56,8 @@ def assign_roles(job: FitJob, upstreams: Mapping[str, str], addresses: Mapping[s
         raise InvalidInput(f"a job of {job.data.num_clients} clients needs as many devices below one server, got {leaves} below {roots}")
     # Only clients with their own data add results to a record (see TALLY_BYTES).
     names_bytes = sum(len(name.encode()) + 1 for name in leaves)
-    record_bytes = 2 * (names_bytes + TALLY_BYTES * len(leaves)) if job.data.is_own else names_bytes
+    results_bytes = (2 * TALLY_BYTES + WORST_CLASS_BYTES) * len(leaves)
+    record_bytes = 2 * names_bytes + results_bytes if job.data.is_own else names_bytes
     if record_bytes > NAMES_BYTES:
         raise InvalidInput(f"the names of {len(leaves)} clients exceed {NAMES_BYTES} bytes; use fewer clients or shorter names")
     hierarchical = job.architecture == "hierarchical"

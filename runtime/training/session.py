@@ -13,6 +13,7 @@ The session connects to each node that has an address. A device without one is r
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -39,6 +40,7 @@ from drlctl.runtime.messages import (
     WeightsQuery,
 )
 from drlctl.runtime.training.common.invitations import RENEW_S, Terms, sign_invitation
+from drlctl.runtime.training.common.pace import PATIENCE_ROUNDS
 from drlctl.runtime.training.exchanges import fetch_weights, invite_devices, send_weights
 from drlctl.runtime.training.role_assignment import BETWEEN, ROLES_DOWNWARDS, AssignedRole
 from drlctl.runtime.transport.session import Session
@@ -57,7 +59,7 @@ _ids = itertools.count(1 << 41)
 
 
 class EnrolledClient(msgspec.Struct, frozen=True, kw_only=True):
-    """A client's answer to the invitation to a job on its own data. If neither `ready` nor `error` is set, it has not answered."""
+    """A client's answer to the invitation to a job on its own data. Without `ready` and `error`, it is absent or still loading."""
 
     name: str
     edge: str = ""
@@ -109,20 +111,30 @@ class FitSession:
     # ------------------------------------------------------------ life of a job
 
     def enrol(self) -> list[EnrolledClient]:
-        """Invite the clients of a job on their own data to load it, and return each client's answer. Waits as long as any is loading.
+        """Invite the clients of a job on their own data to load it, and return each client's answer.
 
+        Once a quorum is ready, the others get a few times as long, but at least PREPARE_S.
         Raises InvalidInput if an edge is busy with another job, NotAllowed, and PeerLost if no edge answers.
         """
         found = {name: EnrolledClient(name=name) for name in self._clients}
         awaited = dict.fromkeys(found, time.perf_counter())  # client without a final answer -> when it was last heard
-        while awaited:
+        began_at_s = time.perf_counter()
+        until_s = math.inf
+        while awaited and time.perf_counter() < until_s:
             for edge, answer in self._invite():
                 name = answer.client
                 if name in awaited and answer.is_final:
                     found[name] = EnrolledClient(name=name, edge=edge, ready=answer.ready, error=answer.error)
                     del awaited[name]
                 elif name in awaited:
+                    found[name] = EnrolledClient(name=name, edge=edge)
                     awaited[name] = time.perf_counter()
+
+            num_ready = sum(client.ready is not None for client in found.values())
+            if num_ready >= self.job.quorum_fraction * len(found):
+                patience_s = max(PREPARE_S, PATIENCE_ROUNDS * (time.perf_counter() - began_at_s))
+                until_s = min(until_s, began_at_s + patience_s)
+
             awaited = {name: heard_s for name, heard_s in awaited.items() if time.perf_counter() - heard_s < SILENT_S}
             self._sessions[self._server].receive(POLL_S if awaited else 0.0)  # only a pause; a message is dropped
         return list(found.values())
@@ -162,15 +174,22 @@ class FitSession:
                 ) from exc
         return ready
 
-    def run(self, on_record: Callable[[RoundRecord, FitReport], None] | None = None, timeout_s: float = float("inf")) -> FitReport:
+    def run(
+        self,
+        on_record: Callable[[RoundRecord, FitReport], None] | None = None,
+        timeout_s: float = float("inf"),
+        on_trouble: Callable[[str], None] = lambda _: None,
+    ) -> FitReport:
         """Follow the job until it is done, and restore the roles of nodes that restart.
 
+        `on_trouble` gets each new message of the server about a job that continues.
         Returns the last report, with the records of all rounds. Raises RoundFailed if the job failed, PeerLost if the server does not
         answer, or if the server or all clients have ended.
         """
         records: dict[int, RoundRecord] = {}
         until_s = time.perf_counter() + timeout_s
         check_at_s = 0.0
+        message = ""
         while True:
             report = self.report(max(records, default=0))
             for record in report.records:
@@ -179,6 +198,9 @@ class FitSession:
                     on_record(record, report)
             if report.phase == "failed":
                 raise RoundFailed(f"job {self.job.name!r}: {report.message}")
+            if report.message not in {"", message}:
+                on_trouble(report.message)
+            message = report.message
             if report.phase == "done" and max(records, default=0) >= report.round:
                 return replace(report, records=tuple(records[number] for number in sorted(records)))
             if time.perf_counter() > until_s:

@@ -219,14 +219,14 @@ class TrainingWorker(JobThread[TrainingTask, TrainingResult]):
             if rest_s <= 0:
                 self._begin_step()
                 if kind == STEP:
-                    self._report_steps()
+                    self._num_steps += 1
+                self._report_steps()
                 return
             self._leaving.wait(min(rest_s, MAX_WAIT_S))
         raise Cancelled
 
     def _report_steps(self) -> None:
-        """Report the number of finished steps of LocalSteps at intervals. LocalDone reports the end."""
-        self._num_steps += 1
+        """Report the finished steps at intervals; during an evaluation, as a sign of progress."""
         now_s = time.perf_counter()
         if isinstance(self._task, LocalSteps) and now_s - self._reported_at_s >= REPORT_INTERVAL_S:
             self._reported_at_s = now_s

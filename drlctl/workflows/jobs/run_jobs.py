@@ -92,7 +92,7 @@ def follow(
             away.difference_update(record.clients)
         progress(describe_round(job, record), record.round / job.rounds)
 
-    report = session.run(on_record)
+    report = session.run(on_record, on_trouble=note)
     if result is not None and job.architecture != "local":
         from drlctl.runtime.training.model import save_result  # imports torch
 

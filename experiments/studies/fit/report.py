@@ -76,6 +76,9 @@ def make_fit_grid(jobs: Sequence[FitSummary]) -> Grid:
 
 def make_comparison_grid(comparison: VersionComparison) -> Grid:
     """A row for all held-back examples, for each class, and for each client."""
+    changes = list(comparison.changes)
+    if comparison.least_gain is not None:
+        changes.insert(1, comparison.least_gain)
     rows = tuple(
         (
             one.group,
@@ -85,7 +88,7 @@ def make_comparison_grid(comparison: VersionComparison) -> Grid:
             f"{one.low:+.1%} to {one.high:+.1%}",
             "clearly worse" if one.is_harm else "",
         )
-        for one in comparison.changes
+        for one in changes
     )
     return Grid(name="held-back", header=("group", "held back", "before", "after", "change, 95 % interval", "harm"), rows=rows)
 

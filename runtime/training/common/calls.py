@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import secrets
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -22,6 +22,7 @@ from drlctl.runtime.errors import DrlctlError, RoundFailed
 from drlctl.runtime.messages import Call, CallId, Contribution, FitStart, Join, Reply
 from drlctl.runtime.protocol.events import Received, TrainingResult
 from drlctl.runtime.training.common.coroutines import Coroutines, Routine, wait_until
+from drlctl.runtime.training.common.pace import Pace
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import CancelTask, Computation, Prepared
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
@@ -41,6 +42,7 @@ MAX_REMEMBERED = 64
 """Calls per client whose ids are kept. A copy of an earlier one is still recognised, unless its caller has restarted since."""
 SILENT = "it has sent no update in time"
 """The error of a call that times out."""
+STALLED = "it hangs, or is far slower than usual"
 
 T = TypeVar("T")
 
@@ -75,6 +77,8 @@ class JoinedClient:
     """Time that the last call and its reply spent on links."""
     timer: RetransmissionTimer = field(default_factory=lambda: RetransmissionTimer(RETRY_S))
     """Only for calls with tensors, whose round trips are much longer than those of others."""
+    pace: Pace = field(default_factory=Pace)
+    """Also only for calls with tensors."""
 
 
 class JobNode(Coroutines):
@@ -105,6 +109,8 @@ class JobNode(Coroutines):
         """Digest of the frozen weights that this node has."""
         self.sent_round = -1
         """Round of the last update, or -1 if it did not leave this node. Error feedback keeps its state only after one that left."""
+        self.progress = 0
+        """Rises with each minibatch and each part of a transfer. Heartbeats carry it."""
         self._numbers = numbers
         self._instance = secrets.token_bytes(4)
         self._seen: dict[str, deque[CallId]] = {}
@@ -115,15 +121,11 @@ class JobNode(Coroutines):
         """Handle a message of the job. runtime/protocol/permissions.py has checked its `client` against the sender's key."""
         match event.source, event.message:
             case "down", Join(client=name) as join if name in self.clients and join.num_examples:
-                member = self.members.setdefault(name, JoinedClient(join))
-                member.joined = join
-                member.peer = event.peer
-                member.heard_at_s = self.now_s
-                if not join.is_busy:
-                    member.idle_at_s = self.now_s
+                self._on_heartbeat(join, event.peer)
             case "down", Reply(client=name) as reply if name in self.members:
                 member = self.members[name]
                 member.heard_at_s = self.now_s
+                member.pace.note_reply(reply.id, self.now_s)
                 self.up_bytes[name] += event.num_bytes
                 if reply.id == member.awaited:
                     member.reply = reply, event.payload
@@ -132,6 +134,23 @@ class JobNode(Coroutines):
             case "up", Call() as call if call.client in self.answers_for:
                 self._accept(call, event.payload)
         self.listener(event)
+
+    def _on_heartbeat(self, join: Join, peer: bytes) -> None:
+        member = self.members.setdefault(join.client, JoinedClient(join))
+        if join.progress != member.joined.progress:
+            member.pace.note_progress(self.now_s)
+        member.joined = join
+        member.peer = peer
+        member.heard_at_s = self.now_s
+
+        if not join.is_busy:
+            member.idle_at_s = self.now_s
+            if member.pace.is_overdue:
+                member.pace.forget_call()
+
+        # An edge that waits for a working device has not stalled itself.
+        if member.awaited and not self.has_stalled(join.client):
+            self.progress += 1
 
     async def compute(self, task: Computation[T]) -> T:
         """Run a task in the training thread. Raises RoundFailed with its error. Cancelling the caller stops its local steps."""
@@ -157,13 +176,15 @@ class JobNode(Coroutines):
         `compose` makes each copy of the call, because a client that has restarted may need other tensors.
         `retry_s` replaces the backoff by a fixed interval.
         """
-        if not await wait_until(lambda: self.is_present(name), until_s):
+        if not await wait_until(lambda: self._can_call(name), until_s):
             raise RoundFailed(SILENT)
         member = self.members[name]
         body, payload = compose()
         timer = member.timer if payload.frames else RetransmissionTimer(RETRY_S)
         call_id = member.awaited = self._instance, next(self._numbers)
         timer.send(self.now_s)
+        if payload.frames:
+            member.pace.begin(call_id, self.now_s)
         try:
             while member.reply is None:
                 sent_at_s = self.now_s
@@ -179,6 +200,10 @@ class JobNode(Coroutines):
             reply, payload = member.reply
         finally:
             member.awaited = member.reply = None
+            if self.has_stalled(name):
+                member.pace.is_overdue = True
+            else:
+                member.pace.forget_call()
         timer.record_answer(self.now_s, reply.dwell_s)
         member.transfer_s = max(0.0, self.now_s - sent_at_s - reply.dwell_s)
         if not isinstance(reply.body, expected):
@@ -211,6 +236,25 @@ class JobNode(Coroutines):
         """Whether a client has joined, and was heard lately."""
         return name in self.members and self.now_s - self.members[name].heard_at_s <= ABSENT_S
 
+    def has_stalled(self, name: str) -> bool:
+        """Whether a client with its own data takes too long. Others have only the deadline."""
+        if not self.job.data.is_own or name not in self.members:
+            return False
+        cohort = (member.pace for member in self.members.values())
+        return self.members[name].pace.has_stalled(self.now_s, cohort)
+
+    def is_responsive(self, name: str) -> bool:
+        """Whether a client is worth waiting for."""
+        return self.is_present(name) and not self.has_stalled(name)
+
+    def list_stalled(self, names: Iterable[str]) -> list[str]:
+        """Those of the clients that have stalled although they are online."""
+        return [name for name in names if self.is_present(name) and self.has_stalled(name)]
+
+    def _can_call(self, name: str) -> bool:
+        """A new call would cancel an overdue one, and then a slow client would never finish any."""
+        return self.is_present(name) and not self.members[name].pace.is_overdue
+
     def reset_counters(self) -> None:
         """Begin to count bytes and refusals anew."""
         for counter in (self.up_bytes, self.down_bytes, self.refused):
@@ -222,9 +266,15 @@ class JobNode(Coroutines):
         """Join the node above, and keep telling it whether this node is busy."""
         name = self.ports.name
         while True:
-            self.ports.up(
-                Join(job=self.job.name, client=name, num_examples=num_examples, base=self.base_digest, is_busy=self.is_busy(name))
+            heartbeat = Join(
+                job=self.job.name,
+                client=name,
+                num_examples=num_examples,
+                base=self.base_digest,
+                is_busy=self.is_busy(name),
+                progress=self.progress,
             )
+            self.ports.up(heartbeat)
             await self.sleep(FIRST_HEARTBEAT_S if self.job.data.is_own and not self._seen else HEARTBEAT_S)
 
     def is_busy(self, name: str) -> bool:

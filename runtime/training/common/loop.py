@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import FitPhase, FitReport, Round, RoundRecord
-from drlctl.runtime.training.common.calls import MAX_REASON_CHARS, JobNode
+from drlctl.runtime.training.common.calls import MAX_REASON_CHARS, STALLED, JobNode
 from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.tasks import Evaluate, Save
 from drlctl.runtime.training.tau.adaptive import LossSurface
@@ -228,6 +228,14 @@ class JobLoop(ABC):
         node.reset_counters()
         return replace(record, **fields)
 
+    def _explain_waiting(self) -> str:
+        """Name the stalled clients for which a round still waits, as it does without a quorum."""
+        awaited = (name for name, member in self.node.members.items() if member.awaited)
+        stalled = self.node.list_stalled(awaited)
+        if not stalled:
+            return ""
+        return f"round {self.num_rounds + 1} waits for {', '.join(stalled)}: {STALLED}"
+
     def report(self, request_id: int, since_round: int) -> FitReport:
         """The job's progress, with as many records after `since_round` as fit into a message, but at least one.
 
@@ -240,7 +248,7 @@ class JobLoop(ABC):
             round=self.records[-1].round if self.records else 0,
             tau=self._tau.tau,
             joined=self.joined,
-            message=self.message[:MAX_REASON_CHARS],
+            message=(self.message or self._explain_waiting())[:MAX_REASON_CHARS],
             initial_loss=self.initial_loss,
         )
         num_bytes = len(msgspec.msgpack.encode(bare))

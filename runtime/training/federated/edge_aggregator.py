@@ -19,6 +19,7 @@ from drlctl.runtime.training.common.calls import HEARTBEAT_S, SILENT, Invocation
 from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.loop import shorten_reasons
 from drlctl.runtime.training.federated.rounds import Cohort, FederatedRound
+from drlctl.runtime.training.federated.scores import pack_counts
 from drlctl.runtime.training.federated.tasks import Encode
 
 ATTEMPTS_PER_ROUND = 1 << 20
@@ -52,6 +53,10 @@ async def _run_edge_rounds(cohort: Cohort, order: Round, call: Invocation) -> Pa
         await attempt.collect()
         if not measured:
             scores = attempt.scores
+        if order.scoring == "compare":
+            unscored = dict.fromkeys(attempt.list_unscored(), "")
+            reply = Contribution(scores=scores, left_out=unscored)
+            return Parcel(reply, pack_counts(attempt.counts))
         if not order.trains:
             return Parcel(Contribution(scores=scores))
         try:

@@ -15,6 +15,8 @@ By default, `collect` waits for all clients or the deadline. With `stragglers`, 
     backup      Each client holds the data of the next s clients too. When it has replied, it is asked for their updates if these are
                 still missing. The round ends with one update for each part, whoever has computed it.
 
+In a job on the clients' own data, a quorum does not wait for clients that are offline or have stalled (common/pace.py).
+
 A straggler stops training at the deadline or at its next call, and a late update is refused. `node.call` hides lost and repeated messages.
 """
 
@@ -30,10 +32,10 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import MIN_HIDDEN, Contribution, Round, Scores
 from drlctl.runtime.training.aggregation.update import Update, cap_claimed_examples, find_defect, has_sound_metrics, pool_metrics
-from drlctl.runtime.training.common.calls import JobNode, Parcel
+from drlctl.runtime.training.common.calls import STALLED, JobNode, Parcel
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.federated.sampling import count_drawn, sample_uniformly
-from drlctl.runtime.training.federated.scores import add_device_scores, add_edge_scores
+from drlctl.runtime.training.federated.scores import add_device_scores, add_edge_scores, unpack_counts
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, Decode
 from drlctl.runtime.training.transfer.base_model import hash_vector
 from drlctl.runtime.transport.codecs.payload import Payload
@@ -57,10 +59,21 @@ class Cohort:
         self.base = base
         self.node.base_digest = hash_vector(base)
 
+    def list_candidates(self) -> list[str]:
+        """The joined clients. A sample avoids offline and stalled devices, as far as it can."""
+        node = self.node
+        if not node.job.data.is_own:
+            return list(node.members)
+
+        responsive = [name for name in node.members if node.is_responsive(name)]
+        others = [name for name in node.members if not node.is_responsive(name)]
+        num_lacking = max(0, self._num_wanted - len(responsive))
+        return responsive + others[:num_lacking]
+
     def sample(self, order: Round) -> Sequence[str]:
-        """Draw from the joined clients, anew for each attempt. A round that only evaluates goes to all."""
+        """Draw from the candidates, anew for each attempt. A round that only evaluates goes to all."""
         job = self.node.job
-        joined = list(self.node.members)
+        joined = self.list_candidates() if order.trains else list(self.node.members)
         self._attempts[order.num_rounds] += 1
         # Every node has the job's seed, but differential privacy assumes that the sample is secret.
         seed = None if job.privacy else [job.seed, order.num_rounds, self._attempts[order.num_rounds]]
@@ -91,22 +104,28 @@ class FederatedRound:
         """Client -> why it has no update, unless it was just silent."""
         self.scores = Scores()
         """How well the round's weights do on the clients' held-back examples, if the order asks for that."""
-        self._others: set[str] = set()
+        self.counts: dict[str, np.ndarray] = {}
+        """Device -> its outcomes for each class, int64 [C, 4], if the order compares versions."""
+        self._replied_edges: set[str] = set()
         self._cohort = cohort
         self._weights = weights
-        self._sampled = len(self.drawn) / len(node.members)
+        self._sampled = len(self.drawn) / len(cohort.list_candidates())
         self._began_at_s = self._ended_at_s = node.now_s
         self._until_s = node.now_s + within_s
 
     def narrow(self, clients: Sequence[str]) -> None:
         """Call only these clients, as one step of a custom strategy. The others count towards the quorum while they are online."""
-        self._others = set(self.drawn).difference(clients)
         self.drawn = clients
 
     @property
     def has_timed_out(self) -> bool:
         """Whether `collect` lasted until the deadline."""
         return self._ended_at_s >= self._until_s
+
+    def list_unscored(self) -> list[str]:
+        """The devices, and whole edges, that have sent no outcomes in a comparison of versions."""
+        names = {*self.node.clients, *self.left_out}
+        return sorted(names - self._replied_edges - self.scores.by_client.keys())
 
     async def collect(self) -> None:
         """Let the drawn clients train, and wait for enough updates."""
@@ -121,17 +140,19 @@ class FederatedRound:
         calls = {name: self._train_client(name, order) for name, order in orders.items()}
         await self.node.gather(calls, self.left_out, self._is_enough)
         self._ended_at_s = self.node.now_s
+        self.left_out |= dict.fromkeys(self.node.list_stalled(self.drawn), STALLED)
 
     def _is_enough(self, pending: set[str]) -> bool:
-        """Whether the round ends without the pending clients: they are tolerated stragglers, or devices that have gone offline."""
+        """Whether the round ends without the pending clients: they are tolerated stragglers, offline, or have stalled."""
         job = self.node.job
         if job.stragglers and len(self.updates) >= job.stragglers.count_needed(len(self.node.clients)):
             return True
         if not job.data.is_own:  # only devices that bring their own data are expected to come and go
             return False
-        num_possible = len(self.updates) + sum(map(self.node.is_present, self._others))
+        undrawn = self.node.members.keys() - self.drawn  # another attempt or step can call these
+        num_possible = len(self.updates) + sum(map(self.node.is_responsive, undrawn))
         can_succeed = num_possible >= self.quorum or not self.order.trains
-        return can_succeed and not any(map(self.node.is_present, pending))
+        return can_succeed and not any(map(self.node.is_responsive, pending))
 
     async def _train_client(self, name: str, order: Round) -> None:
         """Fetch a client's own update, and then those for which it is a backup."""
@@ -159,16 +180,29 @@ class FederatedRound:
         reply, payload = await node.call(name, pack_order, Contribution, self._until_s)
         member.joined = replace(member.joined, base=node.base_digest)
         if self._cohort.has_edges:
-            add_edge_scores(self.scores, reply.scores, node.job.data)
-            if len(self.left_out) + len(reply.left_out) <= node.job.data.num_clients:
-                self.left_out.update(reply.left_out)
+            self._read_edge_reports(name, reply, payload)
         else:
-            add_device_scores(self.scores, reply.scores, node.job.data, name)
+            self._read_device_scores(name, reply.scores)
         if reply.header:
             update = await self._decode(reply, payload)
             metrics = update.header.metrics
             metrics["transfer_s"] = metrics.get("transfer_s", 0.0) + member.transfer_s
             self.updates.setdefault(owner, update)
+
+    def _read_edge_reports(self, name: str, reply: Contribution, payload: Payload) -> None:
+        data = self.node.job.data
+        self._replied_edges.add(name)
+        add_edge_scores(self.scores, reply.scores, data)
+        if reply.scores and self.order.scoring == "compare":
+            self.counts = unpack_counts(payload, reply.scores, data) | self.counts
+        if len(self.left_out) + len(reply.left_out) <= data.num_clients:
+            self.left_out.update(reply.left_out)
+
+    def _read_device_scores(self, name: str, scores: Scores | None) -> None:
+        job = self.node.job
+        add_device_scores(self.scores, scores, job, name)
+        if scores and name in self.scores.by_client and not job.secure_aggregation:
+            self.counts[name] = np.array(scores.by_class, np.int64)
 
     async def _decode(self, reply: Contribution, payload: Payload) -> Update:
         """Decompress and check an update. One that has arrived in time counts, however long this takes. Raises RoundFailed."""

@@ -13,10 +13,11 @@ import numpy as np
 from msgspec.structs import astuple, replace
 
 from drlctl.runtime.errors import RoundFailed
-from drlctl.runtime.messages import Round, RoundRecord, Scores, Scoring, VersionOutcomes
+from drlctl.runtime.messages import Round, RoundRecord, Scores, Scoring
 from drlctl.runtime.training.common.calls import JobNode
 from drlctl.runtime.training.common.coroutines import wait_until
 from drlctl.runtime.training.common.loop import JobLoop, RoundResult
+from drlctl.runtime.training.federated.evidence import summarise_outcomes
 from drlctl.runtime.training.federated.rounds import Cohort, FederatedRound
 from drlctl.runtime.training.federated.scores import pool_tallies
 
@@ -65,24 +66,24 @@ class FederatedServer(JobLoop):
         if not self.job.data.is_own:
             return await super().evaluate(record)
         if self.waits_for_evaluation or self.is_last():
-            self._scores = await self.score("only", self.weights)
+            self._scores = (await self.score("only", self.weights)).scores
         else:
             earlier = self._scores
             await wait_until(lambda: self._scores is not earlier)
         tallies = self._scores.tallies
         accuracy, loss = pool_tallies(tallies.values())
         if self.is_last(accuracy) and (first := self.node.prepared.first_weights) is not None:
-            scores = await self.score("compare", first)
-            by_class = scores.by_class or [(0, 0, 0, 0)] * len(self.job.data.classes)
-            record = replace(record, comparison=VersionOutcomes(by_class, scores.by_client))
+            attempt = await self.score("compare", first)
+            outcomes = summarise_outcomes(attempt.scores, attempt.counts, self.job.data)
+            record = replace(record, comparison=replace(outcomes, silent=attempt.list_unscored()))
         return replace(record, accuracy=accuracy, test_loss=loss, held_back=tallies)
 
-    async def score(self, scoring: Scoring, weights: np.ndarray) -> Scores:
-        """Run a round without training, and return the scores that arrive.
+    async def score(self, scoring: Scoring, weights: np.ndarray) -> FederatedRound:
+        """Run a round without training, and return it with the scores that have arrived.
 
         A failed one is not repeated, because two secure sums over different clients would reveal their difference.
         """
         attempt = self._kind(self.cohort, self.make_order(scoring=scoring), weights, self.job.round_deadline_s)
         with suppress(RoundFailed):
             await attempt.collect()
-        return attempt.scores
+        return attempt

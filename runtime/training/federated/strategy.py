@@ -28,7 +28,8 @@ class StrategyServer(FederatedServer):
     async def run_round(self, order: Round) -> RoundResult:
         """The round succeeds if a quorum of the clients that the strategy has asked have sent an update."""
         if self.job.data.is_own and not self.num_rounds:
-            _, self.initial_loss = pool_tallies((await self.score("only", self.weights)).tallies.values())
+            evaluation = await self.score("only", self.weights)
+            _, self.initial_loss = pool_tallies(evaluation.scores.tallies.values())
         self.node.reset_counters()
         attempts: list[FederatedRound] = []
         sampled = self.cohort.sample(order)

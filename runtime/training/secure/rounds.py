@@ -113,8 +113,13 @@ class SecureRound(FederatedRound):
                 raise RoundFailed(f"its {kind.__name__} message is invalid")
             replies[name] = reply
 
+        def is_enough(pending: set[str]) -> bool:
+            if len(replies) < self.quorum:
+                return False
+            return kind is Revealed or all(map(node.has_stalled, pending))
+
         errors = {} if kind is Revealed else self.left_out  # a survivor's update counts even if it reveals nothing
-        await node.gather({name: ask(name) for name in calls}, errors, lambda _: kind is Revealed and len(replies) >= self.quorum)
+        await node.gather({name: ask(name) for name in calls}, errors, is_enough)
         if len(replies) < self.quorum:
             raise RoundFailed(f"secure aggregation failed: expected {kind.__name__} from {self.quorum} clients, got {len(replies)}")
         return replies

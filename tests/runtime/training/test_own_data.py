@@ -156,6 +156,35 @@ def test_weights_in_parts_give_the_same_result_and_are_sent_once(shops: dict[str
     assert to_device.count(Round) == job.rounds + 2 < to_device.count(TensorPart)
 
 
+@pytest.mark.parametrize(
+    "patches",
+    [{"worker.REPORT_INTERVAL_S": 0.0}, {"common.parts.WHOLE_BYTES": 100}],
+    ids=["evaluating", "receiving parts"],
+)
+def test_a_client_makes_progress_without_local_steps(
+    shops: dict[str, Path],
+    monkeypatch: pytest.MonkeyPatch,
+    patches: dict[str, float],
+) -> None:
+    job, start = build_model_job(replace(JOB, rounds=1))
+
+    def count_progress_in_evaluation() -> int:
+        with wires(job, start=start, own=shops) as nodes:
+            server = nodes._nodes["cloud"].part.role
+            device = nodes._nodes["device-0"].part._node
+            nodes.run(lambda _: server.is_evaluating)
+            before = device.progress
+            nodes.run()
+            return device.progress - before
+
+    monkeypatch.setattr("drlctl.runtime.training.worker.REPORT_INTERVAL_S", 1e9)
+    unreported = count_progress_in_evaluation()
+
+    for name, value in patches.items():
+        monkeypatch.setattr(f"drlctl.runtime.training.{name}", value)
+    assert count_progress_in_evaluation() > unreported
+
+
 def test_rounds_do_not_wait_for_a_client_that_has_gone_and_take_it_back(shops: dict[str, Path]) -> None:
     job, start = build_model_job(replace(JOB, head_only=True, rounds=6))
     away: set[str] = set()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -22,15 +22,31 @@ from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
 from drlctl.experiments.studies.fit.summary import summarise_fit
 from drlctl.operate.releasing import release_trained
 from drlctl.runtime.errors import InvalidRelease
-from drlctl.runtime.messages import Contribution, DataSpec, FitJob, FitReport, LocalSpec, Message, Revealed, TauSpec, VersionOutcomes
+from drlctl.runtime.factory import identify_code
+from drlctl.runtime.messages import (
+    Contribution,
+    DataSpec,
+    FitJob,
+    FitReport,
+    LocalSpec,
+    Message,
+    Outcomes,
+    Revealed,
+    TauSpec,
+    VersionOutcomes,
+)
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
+from drlctl.runtime.training.federated import edge_aggregator
 from drlctl.runtime.training.model import build_model_job, save_result
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
+from drlctl.runtime.transport.frames import seal, unseal
 from drlctl.workflows.jobs.beside_requests import VersionReleaser
 from drlctl.workflows.jobs.version_judge import VersionJudge
-from tests.runtime.training.wires import wires
+from tests.runtime.training.wires import FEDNOVA, Wires, wires
+from tests.runtime.training.world import unwrap
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("new version")]
 
@@ -120,6 +136,79 @@ def test_a_version_that_helps_all_is_better(tmp_path: Path) -> None:
     assert judge(train(write_parts(tmp_path, 0.5, [(0.5, 2)] * 3))[0]).is_better
 
 
+def forge_counts(
+    nodes: Wires,
+    name: str,
+    forge: Callable[[list[Outcomes]], list[Outcomes]],
+) -> None:
+    """Let a device change the outcomes that it sends in the clear."""
+
+    def tamper(source: str, _: str, frames: list[bytes]) -> list[list[bytes]]:
+        message, payload = unseal(frames)
+        scores = getattr(unwrap(message), "scores", None)
+        if source == name and scores and scores.by_class:
+            scores.by_class = forge(scores.by_class)
+        return [list(map(bytes, seal(message, payload)))]
+
+    nodes.tamper = tamper
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({}, "clearly worse for class crack without device-2"),
+        ({"architecture": "hierarchical"}, "clearly worse for class crack without device-2"),
+        ({"aggregator": identify_code(FEDNOVA)}, "clearly worse for class crack without device-2"),
+        ({"secure_aggregation": True}, "secure aggregation hides each client's counts"),
+    ],
+    ids=["federated", "hierarchical", "strategy", "secure"],
+)
+def test_a_liar_cannot_hide_a_lost_class(
+    tmp_path: Path,
+    changes: dict[str, Any],
+    reason: str,
+) -> None:
+    job, start = build_model_job(replace(JOB, **changes))
+    with wires(job, start=start, own=write_parts(tmp_path)) as nodes:
+        forge_counts(nodes, "device-2", lambda rows: [(0, 2000, 0, 8000)] * len(rows))
+        comparison = summarise_fit(job, nodes.run().records).comparison
+
+    assert_held_back(comparison, reason, tmp_path)
+
+
+@pytest.mark.parametrize("architecture", ["federated", "hierarchical"])
+@pytest.mark.parametrize("fault", ["no counts", "only totals", "no reply"])
+def test_a_better_version_does_without_a_client_and_names_it(
+    tmp_path: Path,
+    architecture: str,
+    fault: str,
+) -> None:
+    job, start = build_model_job(replace(JOB, architecture=architecture))
+    with wires(job, start=start, own=write_parts(tmp_path, 0.5, [(0.5, 2)] * 3)) as nodes:
+        if fault == "no reply":
+            nodes.fate = lambda source, _, sent: int(source != "device-2" or not is_evaluation(sent))
+        else:
+            forge_counts(nodes, "device-2", lambda rows: rows[:1] if fault == "only totals" else [])
+        comparison = judge(nodes.run())
+
+    assert comparison.is_better
+    assert comparison.describe().endswith("not enough evidence for device-2")
+    assert nodes.at_s < 60, "in virtual time, each of two evaluations waits for 20 s"
+
+
+def is_evaluation(message: Message) -> bool:
+    return isinstance(message, Contribution) and message.header is None
+
+
+def test_the_sums_of_an_older_edge_do_not_suffice(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(edge_aggregator, "pack_counts", lambda _: NO_PAYLOAD)
+    report, _ = train(write_parts(tmp_path, 0.5, [(0.5, 1)] * 3), architecture="hierarchical")
+    assert_held_back(judge(report), "not shown to be better.*upgrade the edges", tmp_path)
+
+
 def test_a_late_client_and_a_restarted_server_compare_with_the_first_weights(tmp_path: Path) -> None:
     job, start = build_model_job(replace(JOB, rounds=4, folder=str(tmp_path / "j")))
     files = write_parts(tmp_path)
@@ -134,9 +223,9 @@ def test_a_late_client_and_a_restarted_server_compare_with_the_first_weights(tmp
 
 
 def test_the_verdict_says_what_it_does_not_know(tmp_path: Path) -> None:
-    job = replace(JOB, data=replace(OWN, classes=("good", "crack", "dent")))
-    words = compare_versions(job, VersionOutcomes([(0, 50, 0, 50), (0, 0, 2, 0), (0, 0, 0, 0)], {"a": (0, 50, 2, 50)})).describe()
-    assert words.endswith("perhaps worse for class crack (0.0% against 100.0%); not enough evidence for class dent, 2 of the 3 clients")
+    job = FitJob(data=DataSpec(classes=("good", "crack", "dent")))
+    words = compare_versions(job, VersionOutcomes([(0, 50, 0, 50), (0, 0, 2, 0), (0, 0, 0, 0)])).describe()
+    assert words.endswith("perhaps worse for class crack (0.0% against 100.0%); not enough evidence for class crack, class dent")
     assert_held_back(compare_versions(job, VersionOutcomes([(1, 1, 1, 9)] * 3)), "not better", tmp_path)
     assert_held_back(compare_versions(job, None), "cannot be compared", tmp_path)
 
@@ -206,7 +295,7 @@ def test_secure_aggregation_gives_the_plain_result_for_raw_readings(tmp_path: Pa
     plain, plain_weights = train(files, model="normalised")
     secure, secure_weights = train(files, model="normalised", secure_aggregation=True)
     np.testing.assert_allclose(secure_weights, plain_weights, rtol=1e-3)
-    assert judge(secure) == judge(plain)
+    assert judge(secure).changes == judge(plain).changes
 
 
 @pytest.mark.parametrize(("model", "scale"), [("inspector", 1e4), ("normalised", 1e12)])

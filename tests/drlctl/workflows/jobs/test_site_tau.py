@@ -22,7 +22,7 @@ from drlctl.experiments.studies.fit.run import read_fit_run
 from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
-from drlctl.runtime.errors import NotAllowed
+from drlctl.runtime.errors import InvalidRelease, NotAllowed
 from drlctl.runtime.messages import RoundRecord
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own
@@ -109,7 +109,11 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
 
     learned = load_bundle(tmp_path / "runs/train/bundle").manifest.cost_model.job
     assert learned is not None
-    assert "release 3 is in use" in run("fit --release --no-canary --name second")
+    refusal = run("fit --release --no-canary --name second", InvalidRelease.exit_code)
+    assert refusal.index("--release needs two devices") < refusal.index("at least 2 clients, got 1")
+    version = read_fit_run(RunFolder(tmp_path / "runs/second"))[0].version
+    assert version is not None
+    run(f"release {version.folder} --no-canary")
     assert read_rounds("second")[0].tau == learned.tau
     assert load_site_job(site, [], "").fit.tau.rule == "decided"
     assert load_site_job(site, as_settings(tau="3"), "").fit.tau.rule == "fixed"

@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Contribution, DataSpec, RoundRecord, Scores, Tally, TauSpec, UpdateHeader
 from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
-from drlctl.runtime.training.federated.scores import add_device_scores, add_edge_scores
+from drlctl.runtime.training.federated.scores import add_device_scores, add_edge_scores, unpack_counts
 from drlctl.runtime.training.federated.tasks import Decode, LocalDone
 from drlctl.runtime.training.federated.update_codec import UpdateCodec
 from drlctl.runtime.training.gossip.tasks import GossipDone
+from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.training.world import SIZE, flat_world, job
 
 BAD = [math.nan, math.inf, -math.inf, -1.0, 1e300]
@@ -68,10 +69,28 @@ def test_a_device_scores_only_for_itself_and_within_limits() -> None:
     data = DataSpec(num_clients=2, classes=("x", "y"))
     tally = Tally(num_right=1, num_examples=2, loss=0.1)
     total = Scores()
-    add_device_scores(total, Scores({"a": tally, "b": tally}, [(0, 1, 0, 0), (0, 0, 0, 1)], {"b": (9, 9, 9, 9)}), data, "a")
-    add_device_scores(total, Scores(by_class=[(0, 1 << 32, 0, 0), (0, 0, 0, 0)]), data, "b")
+    add_device_scores(total, Scores({"a": tally, "b": tally}, [(0, 1, 0, 0), (0, 0, 0, 1)], {"b": (9, 9, 9, 9)}), job(data=data), "a")
+    for rows in ([(0, 1 << 32, 0, 0), (0, 0, 0, 0)], [(0, 0, 0, 0)] * 2, [(0, 5, 0, 0)], [(0, 5, 0, 0)] * 3):
+        add_device_scores(total, Scores(by_class=rows), job(data=data), "b")
     add_edge_scores(total, Scores({"c": tally, "d": tally}), data)
     assert total == Scores({"a": tally}, [[0, 1, 0, 0], [0, 0, 0, 1]], {"a": [0, 1, 0, 1]})
+
+
+@pytest.mark.parametrize(
+    ("counts", "is_taken"),
+    [
+        ([[[0, 1, 0, 0], [0, 1, 0, 3]]], True),
+        ([[[0, 1, 0, 0], [0, 1, 0, 4]]], False),
+        ([[[0, 3, 0, 0], [0, -1, 0, 3]]], False),
+        ([[[0, 1.0, 0, 0], [0, 1, 0, 3]]], False),
+        ([[[0, 2, 0, 3]]], False),
+    ],
+    ids=["sound", "other total", "negative", "floats", "one class"],
+)
+def test_the_counts_of_an_edge_must_match_its_scores(counts: list[object], is_taken: bool) -> None:
+    scores = Scores(by_client={"a": (0, 2, 0, 3)})
+    taken = unpack_counts(pack([np.array(counts)]), scores, DataSpec(classes=("x", "y")))
+    assert list(taken) == (["a"] if is_taken else [])
 
 
 def test_an_update_that_came_in_time_counts_although_it_is_decoded_after_the_deadline() -> None:
