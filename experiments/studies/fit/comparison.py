@@ -122,7 +122,7 @@ def compare_versions(job: FitJob, outcomes: VersionOutcomes | None) -> VersionCo
 
     # Under secure aggregation, a liar can put anything into the sum of the classes.
     rows = list(outcomes.by_client.values()) or outcomes.by_class
-    total = np.sum(rows, axis=0, dtype=np.float64)
+    total = np.array(rows, np.float64).sum(axis=0)
     if not total.any():
         return VersionComparison()
 

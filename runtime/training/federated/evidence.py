@@ -54,7 +54,7 @@ def has_collapsed(outcomes: ArrayLike, total: ArrayLike, data: DataSpec) -> np.n
     `total` has the outcomes of all classes at the same clients.
     """
     counts = np.asarray(outcomes, np.float64)
-    others = np.asarray(total, np.float64) - counts
+    others = np.maximum(np.asarray(total, np.float64) - counts, 0)  # a forged sum may exceed it
     usual_loss_rate = (others[..., LOST] + 1) / (others[..., LOST] + others[..., KEPT] + 2)
     chance = len(data.classes) * usual_loss_rate ** counts[..., LOST]
 

@@ -61,7 +61,7 @@ def unpack_counts(payload: Payload, scores: Scores, data: DataSpec) -> dict[str,
     names = sorted(scores.by_client)
     tensors = try_unpack(payload)
     forms = [(tensor.dtype, tensor.shape) for tensor in tensors]
-    if forms != [(np.int64, (len(names), len(data.classes), 4))]:
+    if forms != [(np.dtype(np.int64), (len(names), len(data.classes), 4))]:
         return {}
 
     (counts,) = tensors
