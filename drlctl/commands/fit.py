@@ -42,7 +42,6 @@ from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
     from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
-    from drlctl.runtime.models.build import NewVersion
     from drlctl.site.releases import RolloutMode
     from drlctl.workflows.jobs.own_data import OnClients
 
@@ -167,14 +166,13 @@ def command(
     if release:
         if trained is None:
             raise typer.BadParameter("this run has trained no model", param_hint="--release")
-        _release(site, *trained, "trial" if canary else "direct")
+        _release(site, trained, "trial" if canary else "direct")
 
 
-def _release(site: Path, version: TrainedVersion, built: NewVersion, mode: RolloutMode) -> None:
+def _release(site: Path, version: TrainedVersion, mode: RolloutMode) -> None:
     """Roll the version out.  Once it is in use, the model's name points to it, so that the next job starts from it."""
     from drlctl.operate.releasing import follow, release_trained
-    from drlctl.runtime.models.registry import register
-    from drlctl.runtime.models.spec.zoo import ZOO
+    from drlctl.runtime.models.registry import adopt_trained_version
 
     release, order = release_trained(site, version, mode, note)
     note(f"release {release.number}: {release.label}")
@@ -182,14 +180,11 @@ def _release(site: Path, version: TrainedVersion, built: NewVersion, mode: Rollo
     if end.result == "withdrawn":
         note(end.reason)
         raise typer.Exit(1)
-    if version.model not in ZOO:
-        register(built.spec, folder=built.folder)
+    adopt_trained_version(Path(version.folder))
     note(f"release {release.number} is in use")
 
 
-def run_and_show(
-    start: Callable[..., FitRun], *, wide: bool, as_json: bool, build: bool = False
-) -> tuple[TrainedVersion, NewVersion] | None:
+def run_and_show(start: Callable[..., FitRun], *, wide: bool, as_json: bool, build: bool = False) -> TrainedVersion | None:
     """Call `start(progress=, on_unfinished=)` and show its jobs.  If it ends early, show the finished ones and how to continue.
 
     `build`: make and return the new version, if the run has trained a model.
@@ -218,5 +213,5 @@ def run_and_show(
         if folder.weights.exists():
             note(f"weights: {folder.weights}")
     if trained is not None:
-        note(f"new version: {trained[0].folder}")
+        note(f"new version: {trained.folder}")
     return trained

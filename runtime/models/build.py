@@ -86,7 +86,7 @@ def build_own(
 
 
 class NewVersion(NamedTuple):
-    """A built version of a model.  `register(spec, folder=folder)` lets the model's name point to it."""
+    """A built version of a model, to which no name points yet."""
 
     spec: ModelSpec
     folder: Path

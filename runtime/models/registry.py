@@ -14,6 +14,7 @@ import shutil
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel, describe_unknown_name
@@ -47,6 +48,8 @@ class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
     """The specification, decoded only when needed, so that the model stays usable if a later drlctl changes the format."""
     source: ModelSource | None = None
     addition: Addition | None = None
+    trained: dict[str, object] = {}
+    """Folder name -> specification, for the versions that jobs have trained from this one."""
 
 
 def find_folder(name: str) -> Path | None:
@@ -128,6 +131,23 @@ def register(spec: ModelSpec, folder: Path | None = None, source: ModelSource | 
     check_name(spec.name)
     addition = addition or read_addition(spec.name)
     write_json(_get_path(spec.name), _NameFile(folder=folder.name if folder else "", spec=spec, source=source, addition=addition))
+
+
+def keep_trained_version(spec: ModelSpec, folder: Path) -> None:
+    """Remember a trained version of one of the user's models, for `adopt_trained_version`."""
+    entry = _read_entry(spec.name)
+    if entry is not None and spec.name not in ZOO:
+        trained = entry.trained | {folder.name: spec}
+        write_json(_get_path(spec.name), replace(entry, trained=trained))
+
+
+def adopt_trained_version(folder: Path) -> None:
+    """If a job has trained this version here, let the model's name point to it, so that the next job starts from it."""
+    name = load_manifest(folder).model
+    entry = _read_entry(name)
+    key = folder.resolve().name
+    if entry is not None and key in entry.trained:
+        write_json(_get_path(name), replace(entry, folder=key, spec=entry.trained[key], source=None))
 
 
 def add_folder(source: Path) -> Path:

@@ -14,12 +14,13 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.files import write_json
 from drlctl.runtime.messages import FitJob
-from drlctl.runtime.models.build import NewVersion, build_version, ensure_model
+from drlctl.runtime.models.build import build_version, ensure_model
+from drlctl.runtime.models.registry import keep_trained_version
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.jobs.fitting import read_jobs
 
 
-def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVersion] | None:
+def make_version(run: FitRun, progress: Progress) -> TrainedVersion | None:
     """Build a finished run's model version if needed, and add it to the summary.  None unless the run trained one network of a named model.
 
     Raises InvalidInput if the model has been replaced since the run began, and like `build_version`.
@@ -36,6 +37,7 @@ def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVe
         )
     import_from_here()
     built = build_version(job.model, folder.weights, job.data.classes, progress)
+    keep_trained_version(built.spec, built.folder)
     manifest = load_manifest(built.folder)
     version = TrainedVersion(
         model=job.model,
@@ -46,7 +48,7 @@ def make_version(run: FitRun, progress: Progress) -> tuple[TrainedVersion, NewVe
         notes=(*manifest.notes, *manifest.warnings),
     )
     write_json(folder.summary, replace(run, version=version))
-    return version, built
+    return version
 
 
 def _compare_here(job: FitJob, weights: Path) -> VersionComparison:

@@ -25,7 +25,7 @@ from drlctl.operate.publishing import publish
 from drlctl.runtime.errors import InvalidRelease, NotAllowed
 from drlctl.runtime.messages import RoundRecord
 from drlctl.runtime.models.added.spec import add_spec
-from drlctl.runtime.models.build import build_own
+from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.workflows.jobs.job_world import leave_out_slow_taus
@@ -114,6 +114,7 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     version = read_fit_run(RunFolder(tmp_path / "runs/second"))[0].version
     assert version is not None
     run(f"release {version.folder} --no-canary")
+    assert ensure_model(version.model) == Path(version.folder), "the next job starts from it"
     assert read_rounds("second")[0].tau == learned.tau
     assert load_site_job(site, [], "").fit.tau.rule == "decided"
     assert load_site_job(site, as_settings(tau="3"), "").fit.tau.rule == "fixed"
