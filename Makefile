@@ -17,7 +17,7 @@ MISSING_LINKS := $(foreach name,agents envs experiments runtime,$(if $(wildcard 
 export OMP_NUM_THREADS ?= 1
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test long quick pages soak providers servers mac arm lowest lock kept scorecard check bench docs clean install
+.PHONY: help demo test long quick pages soak providers servers mac arm cluster lowest lock kept scorecard check bench docs clean install
 
 help:  ## show this
 	@sed -n 's/^\([a-z]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 16
@@ -67,6 +67,12 @@ arm: $(STAMP)  ## join an emulated aarch64 device to an edge on this host, and c
 	@echo "== installing the emulated device"
 	@scripts/arm.sh
 	@DRLCTL_TEST_ARM=$(CURDIR)/$(VENV)/arm/python $(BIN)/python -m pytest --capture=no tests/test_arm.py
+
+cluster: $(STAMP)  ## the Kubernetes manifests on a real cluster with four nodes; needs root, Debian 12 with cgroup v1, and micromamba
+	@echo "== pytest beside a Kubernetes cluster"
+	@# Pods cannot write to this folder, so each would compile drlctl again.
+	@$(BIN)/python -m compileall -q drlctl agents envs experiments runtime
+	@scripts/cluster.sh $(BIN) $(BIN)/python -m pytest --capture=no tests/test_kubernetes.py $(ARGS)
 
 lowest: $(STAMP)  ## some tests on the last commit, installed from a zip archive with the lowest declared versions, without torch
 	@echo "== pytest with the lowest declared versions"

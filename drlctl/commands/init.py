@@ -56,6 +56,10 @@ def command(
     tier: Annotated[
         Literal["device", "edge", "cloud"] | None, typer.Option(help="Tier of this machine. A single server is an edge [default: edge].")
     ] = None,
+    no_node: Annotated[
+        bool,
+        typer.Option("--no-node", help="Run only the controller. Give this option at each start."),
+    ] = False,
     name: MachineNameOption = "",
     bundle: BundleOption = None,
     address: HostsOption = None,
@@ -129,14 +133,14 @@ def command(
             code_dir=str(Path.cwd()) if allowed else None,
         )
         units.append(services.make_controller_unit(folder))
-        if founding.prepare_node(folder, own_name, tier, options) is not None:
+        if not no_node and founding.prepare_node(folder, own_name, tier, options) is not None:
             units.append(node)
         return units
 
     # A node that has run before, and whose options stay the same, starts before `prepare`, because requests wait for it.
     is_node_unchanged = (
         (node.folder / "files").is_dir()
-        and not (settings or listen or provider or backend or policies)
+        and not (no_node or settings or listen or provider or backend or policies)
         and node_listen is node_http is None
     )
     try:
@@ -158,7 +162,8 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
     """Tell where the site is, and how machines join.  Tokens are made only while the first machine is alone and can save them."""
     from drlctl.operate.founding import format_page_address, issue_token
     from drlctl.site.description import read_site_scenario
-    from drlctl.site.folder import describe_disk
+    from drlctl.site.folder import NODE_NAME, describe_disk
+    from drlctl.site.machine import read_machine
     from drlctl.site.members import read_members
 
     members = read_members(folder)
@@ -166,7 +171,9 @@ def _print_ready(folder: Path, how: str, options: str = "") -> None:
     note(*read_site_scenario(folder).topology.describe_emulation())
     print_text("Settings: `drlctl release --describe` prints them")
     print_text(f"Dashboard: {format_page_address(members)} (any user name; the password is in {folder / 'keys' / 'http.token'})")
-    for tier in NEEDED[members.machines[0].tier] if len(members.machines) == 1 and not describe_disk(folder, "") else ():
+    is_alone = len(members.machines) == 1 and read_machine(folder / NODE_NAME) is not None
+    may_invite = is_alone and not describe_disk(folder, "")
+    for tier in NEEDED[members.machines[0].tier] if may_invite else ():
         print_text()
         print_text(f"On the {tier}{', if you have one' if tier == 'cloud' else ''}, within {VALID_HOURS:g} hours:")
         print_join_line(issue_token(folder, tier, VALID_HOURS * 3600)[0] + options)

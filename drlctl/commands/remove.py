@@ -19,6 +19,8 @@ def command(
     All other machines disconnect from it, the controller stops updating it, and its token is revoked.
     The command waits 10 s for their confirmation.  If one is missing, the exit code is 1, and that machine is updated when it reconnects.
     The removed machine keeps the models that it has.
+
+    An ephemeral machine exits, but its token stays valid, so it can join again with a new key.
     """
     from drlctl.operate.removing import wait_for_confirmation
     from drlctl.site.folder import find_site_dir
@@ -27,6 +29,11 @@ def command(
     site = site or find_site_dir()
     with edit_members(site) as members:
         machine = members.remove(name)
+    if machine.is_ephemeral:
+        note(
+            f"{name} is ephemeral, so it can join again with a new key while its token is valid;"
+            f" `drlctl token revoke {machine.token}` prevents that, for all replicas"
+        )
     if missing := wait_for_confirmation(site, machine):
         note(f"the removal of {name} is saved, but NOT CONFIRMED by {', '.join(missing)}; `drlctl status` says why")
         raise typer.Exit(1)

@@ -12,6 +12,9 @@ from drlctl.commands.options import JsonOption, SiteOption
 from drlctl.console.output import note, print_json, print_table
 
 VALID_HOURS = 24.0
+MAX_HOURS = 87600.0
+"""Ten years.  An ephemeral token lasts that long, because a replica may start at any time."""
+EPHEMERAL_USES = 100
 
 app = typer.Typer(help="Create, list and revoke join tokens for machines and users.", no_args_is_help=True)
 
@@ -28,8 +31,30 @@ def new_command(
         Literal["device", "edge", "cloud", "client", "trainer"],
         typer.Argument(help="Tier of the machine that joins, or role of the user. A client sends requests. A trainer also runs `fit`."),
     ] = "device",
-    hours: Annotated[float, typer.Option(min=0.0, max=87600.0, help="Time after which the token expires.")] = VALID_HOURS,
-    uses: Annotated[int, typer.Option(min=1, help="Number of machines that may join with it.")] = 1,
+    hours: Annotated[
+        float | None,
+        typer.Option(
+            min=0.0,
+            max=MAX_HOURS,
+            help="Time after which the token expires [default: 24; with --ephemeral ten years].",
+        ),
+    ] = None,
+    uses: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="Number of machines that may join with it"
+            f" [default: 1; with --ephemeral {EPHEMERAL_USES} at a time].",
+        ),
+    ] = None,
+    ephemeral: Annotated[
+        bool,
+        typer.Option(
+            "--ephemeral",
+            help="For replicas, such as pods: a machine leaves the site when it stops, or after a"
+            " minute of silence. That frees its use of the token.",
+        ),
+    ] = False,
     site: SiteOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -41,12 +66,20 @@ def new_command(
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import format_utc_minute
 
-    token, invitation = issue_token(site or find_site_dir(), tier, hours * 3600, uses)
+    if hours is None:
+        hours = MAX_HOURS if ephemeral else VALID_HOURS
+    if uses is None:
+        uses = EPHEMERAL_USES if ephemeral else 1
+
+    folder = site or find_site_dir()
+    token, invitation = issue_token(folder, tier, hours * 3600, uses, is_ephemeral=ephemeral)
     if as_json:
         print_json({"token": token, "id": invitation.id, "tier": tier, "expires_at_s": invitation.expires_at_s})
         return
     print_join_line(token)
-    note(f"token {invitation.id} admits {uses} {tier}{'s' if uses > 1 else ''} until {format_utc_minute(invitation.expires_at_s)}")
+    admitted = f"{uses} {tier}{'s' if uses > 1 else ''}{' at a time' if ephemeral else ''}"
+    expiry = format_utc_minute(invitation.expires_at_s)
+    note(f"token {invitation.id} admits {admitted} until {expiry}")
 
 
 @app.command("list")
@@ -55,11 +88,12 @@ def list_command(site: SiteOption = None, as_json: JsonOption = False) -> None:
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import format_utc_minute, read_members
 
-    header = ("id", "tier", "uses", "used_by", "state")
+    header = ("id", "tier", "ephemeral", "uses", "used_by", "state")
     rows = [
         (
             one.id,
             one.tier,
+            "yes" if one.is_ephemeral else "no",
             f"{len(one.used_by)}/{one.max_uses}",
             ", ".join(one.used_by),
             one.explain_refusal(time.time()) or f"valid until {format_utc_minute(one.expires_at_s)}",

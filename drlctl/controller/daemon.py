@@ -179,6 +179,7 @@ class Daemon:
         self.metrics.set_policies(self._list_policies())
         self.metrics.set_drift(self._supervisor.drift.values())
         self.metrics.set_goals(self._supervisor.goals)
+        self.metrics.set_edges(self._supervisor.holdings.reports)
         self.metrics.set_problems(self._supervisor.find_problems(time.monotonic()))
         return self.metrics.exposition()
 
@@ -216,18 +217,19 @@ class Daemon:
         at_s = self._ticked_at_s
         loaded = self._supervisor.loaded
         holdings = self._supervisor.holdings  # the nodes that report, and their releases
-        # No cloud counts as silent until the nodes have had time to connect.
-        clouds = frozenset(
-            one.name for one in self._registry.members.machines if one.tier == "cloud" and at_s - self._started_at_s > SILENT_S
+        for connection in self._registry.expire(holdings.list_heard(), at_s):
+            router.guard.cut_off(connection)
+        facts = SiteFacts(
+            release=loaded.file.sha256 + self._supervisor.limits.decode(),
+            has_direct_route=loaded.scenario.topology.has_direct_route,
+            silent_servers=self._find_silent_servers(at_s),
         )
-        silent_clouds = clouds - holdings.list_heard(at_s - CLOUD_SILENT_S)
-        self._registry.follow(
-            SiteFacts(loaded.file.sha256 + self._supervisor.limits.decode(), loaded.scenario.topology.has_direct_route, silent_clouds)
-        )
+        self._registry.follow(facts)
         for change in self._registry.take_changes():
             self._send(router, *change)
-        self._supervisor.forget(set(self._registry.members.removed))
-        holdings.ahead = self._registry.members.ahead
+        members = self._registry.members
+        self._supervisor.forget({*members.removed, *(one.key for one in members.departed)})
+        holdings.ahead = members.ahead
         problems = [
             *self._registry.find_problems(holdings.list_heard()),
             *(Problem("upgrade", "controller", text) for text in self._other_versions.list_sentences(at_s)),
@@ -237,6 +239,15 @@ class Daemon:
         if at_s - refused_at_s < SILENT_S:
             problems.append(blame("key", host, "connects with an unknown key; if it joined after a restored backup, give it a new token"))
         self._supervisor.outer_problems = problems
+
+    def _find_silent_servers(self, at_s: float) -> frozenset[str]:
+        if at_s - self._started_at_s <= SILENT_S:  # the nodes have not had time to connect
+            return frozenset()
+
+        holdings = self._supervisor.holdings
+        heard = {"edge": holdings.list_heard(), "cloud": holdings.list_heard(at_s - CLOUD_SILENT_S)}
+        servers = [one for one in self._registry.members.machines if one.tier in heard]
+        return frozenset(one.name for one in servers if one.name not in heard[one.tier])
 
     def _serve(self, router: Router) -> None:
         """Answer the waiting messages.  Until none waits, each key has a limited share of the time, and its further ones are dropped."""
@@ -285,6 +296,7 @@ class Daemon:
             self._supervisor.read_node(sender, message, self._ticked_at_s)
             self._answer_report(router, sender, message)
         elif isinstance(message, ChunkQuery) and not payload.specs:
+            self._registry.postpone_expiry(sender.device_id)  # a first download may take minutes
             self._files.ask(sender.device_id, peer, message)
         elif isinstance(message, Ping) and not payload.specs:
             self._send(router, peer, Pong(sequence=message.sequence, nodes=()))

@@ -70,6 +70,8 @@ class Holdings:
     def forget(self, node_ids: Collection[str]) -> None:
         """Forget these nodes now."""
         self._nodes = {key: heard for key, heard in self._nodes.items() if key[0] not in node_ids}
+        for node_id in self._starts.keys() & node_ids:
+            del self._starts[node_id]
 
     def find_problems(self, at_s: float) -> Iterator[Problem]:
         """Restarts and doubled keys.  Any thread may call it."""
@@ -96,7 +98,7 @@ class Holdings:
                     node.tier == "device",
                 )
             )
-        nodes = tuple(replace(node, condition=Condition()) for node in reports[:MAX_SHOWN])
+        nodes = tuple(replace(node, condition=Condition(), utilisation=0.0) for node in reports[:MAX_SHOWN])
         return nodes, sum(is_behind(node, present, candidate) for node in reports[MAX_SHOWN:])
 
     def list_heard(self, since_s: float = -math.inf) -> set[str]:

@@ -10,7 +10,7 @@ from functools import partial
 from prometheus_client import CollectorRegistry, Counter, Gauge, ProcessCollector, Summary, generate_latest
 
 from drlctl.monitoring.health import group_problems
-from drlctl.runtime.messages import PARTS, Drift, Reason
+from drlctl.runtime.messages import PARTS, Drift, NodeReport, Reason
 from drlctl.runtime.messages.goals import GOAL_NAMES, GOAL_STATES, GoalSummary
 from drlctl.runtime.messages.health import Problem
 
@@ -56,6 +56,11 @@ class Metrics:
         drift = "Measured time over the time that the policy expects, of the device where they differ most; NaN if not measured"
         self._drift = make_gauge("drlctl_drift_ratio", drift, ("part",))
         self._devices = make_gauge("drlctl_devices", "Devices that are reporting")
+        busy = (
+            "Sum of the edges' utilisations, each from 0 to 1: the number of edges that the load"
+            " keeps fully busy. Autoscale on it"
+        )
+        self._busy_edges = make_gauge("drlctl_busy_edges", busy)
         self._problems = make_gauge("drlctl_problems", "The problems that `drlctl status` names", ("kind",))
         self._goals = make_gauge("drlctl_goal_devices", "Devices by their state in each goal", ("goal", "state"))
         tested = "Releases: promoted or rolled back after their canary, or rejected without one"
@@ -77,6 +82,10 @@ class Metrics:
         for part in PARTS:
             ratios = [drift.ratio for device in devices for drift in device if drift.part == part]
             self._drift.labels(part).set(max(ratios, key=lambda ratio: abs(math.log(ratio)), default=math.nan))
+
+    def set_edges(self, nodes: Iterable[NodeReport]) -> None:
+        """Set the utilisation of the edges among these nodes."""
+        self._busy_edges.set(sum(node.utilisation for node in nodes if node.tier == "edge"))
 
     def set_problems(self, problems: Iterable[Problem]) -> None:
         """Set the number of each kind."""

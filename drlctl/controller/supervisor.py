@@ -272,7 +272,7 @@ class Supervisor:
         self._has_failed = True
 
     def forget(self, keys: Collection[str]) -> None:
-        """The nodes with these keys were removed, so nothing waits for them."""
+        """The nodes with these keys are no longer members, so nothing waits for them."""
         self.holdings.forget(keys)
         for device_id in self.devices.keys() & keys:
             del self.devices[device_id]

@@ -24,7 +24,7 @@ from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_
 from drlctl.runtime.files import write_json
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
-from drlctl.runtime.messages import Tier
+from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
 from drlctl.runtime.progress import Progress
@@ -206,10 +206,28 @@ def find_edge_address(folder: Path, name: str) -> str:
     return addresses[name]
 
 
-def issue_token(folder: Path, tier: MemberKind, valid_s: float, max_uses: int = 1) -> tuple[str, Invitation]:
+def issue_token(
+    folder: Path,
+    tier: MemberKind,
+    valid_s: float,
+    max_uses: int = 1,
+    *,
+    is_ephemeral: bool = False,
+) -> tuple[str, Invitation]:
     """Issue a token for joining the site.  Returns it with the controller's record of it.  Raises InvalidConfig."""
+    if is_ephemeral and tier not in TIERS:
+        raise InvalidConfig(
+            f"--ephemeral is for a device, an edge or a cloud, got {tier}; leave the option out"
+        )
+
     seed = generate_seed()
-    invitation = Invitation(key=OwnKey(seed).public, tier=tier, expires_at_s=time.time() + valid_s, max_uses=max_uses)
+    invitation = Invitation(
+        key=OwnKey(seed).public,
+        tier=tier,
+        expires_at_s=time.time() + valid_s,
+        max_uses=max_uses,
+        is_ephemeral=is_ephemeral,
+    )
     with edit_members(folder) as members:
         members.invite(invitation, time.time())
     controller = bytes.fromhex(Keyring(folder / "keys").own.public)

@@ -8,6 +8,7 @@ its name, its tier and the servers above it, towards the cloud.  The site's desc
     2. The node starts with the settings of an empty description, and loads its first release.
     3. If that release gives other settings, the node raises OtherConfiguration.  `run_node` then makes it anew, in the same process.
     4. If a later release or membership changes the settings, the node finishes its requests, and the whole process starts again.
+    5. On SIGTERM the node finishes its requests.  An ephemeral machine then leaves the site.
 The node's release loader (runtime/node/workers/release_loader.py) notices other settings by `SiteConfigurator.fits`, and calls `restart`.
 """
 
@@ -17,6 +18,7 @@ import contextlib
 import os
 import signal
 import sys
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,9 +28,10 @@ from msgspec.structs import replace
 from drlctl.monitoring.systemd import counts_as_started
 from drlctl.operate.node import serve
 from drlctl.runtime.config import list_named_files
-from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.errors import DrlctlError, InvalidConfig, NotAllowed
 from drlctl.runtime.extras import require
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.host.signals import Terminated
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.health import Condition
@@ -41,7 +44,7 @@ from drlctl.runtime.transport.sockets import is_local, parse_port
 from drlctl.site.description import parse_description, read_limits
 from drlctl.site.folder import occupy
 from drlctl.site.follower import Follower, RunningMember
-from drlctl.site.machine import Machine
+from drlctl.site.machine import Machine, leave_site
 
 if TYPE_CHECKING:
     from drlctl.monitoring.http_status import PagesConfig
@@ -133,7 +136,7 @@ class SiteConfigurator:
         self.number = 0
         """The number of the release from which `config` was made; 0 for the defaults."""
         self.is_outdated = False
-        """Whether the process must start again."""
+        """Whether the process has stopped its own node, to start again or as it is dismissed."""
 
     @property
     def controller(self) -> str:
@@ -165,7 +168,14 @@ class SiteConfigurator:
     read_limits = staticmethod(read_limits)
 
     def follow_membership(self) -> None:
-        """Start again if an edge gets its first cloud or loses its last one, or if the listed servers of a device change."""
+        """Start again if an edge gets its first cloud or loses its last one, or if the listed servers of a device change.
+
+        A dismissed machine only stops.
+        """
+        if self._member.is_dismissed:
+            self._stop_node()
+            return
+
         listed = tuple(address for address in self._machine.options.servers or () if address in self.above)
         has_cloud = self.config.tier == "edge" and bool(self.above)
         if (listed, has_cloud) != (self.config.other_edges, bool(self.config.upstream)):
@@ -174,8 +184,12 @@ class SiteConfigurator:
     def restart(self) -> None:
         """Let the node finish its requests and end.  Any thread may call it."""
         if not self.is_outdated:
-            self.is_outdated = True
             log_state("the node starts again", {"reason": "its settings or its cloud have changed"})
+            self._stop_node()
+
+    def _stop_node(self) -> None:
+        if not self.is_outdated:  # a second signal would cut the draining short
+            self.is_outdated = True
             os.kill(os.getpid(), signal.SIGTERM)
 
     def run_node(self, *, exit_with_parent: bool) -> int:
@@ -226,6 +240,7 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> in
     """Run the machine's node until SIGTERM, and return the exit code.  Raises InvalidConfig, also if it runs already.
 
     If a new membership or release changes its configuration, the node finishes its requests, and this program starts again.
+    Raises NotAllowed if the controller refuses an ephemeral machine.
     """
     os.environ["DRLCTL_KEYS"] = str(folder / "keys")  # a device listens without keys, and uses these towards other hosts
     member = RunningMember(folder, machine)
@@ -236,6 +251,7 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> in
     with (
         contextlib.closing(FORK_SERVER),
         occupy(folder, f"the node of {folder} runs already; `drlctl status` shows it"),
+        _leave_when_stopped(member, configurator),
         contextlib.closing(Follower(member, configurator.follow_membership)),
     ):
         try:
@@ -244,7 +260,29 @@ def run_machine(folder: Path, machine: Machine, *, exit_with_parent: bool) -> in
             if not configurator.is_outdated:
                 raise
             code = 0
+    if member.is_dismissed:
+        raise NotAllowed(member.refusal)
     # Once systemd counts the process as started, systemd must restart it.  Otherwise its watchdog would not wait while the models load.
     if configurator.is_outdated and not counts_as_started():
         os.execv(sys.executable, sys.orig_argv)  # noqa: S606  # it is this program
     return code
+
+
+@contextlib.contextmanager
+def _leave_when_stopped(member: RunningMember, configurator: SiteConfigurator) -> Iterator[None]:
+    """Let an ephemeral machine leave after the block, unless it has crashed or starts again."""
+
+    def leave() -> None:
+        if configurator.is_outdated or not member.machine.membership.is_ephemeral:
+            return
+        try:
+            leave_site(member.folder, member.machine)
+        except DrlctlError as exc:
+            log_state("this machine cannot leave, and will expire", {"reason": str(exc)}, "warning")
+
+    try:
+        yield
+    except (Terminated, KeyboardInterrupt):  # the node was still starting
+        leave()
+        raise
+    leave()

@@ -56,6 +56,11 @@ class RunningMember:
         refused = self.refusal and f"is refused by its controller: {self.refusal}"
         return Condition(membership=self.machine.membership.number, faults={"disk": self.disk_fault, "membership": refused})
 
+    @property
+    def is_dismissed(self) -> bool:
+        """Whether the machine is ephemeral and refused.  It then exits, so that it is replaced."""
+        return self.machine.membership.is_ephemeral and bool(self.refusal)
+
     def follow(self, membership: Membership) -> None:
         """Use a new membership from the controller."""
         self.refusal = ""
@@ -65,9 +70,11 @@ class RunningMember:
         """Record the machine's removal, and make the number of its membership odd.
 
         A controller gives only even numbers.  So one that is restored from a backup before the removal sees the machine as ahead.
+        An ephemeral machine keeps its number, because a refusal to return need not be final.
         """
         membership = self.machine.membership
-        self.follow(replace(membership, number=membership.number | 1))
+        if not membership.is_ephemeral:
+            self.follow(replace(membership, number=membership.number | 1))
         self.refusal = reason
         log_state("the controller refuses this machine", {"reason": reason}, "error")
 

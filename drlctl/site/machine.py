@@ -194,6 +194,13 @@ def ask_membership(folder: Path, machine: Machine) -> Membership:
     return _ask(ensure_own_key(folder), machine.controller_key, machine.controller_hosts, machine.controller_port, query, ANSWER_S)[1]
 
 
+def leave_site(folder: Path, machine: Machine) -> None:
+    """Tell the controller that this ephemeral machine has stopped.  Raises NotAllowed, PeerLost."""
+    own = Keyring(folder / "keys").own
+    query = MembershipQuery(request_id=0, is_leaving=True)
+    _ask(own, machine.controller_key, machine.controller_hosts, machine.controller_port, query)
+
+
 def _join_unless_member(folder: Path, token: Token, name: str, host: str) -> Machine:
     hosts = [host] if host else token.hosts
     known = read_machine(folder)

@@ -3,6 +3,10 @@
 Commands and the controller change members.json with `edit_members`.  Each change gets a number, and a machine reports the last number
 that it has heard.  If the site does not know that number, it was restored from an older backup and has "lost" the change.
 The machine is then "ahead" (registry.py).  "People" are the members that run no node: clients and trainers.
+
+A machine that joins with an ephemeral token is a member only while it runs.  When it stops or
+falls silent it "departs": no peer trusts it any more, and its use of the token is free again.
+The site remembers its key and name, so that it can return for as long as the token is valid.
 """
 
 from __future__ import annotations
@@ -31,6 +35,8 @@ from drlctl.site.tokens import MAX_HOSTS, to_sign
 
 MEMBERS_NAME = "members.json"
 MAX_CHANGES = 10_000
+MAX_DEPARTED = 256
+"""The site remembers this many departed machines.  An earlier one needs the token to join again."""
 REMEMBERED_S = 7 * 86400.0
 """Time after a token's expiry during which its holder is still told why it does not work."""
 CONTROLLER_ROLES: tuple[Role, ...] = ("client", "trainer", "operator")
@@ -57,6 +63,8 @@ class Invitation(msgspec.Struct, kw_only=True):
     max_uses: int = 1
     used_by: list[str] = []
     is_revoked: bool = False
+    is_ephemeral: bool = False
+    """Whether its machines are ephemeral.  `used_by` then has only the present members."""
 
     @property
     def id(self) -> str:
@@ -68,7 +76,9 @@ class Invitation(msgspec.Struct, kw_only=True):
         if self.is_revoked:
             return "was revoked"
         if len(self.used_by) >= self.max_uses:
-            return f"was used by {', '.join(self.used_by[:3])}" + (" and others" if len(self.used_by) > 3 else "")
+            verb = "is in use" if self.is_ephemeral else "was used"
+            others = " and others" if len(self.used_by) > 3 else ""
+            return f"{verb} by {', '.join(self.used_by[:3])}{others}"
         if now_s >= self.expires_at_s:
             return f"expired at {format_utc_minute(self.expires_at_s)}"
         return ""
@@ -103,6 +113,8 @@ class Members(msgspec.Struct, kw_only=True):
     """Name of a machine that knows a change which the site has lost -> the number of that change."""
     given_up: list[int] = []
     """The numbers of the lost changes that the owner has given up."""
+    departed: list[Member] = []
+    """The ephemeral machines that have left or expired, the latest last."""
 
     @property
     def number(self) -> int:
@@ -121,9 +133,18 @@ class Members(msgspec.Struct, kw_only=True):
         """Machines and people."""
         return [*self.machines, *self.people]
 
+    @property
+    def _known(self) -> list[Member]:
+        """Everybody, and the departed machines, whose names and keys stay reserved."""
+        return [*self.everybody, *self.departed]
+
     def find_member(self, key: str) -> Member | None:
         """The machine or person with this key."""
         return next((member for member in self.everybody if member.key == key), None)
+
+    def find_departed(self, key: str) -> Member | None:
+        """The departed machine with this key."""
+        return next((machine for machine in self.departed if machine.key == key), None)
 
     def admit(self, token_key: str, query: JoinQuery, controller_key: str, now_s: float) -> Member:
         """Add the machine that has connected with a token's key.  Raises NotAllowed and InvalidConfig."""
@@ -133,7 +154,9 @@ class Members(msgspec.Struct, kw_only=True):
         curve = derive_curve_key(query.key)
         if not is_signed(to_sign(token_key), query.proof, query.key):
             raise NotAllowed("the machine has not proved that the key is its own")
-        if (known := self.find_member(query.key)) is not None and known.token == invitation.id:
+        known = self.find_member(query.key) or self.find_departed(query.key)
+        if known is not None and known.token == invitation.id:
+            self.readmit(known.key, now_s)
             return known  # it repeats an attempt that was interrupted
         if refusal := invitation.explain_refusal(now_s):
             raise NotAllowed(f"the token {invitation.id} {refusal}; {HOW_TO_INVITE}")
@@ -142,12 +165,45 @@ class Members(msgspec.Struct, kw_only=True):
             raise NotAllowed("the controller knows this key already, and a machine needs a new one")
         machine = self.add(query.name, query.key, invitation.tier)
         machine.token = invitation.id
+        machine.is_ephemeral = invitation.is_ephemeral
         invitation.used_by.append(machine.name)
         return machine
 
+    def depart(self, key: str) -> None:
+        """End the membership of the machine with this key, if it is an ephemeral member."""
+        machine = self.find_member(key)
+        if machine is None or not machine.is_ephemeral:
+            return
+
+        self.machines.remove(machine)
+        self.departed = [*self.departed, machine][-MAX_DEPARTED:]
+        if invitation := self._find_invitation(machine.token):
+            invitation.used_by.remove(machine.name)
+
+    def readmit(self, key: str, now_s: float) -> None:
+        """Make the machine with this key a member again, if it has departed.  Raises NotAllowed."""
+        machine = self.find_departed(key)
+        if machine is None:
+            return
+
+        invitation = self._find_invitation(machine.token)
+        refusal = invitation.explain_refusal(now_s) if invitation else "has expired"
+        if invitation is None or refusal:
+            raise NotAllowed(
+                f"{machine.name} has left the site, and cannot return,"
+                f" because the token {machine.token} {refusal}; {HOW_TO_INVITE}"
+            )
+
+        self.departed.remove(machine)
+        self.machines.append(machine)
+        invitation.used_by.append(machine.name)
+
+    def _find_invitation(self, token_id: str) -> Invitation | None:
+        return next((one for one in self.invitations if one.id == token_id), None)
+
     def add(self, name: str, key: str, tier: MemberKind) -> Member:
         """Add a machine or a person.  Its name gets a number if it is in use."""
-        taken = {"controller", *(member.name for member in self.everybody)}
+        taken = {"controller", *(member.name for member in self._known)}
         names = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
         member = Member(name=next(free for free in names if free not in taken), key=key, tier=tier)
         self._get_list(tier).append(member)
@@ -159,21 +215,31 @@ class Members(msgspec.Struct, kw_only=True):
         return self.people
 
     def remove(self, name: str) -> Member:
-        """Remove a machine or a person, and revoke its token, which is as exposed as its key.  Raises InvalidInput."""
-        machine = next((machine for machine in self.everybody if machine.name == name), None)
+        """Remove a machine or a person, and ban its key.  Raises InvalidInput.
+
+        Its token is as exposed as its key, and is revoked.  An ephemeral token stays valid,
+        because the other replicas need it.
+        """
+        machine = next((machine for machine in self._known if machine.name == name), None)
         if machine is None:
             raise InvalidInput(describe_unknown_name("machine", name, [member.name for member in self.everybody]))
-        self._get_list(machine.tier).remove(machine)
+
+        if machine.is_ephemeral:
+            self.depart(machine.key)
+            self.departed.remove(machine)
+        else:
+            self._get_list(machine.tier).remove(machine)
+            if invitation := self._find_invitation(machine.token):
+                invitation.is_revoked = True
+
         self.removed.append(machine.key)
         self.removed_after = self.number
         self.ahead.pop(name, None)
-        for invitation in self.invitations:
-            invitation.is_revoked |= invitation.id == machine.token
         return machine
 
     def revoke(self, name: str) -> Invitation:
         """Let no further machine join with a token.  Raises InvalidInput."""
-        invitation = next((one for one in self.invitations if one.id == name), None)
+        invitation = self._find_invitation(name)
         if invitation is None:
             raise InvalidInput(describe_unknown_name("token", name[:20], [one.id for one in self.invitations]))
         invitation.is_revoked = True
@@ -207,18 +273,22 @@ class Members(msgspec.Struct, kw_only=True):
     @property
     def keys(self) -> set[str]:
         """The keys of tokens and machines, also of removed ones."""
-        return {*self.removed, *(member.key for member in self.everybody), *(one.key for one in self.invitations)}
+        return {*self.removed, *(member.key for member in self._known), *(one.key for one in self.invitations)}
 
     def _list_keys_of_people(self) -> list[Holder]:
         return [Holder(name=person.name, key=person.key, roles=ROLES_OF_PEOPLE[person.tier]) for person in self.people]
 
     def list_holders(self) -> list[Holder]:
-        """The controller's keyring.  A removed machine may still connect, to hear that it was removed."""
+        """The controller's keyring.  A removed machine may still connect, to hear that it was removed.
+
+        A departed machine may connect to return.
+        """
         return [
             *self._list_keys_of_people(),
             *(Holder(name=machine.name, key=machine.key, roles=("peer",)) for machine in self.machines),
             *(Holder(name=f"token {one.id}", key=one.key, roles=("invited",)) for one in self.invitations),
             *(Holder(name=f"removed machine {key[:8]}", key=key, roles=("invited",)) for key in self.removed),
+            *(Holder(name=one.name, key=one.key, roles=("invited",)) for one in self.departed),
         ]
 
     def make_membership(self, machine: Member, controller_key: str, *, has_direct_route: bool = False) -> Membership:
@@ -240,6 +310,7 @@ class Members(msgspec.Struct, kw_only=True):
             allowed=(controller, *self._list_keys_of_people(), *peers),
             above=tuple(above),
             number=self.number,
+            is_ephemeral=machine.is_ephemeral,
         )
 
 

@@ -6,6 +6,9 @@ Commands such as `drlctl remove` only edit members.json, and the registry notice
 Each change of the site has a number, and a machine confirms a change by reporting that number.
 A machine whose membership has a number that the site does not know is "ahead": the controller was restored from a backup.
 Such a machine gets neither peers nor releases until the owner gives up the lost changes.
+
+An ephemeral machine departs when it says that it leaves, or when `expire` finds it silent.
+Its next query makes it a member again.
 """
 
 from __future__ import annotations
@@ -49,6 +52,8 @@ RESTORED = (
     " and releases (--no-canary) since this one, and then run `drlctl rollback --to-backup`"
 )
 CONFIRM_S = 10.0
+EXPIRY_S = 50.0
+"""An ephemeral machine departs after it has been down for this long: a minute of silence."""
 MAX_NAMED = 8
 
 
@@ -59,8 +64,8 @@ class SiteFacts(NamedTuple):
     """The hash of the release in use, and the owner's limits."""
     has_direct_route: bool = False
     """Whether that release lets devices send requests straight to the cloud."""
-    silent_clouds: frozenset[str] = frozenset()
-    """The names of the clouds that have stopped reporting.  They go to the end of the list of machines."""
+    silent_servers: frozenset[str] = frozenset()
+    """The names of the servers that have stopped reporting.  They go to the end of the list of machines."""
 
 
 class Registry:
@@ -75,6 +80,8 @@ class Registry:
         """The keys of the machines that have yet to be sent their new membership."""
         self._confirmed: dict[str, int] = {}
         """Key of a machine -> the number of the membership that it has confirmed."""
+        self._down_since_s: dict[str, float] = {}
+        """Key of an ephemeral machine that does not report -> when `expire` first noticed that."""
         self._state: object = None
         """The state of the files when they were last read; None if `refresh` must read them again."""
         self._has_new_ahead = False
@@ -92,9 +99,14 @@ class Registry:
         try:
             if isinstance(query, JoinQuery):
                 return replace(self._admit(sender.key, query), request_id=query.request_id)
+            if not query.is_leaving:
+                self._readmit(sender.key)
             if (machine := self._by_key.get(sender.key)) is None:
                 raise NotAllowed(REMOVED if sender.key in self.members.removed else f"{sender.name} is not a machine of this site")
             membership = replace(self._make_membership(machine), request_id=query.request_id)
+            if query.is_leaving and machine.is_ephemeral:
+                self._depart([machine], "it has stopped")
+                return membership
             if machine.tier == "trainer":
                 return replace(membership, machines=tuple(self.members.machines), description=read_description(self._folder))
         except (DrlctlError, OSError) as exc:
@@ -115,6 +127,29 @@ class Registry:
             self._confirmed[key] = number
             self._has_new_ahead |= self.is_ahead(key)
 
+    def postpone_expiry(self, key: str) -> None:
+        """Record that a machine is alive, although it may not report yet."""
+        self._down_since_s.pop(key, None)
+
+    def expire(self, heard: Collection[str], at_s: float) -> list[bytes]:
+        """Let the ephemeral machines depart that have been down for EXPIRY_S.
+
+        `heard`: the names of the machines that report.  Returns the connections to close, so that
+        a machine that has only been paused connects again, and so returns.
+        """
+        down = [one for one in self.members.machines if one.is_ephemeral and one.name not in heard]
+        self._down_since_s = {one.key: self._down_since_s.get(one.key, at_s) for one in down}
+        expired = [one for one in down if at_s - self._down_since_s[one.key] >= EXPIRY_S]
+        if not expired:
+            return []
+
+        connections = [self._followers[one.key][0] for one in expired if one.key in self._followers]
+        try:
+            self._depart(expired, "it does not report")
+        except (DrlctlError, OSError):  # health names the disk, and the next call tries again
+            return []
+        return connections
+
     def is_ahead(self, key: str) -> bool:
         """Whether this machine knows a change that the controller has lost."""
         return self.members.has_lost(self._confirmed.get(key, 0))
@@ -129,7 +164,9 @@ class Registry:
         is_overdue = time.monotonic() - self._changed_at_s > CONFIRM_S
         for machine in self.members.machines:
             name = machine.name
-            if name not in heard:
+            if name not in heard and machine.is_ephemeral:
+                yield blame("down", name, "does not report; it is ephemeral, and will expire")
+            elif name not in heard:
                 advice = f"if that lasts, check its power and network, or run `drlctl remove {name}`"
                 yield blame("down", name, f"has joined, but does not report; {advice}")
             if self.is_ahead(machine.key):
@@ -201,6 +238,28 @@ class Registry:
             log_state("a machine has joined", {"name": machine.name, "tier": machine.tier})
         return self._make_membership(machine)
 
+    def _readmit(self, key: str) -> None:
+        if key in self._by_key or (machine := self.members.find_departed(key)) is None:
+            return
+
+        with edit_members(self._folder) as members:
+            members.readmit(key, time.time())
+        self._use(members)
+        log_state("a machine has returned", {"name": machine.name, "tier": machine.tier})
+
+    def _depart(self, machines: list[Member], reason: str) -> None:
+        with edit_members(self._folder) as members:
+            for machine in machines:
+                members.depart(machine.key)
+
+        for machine in machines:
+            self._followers.pop(machine.key, None)
+            self._confirmed.pop(machine.key, None)
+            self._down_since_s.pop(machine.key, None)
+            self._due.discard(machine.key)
+            log_state("a machine has left", {"name": machine.name, "reason": reason})
+        self._use(members)
+
     def _read(self) -> None:
         """Read the members, and add what only the controller knows.  That takes effect even if it cannot be saved."""
         self._state = self._stat_files()
@@ -217,7 +276,8 @@ class Registry:
 
     def _add_live_facts(self, members: Members) -> None:
         members.release = self._facts.release or members.release
-        members.machines.sort(key=lambda machine: machine.name in self._facts.silent_clouds)  # edges and jobs use the first cloud
+        # Edges and jobs use the first cloud, and a device tries only its first MAX_EDGES addresses.
+        members.machines.sort(key=lambda machine: machine.name in self._facts.silent_servers)
         for machine in members.machines:
             machine.place = self._find_place(machine)
             if members.has_lost(self._confirmed.get(machine.key, 0)):

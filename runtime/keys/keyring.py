@@ -43,7 +43,7 @@ Role = Literal["client", "trainer", "peer", "edge", "operator", "invited"]
 `peer`: a node, which passes requests and training messages on, and fetches models.
 `edge`: a node to which a device may send its requests, and which names its devices to a cloud.
 `operator`: the controller's host, which signs releases and moves services between edges.
-`invited`: a token or a removed machine, which may only ask a controller to be admitted."""
+`invited`: a token, or a removed or departed machine, which may only ask a controller to be admitted."""
 ROLES: tuple[Role, ...] = get_args(Role)
 
 

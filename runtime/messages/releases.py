@@ -14,7 +14,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from drlctl.runtime.messages.artifacts import FileBytes, Sha256
-from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Count, Name, Tagged, Tier
+from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Count, Fraction, Name, Tagged, Tier
 from drlctl.runtime.messages.health import Condition, Error
 
 KILLS = "release {} has ended the node twice, perhaps for lack of memory, and must be released anew"
@@ -74,6 +74,8 @@ class NodeReport(Tagged, kw_only=True):
     tier: Tier
     release: ReleaseView
     condition: Condition = Condition()
+    utilisation: Fraction = 0.0
+    """The recent mean number of requests on the node, over the number that it computes at once."""
 
 
 class RolloutView(msgspec.Struct, frozen=True, kw_only=True):

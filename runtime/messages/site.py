@@ -57,6 +57,8 @@ class MembershipQuery(Tagged, kw_only=True):
     """Whether the server's operator has named its host.  If not, the controller lists the query's source address first."""
     number: Count | None = None
     """The number of the membership that a running node has.  None: a command asks, and wants only one answer."""
+    is_leaving: bool = False
+    """Whether the sender, an ephemeral member, has stopped and gives up its membership."""
 
 
 class ServerPlace(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,6 +78,8 @@ class Member(msgspec.Struct, kw_only=True):
     """For a server that has started: the hosts and the port at which it can be reached."""
     token: str = ""
     """The id of the token with which it joined."""
+    is_ephemeral: bool = False
+    """Whether it is a member only while it runs."""
 
 
 class Membership(Tagged, kw_only=True):
@@ -94,6 +98,8 @@ class Membership(Tagged, kw_only=True):
     number: Count = 0
     """The number of the site's last change."""
     controller_hosts: Annotated[tuple[Host, ...], msgspec.Meta(max_length=4)] = ()
+    is_ephemeral: bool = False
+    """Whether the machine should leave the site when it stops."""
 
 
 class DeviceCall(Tagged, kw_only=True):

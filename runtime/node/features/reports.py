@@ -188,7 +188,14 @@ class ServerReports(Extension):
             return ()
         self._reported = view
         identity = self._node.identity
-        report = NodeReport(name=identity.name, tier=identity.tier, release=view, condition=self._node.condition)
+        load = self._node.make_own_telemetry(event.at_s)
+        report = NodeReport(
+            name=identity.name,
+            tier=identity.tier,
+            release=view,
+            condition=self._node.condition,
+            utilisation=min(1.0, load.mean_jobs / (load.cores * load.max_batch)),
+        )
         return [Send(target="controller", peer=self._controller, message=report)]
 
 

@@ -40,13 +40,14 @@ def environment(home: Path) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def running(home: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
+def running(home: Path, *arguments: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
     """A command on the machine with this home folder.  Its log is `home/log`."""
     home.mkdir(exist_ok=True)
     command = [sys.executable, "-m", "drlctl", *arguments]
+    env = ENVIRONMENT | environment(home) | variables
     with (
         (home / "log").open("a") as log,
-        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, env=ENVIRONMENT | environment(home)) as process,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True, env=env) as process,
     ):
         try:
             yield process

@@ -65,6 +65,7 @@ class VirtualSite:
         self.ids = itertools.count()
         self.daemon: Daemon | None = None
         self.router: Any = SimpleNamespace(send=self._send, sender_host="", guard=SimpleNamespace(displaced_at_s=-math.inf))
+        self.router.guard.cut_off = lambda connection: self.inboxes.pop(connection, None)
         self.router.gatekeeper = SimpleNamespace(last_refusal=("", -math.inf))
         patch.setattr("time.monotonic", lambda: self.now_s)
         patch.setattr("secrets.randbelow", draw.randrange)
@@ -128,9 +129,9 @@ class VirtualSite:
         shutil.rmtree(self.folder)
         shutil.copytree(backup, self.folder)
 
-    def join(self, name: str, tier: Tier) -> bool:
+    def join(self, name: str, tier: Tier, shared_token: str = "") -> bool:
         """Whether the controller has admitted the machine."""
-        token = decode_token(issue_token(self.folder, tier, 60.0)[0]).key
+        token = decode_token(shared_token or issue_token(self.folder, tier, 60.0)[0]).key
         key = OwnKey(self.draw.randbytes(32))
         if not self.admits(token):
             return False
@@ -251,7 +252,8 @@ class VirtualMachine:
             return
         if self._record.is_due(site.now_s):
             self._record.update(site.now_s)
-        if self._node not in site.inboxes:
+        if not {self._follower, self._node} <= site.inboxes.keys():
+            self.disconnect()
             self._releases.is_connected = False
             if self.has_link and site.admits(self.key):
                 self._follower = site.connect()

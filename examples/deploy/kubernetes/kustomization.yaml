@@ -1,0 +1,18 @@
+# A site's controller and edges on Kubernetes: see docs/deploy/kubernetes.md.
+# Set the image and the two values below.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [controller.yaml, edges.yaml]
+
+images:
+  - name: drlctl
+    newName: registry.example.com/drlctl
+    newTag: "1"
+
+configMapGenerator:
+  - name: drlctl
+    literals:
+      # Name or IP address at which devices and pods reach a node of the cluster. Tokens have it.
+      - ADDRESS=cluster.example.com
+      # The model of the first release, as a path in the image.
+      - MODEL=/models/classifier.onnx
