@@ -44,13 +44,16 @@ def sleep_and_run(*arguments, **options):
 onnxruntime.InferenceSession.run = sleep_and_run
 """
 """A sitecustomize.py.  With a model that sleeps, four edges do not compete for this host's CPU."""
-ONE_AT_A_TIME = ("topology.edge.cores=1", "topology.device.cores=1", "topology.batching.max_batch=1")
+ONE_AT_A_TIME = (
+    "topology.edge.cores=1",
+    "topology.device.cores=1",
+    "topology.edge.batching.max_batch=1",
+)
 
 
 def kubectl(*arguments: str, stdin: str = "") -> str:
-    done = subprocess.run(
-        ["kubectl", *arguments], input=stdin, capture_output=True, text=True, check=False
-    )
+    command = ["kubectl", *arguments]
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
@@ -131,7 +134,8 @@ class Device:
             client.result()
 
     def _infer(self) -> str:
-        status, text = page(urllib.request.Request(f"{self._url}/v2/models/classifier/infer", self._image))
+        url = f"{self._url}/v2/models/classifier/infer"
+        status, text = page(urllib.request.Request(url, self._image))
         if status != 200:
             return f"{status}: {text}"
 
@@ -187,7 +191,8 @@ def device(tmp_path: Path) -> Iterator[Device]:
 
     (models / "sitecustomize.py").write_text(SLEEPING_RUNTIME.format(EDGE_S))
     token = drlctl("token", "new", "edge", "--ephemeral")
-    kubectl("create", "secret", "generic", "drlctl-edge", "--from-file=token=/dev/stdin", stdin=token)
+    secret = ("secret", "generic", "drlctl-edge", "--from-file=token=/dev/stdin")
+    kubectl("create", *secret, stdin=token)
 
     (tmp_path / "sitecustomize.py").write_text(SLEEPING_RUNTIME.format(DEVICE_S))
     address = f"127.0.0.1:{find_free_port()}"

@@ -43,8 +43,8 @@ def new_command(
         int | None,
         typer.Option(
             min=1,
-            help="Number of machines that may join with it"
-            f" [default: 1; with --ephemeral {EPHEMERAL_USES} at a time].",
+            help="Number of machines that may join with it. With --ephemeral, only present members"
+            f" count [default: 1; with --ephemeral {EPHEMERAL_USES}].",
         ),
     ] = None,
     ephemeral: Annotated[

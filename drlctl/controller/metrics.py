@@ -56,10 +56,7 @@ class Metrics:
         drift = "Measured time over the time that the policy expects, of the device where they differ most; NaN if not measured"
         self._drift = make_gauge("drlctl_drift_ratio", drift, ("part",))
         self._devices = make_gauge("drlctl_devices", "Devices that are reporting")
-        busy = (
-            "Sum of the edges' utilisations, each from 0 to 1: the number of edges that the load"
-            " keeps fully busy. Autoscale on it"
-        )
+        busy = "Sum of the edges' utilisations, each from 0 to 1. Autoscale the edges on it"
         self._busy_edges = make_gauge("drlctl_busy_edges", busy)
         self._problems = make_gauge("drlctl_problems", "The problems that `drlctl status` names", ("kind",))
         self._goals = make_gauge("drlctl_goal_devices", "Devices by their state in each goal", ("goal", "state"))

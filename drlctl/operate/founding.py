@@ -216,9 +216,7 @@ def issue_token(
 ) -> tuple[str, Invitation]:
     """Issue a token for joining the site.  Returns it with the controller's record of it.  Raises InvalidConfig."""
     if is_ephemeral and tier not in TIERS:
-        raise InvalidConfig(
-            f"--ephemeral is for a device, an edge or a cloud, got {tier}; leave the option out"
-        )
+        raise InvalidConfig(f"--ephemeral is for machines, got {tier}; leave the option out")
 
     seed = generate_seed()
     invitation = Invitation(

@@ -189,10 +189,8 @@ class Members(msgspec.Struct, kw_only=True):
         invitation = self._find_invitation(machine.token)
         refusal = invitation.explain_refusal(now_s) if invitation else "has expired"
         if invitation is None or refusal:
-            raise NotAllowed(
-                f"{machine.name} has left the site, and cannot return,"
-                f" because the token {machine.token} {refusal}; {HOW_TO_INVITE}"
-            )
+            reason = f"the token {machine.token} {refusal}"
+            raise NotAllowed(f"{machine.name} cannot rejoin, because {reason}; {HOW_TO_INVITE}")
 
         self.departed.remove(machine)
         self.machines.append(machine)

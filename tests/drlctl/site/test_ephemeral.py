@@ -80,7 +80,8 @@ def list_trusted_edges(site: VirtualSite) -> set[str]:
 
 
 def test_replicas_that_leave_free_their_token_and_leave_no_problem(
-    site: VirtualSite, monkeypatch: pytest.MonkeyPatch
+    site: VirtualSite,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("drlctl.site.members.MAX_DEPARTED", 3)
     token = make_token(site)
@@ -137,7 +138,7 @@ def test_a_member_does_not_expire_during_its_first_download(site: VirtualSite) -
     pod = start_pod(site, "pod", make_token(site))
     pod.has_power = False
     for _ in range(5):
-        query = ChunkQuery(request_id=0, sha256=site.release_in_use, offset=0, num_bytes=1)
+        query = ChunkQuery(sha256=site.release_in_use, offset=0)
         site.tell(pod.key, site.connect(), query)
         wait(site, EXPIRY_S / 2)
         assert list_trusted_edges(site) == {"pod"}
