@@ -2,12 +2,12 @@
 # Run a command beside a real Kubernetes cluster with four nodes, and remove the cluster afterwards.
 # Usage: cluster.sh BIN COMMAND..., with the folder of the tests' python. `make cluster` calls it.
 #
-#   192.168.77.1       the control plane, and COMMAND, which has no route to pods or Services
-#   192.168.77.11-14   the nodes, each with its own namespaces, containerd, kubelet and kube-proxy
+#   192.0.2.1       the control plane, and COMMAND, which has no route to pods or Services
+#   192.0.2.11-14   the nodes, each with its own namespaces, containerd, kubelet and kube-proxy
 #   10.88.N.0/24       the pods of node N
 #
 # The cluster lives in private namespaces and control groups, and changes no setting of the host.
-# It has the image and the host name of examples/deploy/kubernetes/kustomization.yaml.
+# It has the image and the address of examples/deploy/kubernetes/kustomization.yaml.
 # The image's /models is the folder $DRLCTL_TEST_CLUSTER/models, which COMMAND fills.
 set -euo pipefail
 
@@ -113,19 +113,17 @@ END
 make_network() {
   ip link set lo up
   ip link add lan address 02:00:00:00:77:01 up type bridge
-  ip address add 192.168.77.1/24 dev lan
-  printf '127.0.0.1 localhost %s\n192.168.77.11 cluster.example.com\n' "$HOSTNAME" >hosts
-  mount --bind hosts /etc/hosts
+  ip address add 192.0.2.1/24 dev lan
 
   for node in "${NODES[@]}"; do
     ip netns add "node$node"
     ip link add "node$node" master lan up type veth peer eth0 netns "node$node"
     ip -n "node$node" link set lo up
     ip -n "node$node" link set eth0 up
-    ip -n "node$node" address add "192.168.77.1$node/24" dev eth0
-    ip -n "node$node" route add default via 192.168.77.1
+    ip -n "node$node" address add "192.0.2.1$node/24" dev eth0
+    ip -n "node$node" route add default via 192.0.2.1
     for other in "${NODES[@]/$node/}"; do
-      [[ -z $other ]] || ip -n "node$node" route add "10.88.$other.0/24" via "192.168.77.1$other"
+      [[ -z $other ]] || ip -n "node$node" route add "10.88.$other.0/24" via "192.0.2.1$other"
     done
   done
 }
@@ -163,7 +161,7 @@ import json, os, sys
 spec = json.load(sys.stdin)
 folders = {
     "/usr": "/usr", sys.base_prefix: sys.base_prefix, "/opt/drlctl": sys.prefix,
-    "/src": sys.argv[1], "/etc/hosts": "hosts", "/launcher": "launcher", "/models": "models",
+    "/src": sys.argv[1], "/launcher": "launcher", "/models": "models",
 }
 for inside, outside in folders.items():
     source = os.path.abspath(outside)
@@ -184,11 +182,11 @@ current-context: test
 contexts: [{name: test, context: {cluster: test, user: test}}]
 users: [{name: test, user: {token: "$token"}}]
 clusters:
-  - {name: test, cluster: {server: "https://192.168.77.1:6443", insecure-skip-tls-verify: true}}
+  - {name: test, cluster: {server: "https://192.0.2.1:6443", insecure-skip-tls-verify: true}}
 END
 
   etcd --data-dir /run/etcd &>etcd.log &
-  kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address 192.168.77.1 \
+  kube-apiserver --etcd-servers http://127.0.0.1:2379 --advertise-address 192.0.2.1 \
     --cert-dir certificates --token-auth-file tokens.csv --service-cluster-ip-range 10.89.0.0/24 \
     --service-account-issuer test --service-account-key-file accounts.key \
     --service-account-signing-key-file accounts.key \
@@ -284,7 +282,7 @@ END
   containerd --config /run/containerd.toml &
   retry ctr --namespace k8s.io images import pause.tar
   ctr --namespace k8s.io images import drlctl.tar
-  kubelet --kubeconfig kubeconfig --config /run/kubelet.yaml --node-ip "192.168.77.1$node" \
+  kubelet --kubeconfig kubeconfig --config /run/kubelet.yaml --node-ip "192.0.2.1$node" \
     --root-dir "$PWD/kubelet$node" &
   kube-proxy --kubeconfig kubeconfig --conntrack-max-per-core 0 --oom-score-adj 0
 }

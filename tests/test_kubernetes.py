@@ -17,13 +17,13 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
-import numpy as np
+import msgspec
 import psutil
 import pytest
 
 from drlctl.operate.local_site import find_free_port
+from drlctl.runtime.messages.route_map import IN_USE, RouteReport
 from tests.drlctl.processes import page, until
 from tests.drlctl.site.test_site import running
 from tests.runtime.models.onnx_files import COLOURS, paint, write
@@ -113,7 +113,8 @@ class Device:
 
     def list_edges(self) -> set[str]:
         status = json.loads(page(f"{self._url}/status")[1])
-        return {route["edge"] for route in status["routes"] if route["state"] == "in use"}
+        routes = msgspec.convert(status["routes"], list[RouteReport])
+        return {route.edge for route in routes if route.state == IN_USE}
 
     @contextlib.contextmanager
     def load(self, num_clients: int) -> Iterator[None]:
@@ -135,12 +136,15 @@ class Device:
 
     def _infer(self) -> str:
         url = f"{self._url}/v2/models/classifier/infer"
-        status, text = page(urllib.request.Request(url, self._image))
+        try:
+            status, text = page(urllib.request.Request(url, self._image))
+        except OSError as exc:
+            return repr(exc)
         if status != 200:
             return f"{status}: {text}"
 
-        response: Any = json.loads(text)
-        is_blue = np.argmax(response["outputs"][0]["data"]) == 2
+        response = json.loads(text)
+        is_blue = response["answer"] == "2"
         return response["parameters"]["computed_on"] if is_blue else f"wrong: {text}"
 
 
@@ -179,8 +183,9 @@ def kill_pod(name: str) -> None:
 
 
 @pytest.fixture
-def device(tmp_path: Path) -> Iterator[Device]:
+def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Device]:
     """Install the site as docs/deploy/kubernetes.md says, and join a device."""
+    monkeypatch.setattr("tests.runtime.live_helpers.POLL_S", 0.5)  # some conditions run kubectl
     models = Path(CLUSTER, "models")
     network = write(models, f"(float[1,3,16,16] x) => (float[1,3] rgb) {{ {COLOURS} }}")
     network.rename(models / "classifier.onnx")

@@ -13,6 +13,6 @@ configMapGenerator:
   - name: drlctl
     literals:
       # Name or IP address at which devices and pods reach a node of the cluster. Tokens have it.
-      - ADDRESS=cluster.example.com
+      - ADDRESS=192.0.2.11
       # The model of the first release, as a path in the image.
       - MODEL=/models/classifier.onnx

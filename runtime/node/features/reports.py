@@ -179,6 +179,7 @@ class ServerReports(Extension):
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Send a report if the event calls for one."""
+        assert isinstance(event, Received | ReleaseLoaded | ConnectionChanged | Tick)
         view = self._releases.view
         if isinstance(event, ConnectionChanged):
             if event.source != "controller" or event.change == "moving":
