@@ -88,3 +88,12 @@ def test_the_unit_follows_from_the_options(tmp_path: Path, options: NodeOptions,
 def test_alerts_name_metrics_that_exist() -> None:
     reference = "".join(page.read_text() for page in (ROOT / "docs" / "reference").glob("*-metrics.md"))
     assert set(re.findall(r"drlctl_\w+", (DEPLOY / "alerts.yml").read_text())) <= set(re.findall(r"drlctl_\w+", reference))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("file", ["controller.yaml", "edges.yaml"])
+def test_a_pod_has_valid_options(file: str) -> None:
+    workload = next(yaml.safe_load_all((DEPLOY / "kubernetes" / file).read_text()))
+    (container,) = workload["spec"]["template"]["spec"]["containers"]
+    command, *arguments = container["args"]
+    assert unknown_options(command, " ".join(arguments)) == set()

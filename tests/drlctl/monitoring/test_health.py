@@ -83,6 +83,19 @@ def test_status_page_and_metrics_have_the_same_problems() -> None:
     assert b'drlctl_problems{kind="requests"} 1.0' in metrics.exposition()
 
 
+def test_busy_edges_add_up_without_changing_the_saved_rollout() -> None:
+    supervisor = started(version("a"))
+    nodes = [("a", "edge", 1.0), ("b", "edge", 0.5), ("c", "cloud", 1.0)]
+    for name, tier, utilisation in nodes:
+        report = NodeReport(name=name, tier=tier, release=ReleaseView(), utilisation=utilisation)
+        supervisor.read_node(Sender(name.encode()), report, 0.0)
+
+    metrics = Metrics(lambda: True)
+    metrics.set_edges(supervisor.holdings.reports)
+    assert b"drlctl_busy_edges 1.5" in metrics.exposition()
+    assert [node.utilisation for node in supervisor.view.nodes] == [0.0, 0.0, 0.0]
+
+
 def test_a_stuck_release_names_the_node() -> None:
     supervisor = started(old := version("old"))
     hear(supervisor, 0.0, edge=old)
