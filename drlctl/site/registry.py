@@ -165,7 +165,7 @@ class Registry:
         for machine in self.members.machines:
             name = machine.name
             if name not in heard and machine.is_ephemeral:
-                yield blame("down", name, "does not report; it is ephemeral, and will expire")
+                yield blame("down", name, "has joined, but does not report; if that lasts, it expires")
             elif name not in heard:
                 advice = f"if that lasts, check its power and network, or run `drlctl remove {name}`"
                 yield blame("down", name, f"has joined, but does not report; {advice}")
