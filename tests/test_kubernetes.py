@@ -88,7 +88,7 @@ def read_controller_page(path: str) -> str:
     request = urllib.request.Request(f"https://localhost:{port}{path}", headers=headers)
     context = ssl.create_default_context(cafile=keys / "http.crt")
 
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as forwarding:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as forwarding:
         try:
             forwarding.stdout.readline()
             with urllib.request.urlopen(request, timeout=LIMIT_S, context=context) as response:
