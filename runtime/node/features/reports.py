@@ -179,6 +179,7 @@ class ServerReports(Extension):
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Send a report if the event calls for one."""
+        assert isinstance(event, Received | ReleaseLoaded | ConnectionChanged | Tick)
         view = self._releases.view
         if isinstance(event, ConnectionChanged):
             if event.source != "controller" or event.change == "moving":
@@ -188,7 +189,14 @@ class ServerReports(Extension):
             return ()
         self._reported = view
         identity = self._node.identity
-        report = NodeReport(name=identity.name, tier=identity.tier, release=view, condition=self._node.condition)
+        load = self._node.make_own_telemetry(event.at_s)
+        report = NodeReport(
+            name=identity.name,
+            tier=identity.tier,
+            release=view,
+            condition=self._node.condition,
+            utilisation=min(1.0, load.mean_jobs / (load.cores * load.max_batch)),
+        )
         return [Send(target="controller", peer=self._controller, message=report)]
 
 
