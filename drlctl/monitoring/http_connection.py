@@ -2,6 +2,9 @@
 
 httptools parses the bytes and calls the `on_` methods. One task answers the connection's requests in order. The application gets each
 request once its headers are complete, so it can refuse one without reading the body. If the client disconnects, the task is cancelled.
+
+Until the application trusts a connection, its bytes are decrypted and parsed in slices, as the
+strangers' budget allows (stranger_budget.py). The rest of a refused stranger's body is neither.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from urllib.parse import unquote
 import httptools
 import msgspec
 
+from drlctl.monitoring.stranger_budget import StrangerBudget
 from drlctl.monitoring.tls import TlsSession
 from drlctl.runtime.transport.tcp import measure_unread_s
 
@@ -39,6 +43,12 @@ MAX_UNSENT_BYTES = 128 << 20
 """Most unsent bytes of responses on all connections together, not counting the connection with the newest response."""
 MAX_CONNECTIONS = 400
 """Beyond this number, a new connection ends an old one, so that silent clients neither use up files nor lock others out."""
+SLICE_BYTES = 1 << 14
+"""The most bytes of a stranger that are parsed at once. The worst take about a millisecond."""
+OVERHEAD_S = 1e-4
+"""A stranger's charge for each slice and each response, for the work around the parser."""
+LINGER_S = 10.0
+"""The time in which a refused stranger may finish its upload, and so get to read the refusal."""
 
 
 class HttpRequest(msgspec.Struct, kw_only=True):
@@ -74,15 +84,26 @@ Handler = Callable[[HttpRequest], HttpResponse | Awaitable[HttpResponse]]
 class HttpConnection(asyncio.Protocol):
     """Serves `app` to one client. `connections` has all open connections of the server."""
 
-    def __init__(self, app: Handler, tls: ssl.SSLContext | None, connections: set[HttpConnection]) -> None:
+    def __init__(
+        self,
+        app: Handler,
+        tls: ssl.SSLContext | None,
+        connections: set[HttpConnection],
+        budget: StrangerBudget,
+    ) -> None:
         self.is_trusted = False
-        """The application sets it when the client has passed its access checks."""
         self.is_streaming = False
         self.task: asyncio.Task[None] | None = None
         """The task that answers `_requests`; None while there are none."""
         self._app = app
         self._tls = TlsSession(tls) if tls is not None else None
         self._connections = connections
+        self._budget = budget
+        self._charged_s = 0.0
+        self._deferred = bytearray()
+        """Received bytes that wait for the budget. The connection reads no more meanwhile."""
+        self._linger: asyncio.TimerHandle | None = None
+        """Set once a stranger's body is being dropped. It ends the connection."""
         self._requests: deque[HttpRequest] = deque()
         self._url = bytearray()
         self.on_url = self._url.extend
@@ -128,13 +149,68 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request in progress, and break the reference cycles, so that the buffers are freed at once."""
         self._connections.discard(self)
+        self._budget.withdraw(self._host, self._take_turn)
+        self._deferred.clear()
         self._requests.clear()
         del self._parser
+        if self._linger is not None:
+            self._linger.cancel()
         if self.task is not None:
             self.task.cancel()
             self.task = None
 
     def data_received(self, data: bytes) -> None:
+        """Process the bytes: at once for a trusted client, and else as the budget allows."""
+        if self.is_trusted:
+            self._process(data)
+            return
+
+        self._deferred += data
+        while self._deferred and self._budget.may_work():
+            self._process_slice()
+        if self._deferred:
+            self._transport.pause_reading()
+            self._budget.enqueue(self._host, self._take_turn)
+
+    def _take_turn(self) -> None:
+        self._process_slice()
+        if self._deferred:
+            self._budget.enqueue(self._host, self._take_turn)
+        else:
+            self._end_deferral()
+
+    def _end_deferral(self) -> None:
+        if self._unread_bytes <= MAX_UNREAD_BYTES and not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    def _process_slice(self) -> None:
+        self._charge(OVERHEAD_S)
+        if self._linger is not None or self._transport.is_closing():
+            self._deferred.clear()
+            return
+
+        began_at_s = time.thread_time()
+        data = bytes(self._deferred[:SLICE_BYTES])
+        del self._deferred[:SLICE_BYTES]
+        self._process(data)
+        self._charge(time.thread_time() - began_at_s)
+
+    def _charge(self, cpu_s: float) -> None:
+        self._charged_s += cpu_s
+        self._budget.charge(cpu_s)
+
+    def trust(self) -> None:
+        """The client has passed the access checks. The strangers get back what it has cost."""
+        self.is_trusted = True
+        self._budget.charge(-self._charged_s)
+        if self._deferred:
+            self._budget.withdraw(self._host, self._take_turn)
+            data = bytes(self._deferred)
+            self._deferred.clear()
+            self._process(data)
+            self._end_deferral()
+
+    def _process(self, data: bytes) -> None:
         """Parse the bytes, and start or wake the task."""
         if self._tls is not None and not (data := self._tls.receive(data, self._transport)):
             return
@@ -247,7 +323,8 @@ class HttpConnection(asyncio.Protocol):
     def _resume_reading(self) -> None:
         if len(self._requests) <= 1 and not self._transport.is_closing():
             self._unread_bytes = 0
-            self._transport.resume_reading()
+            if not self._deferred:
+                self._transport.resume_reading()
 
     async def _wait(self) -> None:
         self._progress.clear()
@@ -274,7 +351,12 @@ class HttpConnection(asyncio.Protocol):
 
     async def _respond(self, request: HttpRequest, response: HttpResponse) -> None:
         withholds_body = request.expects_continue and not request.received_at_s
-        keeps_alive = request.keeps_alive and isinstance(response.body, bytes) and not withholds_body
+        drops_body = not (self.is_trusted or request.received_at_s)
+        is_last = withholds_body or drops_body or not isinstance(response.body, bytes)
+        keeps_alive = request.keeps_alive and not is_last
+        if not self.is_trusted:
+            self._charge(OVERHEAD_S)
+
         self._is_answered = True
         self._write(_encode(response, keeps_alive=keeps_alive, with_body=request.method != "HEAD"))
         if not isinstance(response.body, bytes):
@@ -285,10 +367,26 @@ class HttpConnection(asyncio.Protocol):
         while self._unsent_bytes:
             await self._wait()
         # Discard the body of a refused request. Closing before its end would reset the connection, and the client would lose the response.
+        if drops_body:
+            self._begin_lingering()
+            return
         while not (request.received_at_s or withholds_body):
             await self.read(request)
         if not keeps_alive:
             self.close()
+
+    def _begin_lingering(self) -> None:
+        """Stop sending, and drop all that arrives, until the client closes or LINGER_S is over."""
+        if self._transport.is_closing():
+            return
+        self._linger = asyncio.get_running_loop().call_later(LINGER_S, self.abort)
+        if self._tls is not None:
+            self._transport.write(self._tls.close())
+        self._transport.write_eof()
+
+        while len(self._requests) > 1:  # they may have come while the response was leaving
+            self._requests.pop()
+        self._resume_reading()
 
     async def _stream(self, request: HttpRequest, parts: AsyncGenerator[bytes]) -> None:
         self.is_streaming = True
@@ -301,14 +399,14 @@ class HttpConnection(asyncio.Protocol):
                     await self._wait()
 
     def _write(self, data: bytes) -> None:
-        if not self._transport.is_closing():
+        if self._linger is None and not self._transport.is_closing():
             self._transport.write(data if self._tls is None else self._tls.encrypt(data))
 
     def close(self, error: HttpResponse | None = None) -> None:
         """Close the connection once all data are sent. The client gets `error`, unless another response has begun."""
         if error is not None and not self._is_answered:
             self._write(_encode(error, keeps_alive=False, with_body=True))
-        if self._tls is not None and not self._transport.is_closing():
+        if self._tls is not None and self._linger is None and not self._transport.is_closing():
             self._transport.write(self._tls.close())
         self._transport.close()
 

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from drlctl.monitoring.http_connection import MAX_CONNECTIONS, Handler, HttpConnection, HttpResponse
+from drlctl.monitoring.stranger_budget import StrangerBudget
 from drlctl.monitoring.tls import LoadCertificate, make_tls_context
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.event_loop import make_event_loop
@@ -38,7 +39,8 @@ class HttpServer:
         self._connections: set[HttpConnection] = set()
         self._loop = make_event_loop()
         self._start_thread()
-        opening = self._loop.create_server(partial(HttpConnection, app, tls, self._connections), sock=listener, backlog=MAX_CONNECTIONS)
+        connect = partial(HttpConnection, app, tls, self._connections, StrangerBudget())
+        opening = self._loop.create_server(connect, sock=listener, backlog=MAX_CONNECTIONS)
         self._listener = asyncio.run_coroutine_threadsafe(opening, self._loop).result()
 
     def _start_thread(self) -> None:

@@ -113,7 +113,7 @@ class HttpStatus:
         self._node: NodeLoop | None = None
         pages: Routes = {
             "/livez": lambda _: _answer_probe(health.live(), "the main loop hangs"),
-            "/readyz": lambda _: _answer_probe(health.ready(), "starting, stopping or hanging"),
+            "/readyz": lambda _: _answer_probe(health.ready(), "starting, stopping, hanging or unable to compute"),
             "/metrics": lambda _: self._render(health.exposition, METRICS),
             "/status": lambda _: self._render(lambda: msgspec.json.encode(health.status()), "application/json"),
             **(more or {}),
@@ -187,7 +187,8 @@ def _build_app(pages: Routes, token: str, host: str, api: Handler | None) -> Han
             return error(421, "without keys, use an IP address, localhost, this host's name or the name in --http")
         if (is_api or path == CONTROLS) and _is_from_another_site(request):
             return error(403, "a web page of another origin may not send requests")
-        request.connection.is_trusted = True
+        if not request.connection.is_trusted:
+            request.connection.trust()
         return route(request)
 
     return answer

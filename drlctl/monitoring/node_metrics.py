@@ -99,6 +99,11 @@ def _list_goal_ratios(report: StatusReport) -> Samples:
             yield (goal.name, goal.state), goal.value / goal.limit
 
 
+def _is_ready(report: StatusReport) -> bool:
+    is_sick = any(node.is_sick for node in report.telemetry[:1])
+    return not (report.stopping or is_sick)
+
+
 def _wrap_value(value: float) -> Samples:
     """A metric without labels."""
     return (((), value),)
@@ -116,9 +121,9 @@ NODE_METRICS = (
     NodeMetric(
         "drlctl_node_ready",
         "gauge",
-        "1 while the node accepts requests, 0 while it stops",
+        "1 while the node accepts requests, 0 while it stops or cannot compute",
         {},
-        lambda report: _wrap_value(not report.stopping),
+        lambda report: _wrap_value(_is_ready(report)),
     ),
     NodeMetric(
         "drlctl_node_requests_total",
@@ -282,8 +287,8 @@ class NodeHealth:
         return self._latest is None or time.monotonic() - self._updated_at_s < LIVE_S
 
     def ready(self) -> bool:
-        """Whether the node accepts requests."""
-        return self._latest is not None and not self._latest.stopping and self.live()
+        """Whether the node accepts requests, and can compute."""
+        return self._latest is not None and _is_ready(self._latest) and self.live()
 
     def status(self) -> dict[str, object]:
         """The content of /status."""

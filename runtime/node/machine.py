@@ -58,6 +58,8 @@ class NodeMachine:
         self.clients = Clients()
         self.counters: Counter[str] = Counter()
         self.is_stopping = False
+        self.is_sick = False
+        """Whether the machine has failed its self-test, and computes nothing."""
         self.pipeline = Pipeline(identity, models, peers, downstream.bytes_of, self.counters, self.out)
         self.scheduler = self.pipeline.scheduler
         self.memory_bytes = 0
@@ -222,6 +224,8 @@ class NodeMachine:
 
     def _on_tick(self, tick: events.Tick) -> None:
         self.memory_bytes = tick.memory_bytes or self.memory_bytes
+        if tick.is_sick is not None:
+            self.is_sick = tick.is_sick
         if tick.condition is not None:
             self.update_condition(tick.condition, tick.at_s)
         if tick.speeds is not None or tick.providers is not None:
@@ -302,6 +306,7 @@ class NodeMachine:
             max_batch=capacity.max_batch,
             capacities=self.scheduler.capacities.report(at_s),
             time_factor=self.identity.time_factor,
+            is_sick=self.is_sick,
         )
 
     def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:

@@ -34,7 +34,7 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.errors import DrlctlError, InvalidPicture, PeerLost
+from drlctl.runtime.errors import DrlctlError, InvalidPicture, PeerLost, SystemFailure
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
@@ -97,7 +97,7 @@ class HealthObserver(Protocol):
         """Called every second or two while the event loop runs, unless no worker process starts."""
 
     def update(self, status: StatusReport) -> None:
-        """Called when the node starts, when it begins to stop, and by `NodeLoop.publish_status`."""
+        """Called when the node starts, falls sick, recovers or begins to stop, and by `NodeLoop.publish_status`."""
 
 
 class Frontend(Protocol):
@@ -153,7 +153,7 @@ class NodeLoop:
         self._request_ids = itertools.count()
         self._replies: dict[int, asyncio.Future[tuple[Outcome, Payload]]] = {}
         """The frontend's requests in progress, by id."""
-        self._trials: dict[int, asyncio.Future[str]] = {}
+        self._trials: dict[int, asyncio.Future[events.Inspected]] = {}
         """The calls of `try_image` in progress. Their ids are negative, unlike those of requests."""
         self._engines_at_s = -math.inf
         self._links = EmulatedLinks(config)
@@ -245,8 +245,8 @@ class NodeLoop:
             condition = Condition()
         else:
             condition = self._configurator.condition
-        if self._workers.fault:
-            condition.faults["restarts"] = self._workers.fault
+        if fault := self._workers.describe_health():
+            condition.faults["restarts"] = fault
         if self._fallbacks:
             condition.faults["provider"] = f"has fallen back: {'; '.join(self._fallbacks)}; see its log"
         return condition
@@ -338,13 +338,19 @@ class NodeLoop:
         return len(requests) < num_before
 
     async def try_image(self, file: Payload, framing: tuple[int, Frame] | None) -> None:
-        """Let the worker process read an image's header, or with `framing` decode it. Raises InvalidPicture if that fails or crashes it."""
+        """Let the worker process read an image's header, or with `framing` decode it.
+
+        Raises InvalidPicture if that fails or crashes it, and SystemFailure if it cannot tell.
+        """
         number = -1 - next(self._request_ids)
         self._trials[number] = trial = self._loop.create_future()
         self._workers.submit(events.Inspect(request_id=number, payload=file, framing=framing, thumbnail_side=1 if framing else 0))
         try:
-            if error := await trial:
-                raise InvalidPicture(error)
+            inspected = await trial
+            if inspected.error:
+                raise InvalidPicture(inspected.error)
+            if inspected.is_skipped:
+                raise SystemFailure("the device's worker cannot check the image; see `drlctl status`")
         finally:
             del self._trials[number]
             self._workers.withdraw(number)
@@ -374,7 +380,9 @@ class NodeLoop:
         if not isinstance(event, events.Inspected) or event.request_id >= 0:
             self._step(event)
         elif (trial := self._trials.get(event.request_id)) is not None and not trial.done():
-            trial.set_result(event.error)
+            trial.set_result(event)
+        if isinstance(event, events.Tick) and event.is_sick is not None:
+            self.publish_status()
 
     def _step(self, event: Event | None = None) -> None:
         """Handle the event, if any, and all else that is ready. Then set the timer for the next step."""
@@ -490,7 +498,7 @@ class NodeLoop:
                 condition=condition,
             )
         )
-        if self._health is not None and not self._workers.fault:
+        if self._health is not None and self._workers.can_start:
             self._health.beat()
         if at_s >= self._next_save_s or self._ledger.has_news:
             self._next_save_s = at_s + min(SAVE_PERIOD_S, self.machine.node.limits.goals.period_s / SAVES_PER_PERIOD)

@@ -120,6 +120,8 @@ class Inspected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     thumbnail: np.ndarray | None = None
     error: str = ""
     """Why the input cannot be inspected. Its sender caused the error."""
+    is_skipped: bool = False
+    """Whether the machine has failed to inspect it, so that nothing is known about the input."""
 
 
 class TrainingTask(msgspec.Struct, frozen=True, kw_only=True):
@@ -216,6 +218,8 @@ class Tick(msgspec.Struct, frozen=True, kw_only=True):
     """Total bytes that the process has exchanged with the nodes above and the controller; 0: not read again."""
     condition: Condition | None = None
     """The node's health, as far as the process knows it; None: not read again."""
+    is_sick: bool | None = None
+    """Whether the machine cannot compute; None: unchanged."""
 
 
 Event = (
@@ -331,7 +335,9 @@ def fail_job(job: Run | RunBatch | Inspect, status: Status, error: str, at_s: fl
     """The result of a job that has failed. A request goes on without its inspection, unless its input is to blame."""
     times: dict[str, Any] = dict.fromkeys(("started_at_s", "finished_at_s", "at_s"), at_s)
     if isinstance(job, Inspect):
-        return Inspected(request_id=job.request_id, payload=job.payload, error=error if status == "bad_input" else "", **times)
+        if status == "bad_input":
+            return Inspected(request_id=job.request_id, payload=job.payload, error=error, **times)
+        return Inspected(request_id=job.request_id, payload=job.payload, is_skipped=True, **times)
     rows = tuple(
         Computed(request_id=row.request_id, payload=NO_PAYLOAD, exit=None, error=error, status=status, worker=row.worker, **times)
         for row in job.rows

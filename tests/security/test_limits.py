@@ -14,7 +14,7 @@ import pytest
 from drlctl.controller.daemon import STRANGER_BYTES
 from drlctl.fronts.frigate.server import MAX_OPEN_BYTES
 from drlctl.fronts.http.api import MAX_HELD_BYTES
-from drlctl.monitoring import http_connection
+from drlctl.monitoring import http_connection, stranger_budget
 from drlctl.monitoring.http_connection import HttpResponse
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.runtime.host.logs import MAX_NOTES, MAX_WARNINGS, LineBudget
@@ -43,6 +43,9 @@ def test_the_page_has_the_numbers_of_the_code() -> None:
         f"| {http_connection.MAX_CONNECTIONS} connections, {mib(MAX_HELD_BYTES)} of large bodies,"
         f" {mib(http_connection.MAX_UNSENT_BYTES)} of",
         f"at most {http_connection.MAX_HEADERS} headers with {http_connection.MAX_HEADER_BYTES >> 10} KiB",
+        f"about {100 * stranger_budget.STRANGER_SHARE:g} % of an HTTP server's time",
+        f"bursts of {1000 * stranger_budget.BURST_S:g} ms",
+        f"ends within {http_connection.LINGER_S:g} s",
         f"a path of {http_connection.MAX_PATH_BYTES >> 10} KiB",
         f"more than {http_connection.MAX_PIPELINED} requests",
         f"at most {MAX_WARNINGS} warnings",
@@ -75,7 +78,7 @@ def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_
     monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 8)
     connections: set[http_connection.HttpConnection] = set()
     for is_trusted in [True] * 8 + [False] * 8:
-        connection = http_connection.HttpConnection(Mock(), None, connections)
+        connection = http_connection.HttpConnection(Mock(), None, connections, Mock())
         connection.connection_made(make_transport())
         connection.is_trusted = is_trusted
     assert sorted(connection.is_trusted for connection in connections) == [False] * 2 + [True] * 6
@@ -84,7 +87,7 @@ def test_strangers_get_a_quarter_of_the_connections_if_trusted_clients_need_the_
 def test_overload_ends_a_stalled_upload_and_then_the_newest_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_connection, "MAX_CONNECTIONS", 4)
     connections: set[http_connection.HttpConnection] = set()
-    opened = [http_connection.HttpConnection(Mock(), None, connections) for _ in range(6)]
+    opened = [http_connection.HttpConnection(Mock(), None, connections, Mock()) for _ in range(6)]
     for connection, body in zip(opened, [b"ab", b"a", b"ab", b"ab", b"ab", b"ab"], strict=True):
         connection.connection_made(make_transport())
         connection.is_trusted = True
@@ -100,7 +103,7 @@ def test_a_strangers_body_is_thrown_away() -> None:
         connection.sendall(b"POST /v2/models/net/infer HTTP/1.1\r\nContent-Length: 1000000\r\n\r\n")
         assert connection.recv(100).startswith(b"HTTP/1.1 401")
         connection.sendall(bytes(1_000_000) + make_request("/livez", "Connection: close"))
-        assert read_all(connection).endswith(b"ok\n")
+        assert b"HTTP/1.1 200" not in read_all(connection)
     api.assert_not_called()
 
 

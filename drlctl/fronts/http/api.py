@@ -1,7 +1,7 @@
 """The addresses below /v2, which pass requests to a device.  They follow the Open Inference Protocol, which Triton's clients speak.
 
 GET  /v2                                    the server
-GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if its device also runs
+GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if its device can also compute
 GET  /v2/models                             the names of the models; not in the protocol
 POST /v2/repository/index                   the same, as Triton lists them
 GET  /v2/models/NAME[/versions/V]           its inputs and outputs; also with /ready and /config
@@ -139,6 +139,8 @@ class InferenceApi:
             return _respond_json({"live": True})
         if self.device is None:
             raise _Refusal(503, "the device is starting or stopping")
+        if path == "/v2/health/ready" and self.device.is_sick:
+            raise _Refusal(503, "the device cannot compute; see `drlctl status`")
         if path == "/v2/models":
             return _respond_json({"models": self.device.model_names})
         if path == _INDEX:

@@ -28,6 +28,11 @@ class LocalDevice:
         """The models of the release in use."""
         return self._node.models.names
 
+    @property
+    def is_sick(self) -> bool:
+        """Whether the device cannot compute. It still offloads."""
+        return self._node.is_sick
+
     def find_model(self, name: str, version: str) -> ServedModel:
         """A model in this version; if that is empty, in the one that the next request should use. Raises UnknownModel."""
         hosted = self._assigner.find_next_model(name) or self._node.models.in_use.get(name)

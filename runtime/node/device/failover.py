@@ -25,6 +25,7 @@ from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.machine import NodeMachine
+from drlctl.runtime.node.pipeline import is_encoded
 from drlctl.runtime.protocol.identity import CLOUD, DEVICE, EDGE, Plan
 from drlctl.runtime.protocol.peers import heartbeat
 from drlctl.runtime.protocol.request import Attempt, Failed, Response
@@ -76,6 +77,13 @@ def decide_on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
     return Decision(model=manifest.model, variant=variant, cuts=(end, end), exit=exit)
 
 
+def _needs_worker(attempt: Attempt) -> bool:
+    """Whether the device computes stages of an attempt, or encodes its input."""
+    request = attempt.request
+    is_ready = is_encoded(request.payload, attempt.plan.decision, request.hosted.manifest)
+    return attempt.plan.has_stages[DEVICE] or not is_ready
+
+
 class Failover:
     """Lists the further attempts of a device's requests. If `hedges` is false, they get one only after an error or a lost server."""
 
@@ -92,7 +100,7 @@ class Failover:
         is_broken = any(each.status not in REFUSALS for each in failures)
         if request.submit.decision is not None:
             return []
-        if first.plan.top == DEVICE:
+        if first.plan.top == DEVICE or self._has_failed_on_sick_device(first):
             return self._list_rescues(request, tried)
         if not (self._hedges or is_broken):
             return []
@@ -110,9 +118,14 @@ class Failover:
     def _list_rescues(self, request: DeviceRequest, tried: Sequence[Attempt]) -> list[Attempt]:
         """The attempts that send the input to a server, after the device has failed to compute it."""
         local = tried[0]
-        if len(tried) > 1 or not local.has_failed_on_device:
+        has_failed = local.has_failed_on_device or self._has_failed_on_sick_device(local)
+        if len(tried) > 1 or not has_failed:
             return []
-        return self._list_whole_offloads(request, local.plan.decision, tried)
+        return self._list_whole_offloads(request, local.plan.decision, ())
+
+    def _has_failed_on_sick_device(self, attempt: Attempt) -> bool:
+        """Whether a failed attempt needs the device, which has fallen sick since the decision."""
+        return self._node.is_sick and isinstance(attempt.end, Failed) and _needs_worker(attempt)
 
     def _list_whole_offloads(self, request: DeviceRequest, decided: Decision, tried: Sequence[Attempt]) -> list[Attempt]:
         """The attempts that leave all stages to a reachable server, if the privacy limit allows that."""
@@ -154,7 +167,9 @@ class Failover:
             if EDGE in failed and any(other.connection.takes_work for other in peers.routes if other is not peer):
                 continue  # a broken edge may also fail to forward, and only one more attempt is allowed
             tiers = [tier for tier in (EDGE, CLOUD) if TIERS[tier] in up.servers and tier not in failed]
-            if first.top in tiers and not up.leads_to_cloud:
+            tiers = [tier for tier in tiers if TIERS[tier] not in peer.breakers.sick]
+            needs_sick_edge = first.has_stages[EDGE] and "edge" in peer.breakers.sick
+            if first.top in tiers and not (up.leads_to_cloud or needs_sick_edge):
                 cuts = first.decision.cuts
             elif tiers:
                 cuts = (cut, cut if tiers[0] == CLOUD else request.hosted.manifest.end(first.decision))
@@ -175,17 +190,22 @@ class Failover:
             self._backups[key] = list(map(hosted.plan, list_backup_decisions(hosted.manifest, hosted.allowance, max_loss, absent)))
         return self._backups[key]
 
-    # ------------------------------------------------------------ variants that the device does not hold
+    # ------------------------------------------------------------ what the device cannot compute
 
     def has_backup(self, request: DeviceRequest) -> bool:
-        """Whether the device holds a variant that may answer a request."""
+        """Whether the device can compute a variant that may answer a request."""
+        if self._node.is_sick:
+            return False
         return self._get_backups(request)[0].decision.variant not in self._list_absent(request)
 
-    def fit_to_memory(self, request: DeviceRequest, decided: Attempt, at_s: float) -> Attempt | Failed:
-        """The decided attempt, or else one that needs no variant on the device which it does not hold.
+    def fit_to_device(self, request: DeviceRequest, decided: Attempt, at_s: float) -> Attempt | Failed:
+        """The decided attempt, or else one that needs neither a sick device, nor a variant which it does not hold.
 
         Policies avoid such variants, but must choose something in overload, in an outage and under a privacy limit.
         """
+        if self._node.is_sick:
+            return self._bypass_device(request, decided)
+
         absent = self._list_absent(request)
         if not absent:
             return decided
@@ -205,6 +225,13 @@ class Failover:
         if request.max_similarity < 1:
             return Failed("overload", f"{lack}, and the privacy limit or a used-up traffic budget forbids sending the input")
         return Failed("peer_lost", f"{lack}, and no server is reachable")
+
+    def _bypass_device(self, request: DeviceRequest, decided: Attempt) -> Attempt:
+        """An attempt without the device's worker. If there is none, the decided one tells why."""
+        if request.submit.decision is not None or not _needs_worker(decided):
+            return decided
+        offloads = self._list_whole_offloads(request, decided.plan.decision, ())
+        return min(offloads, key=lambda each: each.route != decided.route, default=decided)
 
     def _list_absent(self, request: DeviceRequest) -> tuple[str, ...]:
         return self._node.scheduler.capacities.find(request.hosted).speed.absent

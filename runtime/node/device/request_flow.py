@@ -69,7 +69,7 @@ class RequestFlow:
             yield from self._measure_link(request)
         while True:
             decided = yield from self._decide(request)
-            first = self.failover.fit_to_memory(request, decided, self.now_s)
+            first = self.failover.fit_to_device(request, decided, self.now_s)
             if isinstance(first, Failed):
                 return first
             request.first = first

@@ -145,8 +145,10 @@ class Routes:
         servers = dict(up.servers) if up.takes_work else {}
         if failing == ["edge"] and len(servers) > 1:
             load.edge_s = 2 * (request.due_at_s - request.arrived_at_s)  # hiding the edge would also close the way to its cloud
-        elif failing and self._can_stay(request, at_s):  # else a failing tier is the better chance
-            servers = {tier: node for tier, node in servers.items() if tier not in failing}
+        elif failing:
+            # If the device is too slow, a failing tier is the better chance. A sick one is none.
+            hidden = failing if self._can_stay(request, at_s) else peer.breakers.sick
+            servers = {tier: node for tier, node in servers.items() if tier not in hidden}
         if (lacking := up.find_other_version(hosted.manifest.model, hosted.version, with_cloud=True)) is not None:
             servers = {tier: node for tier, node in servers.items() if tier not in (lacking.tier, "cloud")}
         edge = cloud = UNKNOWN_NODE

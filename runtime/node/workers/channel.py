@@ -40,7 +40,15 @@ class LoadModel(Struct, tag=True):
     is_hurried: bool = False
     """Whether to load only the whole networks now. The speed meter loads the other segments later."""
     is_recovery: bool = False
-    """Whether an earlier process had it. A trial run then shows that this machine can compute it at all."""
+    """Whether an earlier process had it. Only the best variant's whole network is then loaded."""
+
+
+class Trial(Struct, tag=True):
+    """Run a model once on the node's own input. The reply has the error, if there is one."""
+
+    key: str
+    is_testable: bool
+    """Whether the model is known to take that input. If not, it only has to load, and not crash."""
 
 
 class MeasurePower(Struct, tag=True):
@@ -75,6 +83,8 @@ class EngineStatus(Struct):
 
     providers: dict[str, tuple[str, ...]] = {}
     fallback: str = ""
+    is_testable: bool = False
+    """Whether the model has taken the input of a Trial."""
 
 
 class WorkerStatus(Struct):
@@ -83,6 +93,8 @@ class WorkerStatus(Struct):
     engines: dict[str, EngineStatus] = {}
     speeds: dict[str, Speed] = {}
     memory_bytes: int = 0
+    lacks_files: bool = False
+    """Whether a job has found a file missing or damaged since the last status."""
 
 
 class CallReply(Struct):
@@ -94,7 +106,7 @@ class CallReply(Struct):
     exit_code: int = 0
 
 
-Call = LoadModel | DropModel | MeasurePower | StartSlots
+Call = LoadModel | Trial | DropModel | MeasurePower | StartSlots
 Job = Run | RunBatch | Inspect
 Done = Computed | ComputedBatch | Inspected
 

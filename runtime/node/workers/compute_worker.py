@@ -52,8 +52,17 @@ class _Ran(NamedTuple):
 class ComputeWorker:
     """Computes segments on its callers' threads, which share the engines. On emulated tiers they wait until the tier would be done."""
 
-    def __init__(self, engines: Mapping[str, Engine], meter: SpeedMeter) -> None:
-        """`meter` gets the durations of requests that run without a batch."""
+    def __init__(
+        self,
+        engines: Mapping[str, Engine],
+        meter: SpeedMeter,
+        diagnose: Callable[[Run, Exception], Status] = lambda _, error: classify_error(error),
+    ) -> None:
+        """`meter` gets the durations of requests that run without a batch.
+
+        `diagnose` gives the status of a Run that has raised an error.
+        """
+        self._diagnose = diagnose
         self._engines = engines
         self._meter = meter
         self._codecs = ShortestDurations()
@@ -76,7 +85,8 @@ class ComputeWorker:
                 return self._compute((job,), 0.0)[0]
             return ComputedBatch(rows=tuple(self._compute(job.rows, job.fixed_fraction)), at_s=time.perf_counter())
         except Exception as exc:  # noqa: BLE001  # any error of ONNX Runtime must end this job only
-            return fail_job(job, classify_error(exc) if isinstance(job, Run) else "internal", describe_error(exc), time.perf_counter())
+            status = self._diagnose(job, exc) if isinstance(job, Run) else "internal"
+            return fail_job(job, status, describe_error(exc), time.perf_counter())
         finally:
             self._last_end_s = time.perf_counter()
             self._busy.discard(worker)

@@ -91,6 +91,13 @@ class Provision:
             return ModelCopied(key=key, manifest=manifest)  # this manifest may have newer measurements than the engine's
         return self._load(LoadModel(key, manifest, plan=plan, is_hurried=is_hurried))
 
+    def restore_files(self, session: Session) -> None:
+        """Fetch the loaded models' files that are missing or damaged. Raises like `fetch_file`."""
+        for call in reversed(list(self.workers.models.values())):  # the controller has the newest
+            if call.plan is not None:
+                for file in list_files(call.manifest, self._config.tier, call.plan.absent):
+                    fetch_file(session, file, self.store)
+
     def is_loaded(self, manifest: Manifest, plan: MemoryPlan) -> bool:
         """Whether the worker has this version as planned."""
         loaded = self._find_loaded(manifest)

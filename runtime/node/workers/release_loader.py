@@ -58,13 +58,19 @@ NUM_CHILD_ATTEMPTS = 4
 REFILL_PERIOD_S = 10.0
 """How often a device checks whether variants fit now, for example because an old version has been dropped."""
 FAILED_REFILL_PAUSE_S = 3600.0
+REPAIR_PAUSE_S = 10.0
+"""The shortest time between two checks of the models' files."""
 
 
 class Refill:
     """The job of loading the variants for which there was no memory before."""
 
 
-Job = LoadRelease | KeepRelease | DropModel | Tick | Refill
+class Repair:
+    """The job of fetching missing or damaged files of the loaded models again."""
+
+
+Job = LoadRelease | KeepRelease | DropModel | Tick | Refill | Repair
 
 
 class Configurator(Protocol):
@@ -137,6 +143,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         """The release in use, while some of its files wait for room on the disk; else None."""
         self._allowance = DEFAULT_LIMITS.allowance
         self._refill_at_s = time.perf_counter() + REFILL_PERIOD_S
+        self._repair_at_s = -math.inf
         self._closing = threading.Event()
         self._cancelled = threading.Event()
         self._skipped: list[Exception] = []
@@ -158,12 +165,15 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
         super().submit(job)
 
     def tick(self, at_s: float) -> None:
-        """Let the thread write the release record and any unsaved files, and load further variants, if that is due."""
+        """Let the thread write the release record and any unsaved files, load further variants, and repair files, if that is due."""
         if self.record.is_due(at_s) or self._unkept:
             self.submit(Tick(at_s=at_s))
         if at_s >= self._refill_at_s and self._provision.lacks_variants:
             self._refill_at_s = math.inf
             self.submit(Refill())
+        if self._workers.lacks_files and self._config.controller and at_s >= self._repair_at_s:
+            self._repair_at_s = math.inf
+            self.submit(Repair())
 
     def cancel(self) -> None:
         """Let the download of the last LoadRelease fail."""
@@ -239,6 +249,9 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             return None
         if isinstance(job, Refill):
             self._refill()
+            return None
+        if isinstance(job, Repair):
+            self._repair()
             return None
         if isinstance(job, Tick):
             if self._unkept is not None:
@@ -357,6 +370,16 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             if not isinstance(exc, PeerLost):  # each attempt may have cost the worker process
                 pause_s = FAILED_REFILL_PAUSE_S
         self._refill_at_s = time.perf_counter() + pause_s
+
+    def _repair(self) -> None:
+        self._workers.lacks_files = False
+        try:
+            with StoppableSession(self._context, self._controller, self._closing) as session:
+                self._provision.restore_files(session)
+        except DrlctlError as exc:
+            log.warning("a model's files are missing or damaged, and cannot be fetched: %s", exc)
+            self._workers.lacks_files = True
+        self._repair_at_s = time.perf_counter() + REPAIR_PAUSE_S
 
     def _measure_power(self, key: str) -> None:
         self.power = self._workers.call(MeasurePower(key)).power

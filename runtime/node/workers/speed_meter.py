@@ -115,6 +115,11 @@ class SpeedMeter:
         if (version := self._versions.get(engine.manifest.version)) is not None:
             version.estimate.add(variant, stages, decoding, at_s, is_alone=is_alone, is_whole=is_whole)
 
+    def has_measured(self, engine: Engine) -> bool:
+        """Whether an engine's model has run on random inputs. Some models refuse them."""
+        version = self._versions.get(engine.manifest.version)
+        return version is not None and version.fastest is not None
+
     def measure_all(self) -> None:
         """Measure on the caller's thread, before the node serves."""
         self._find_versions()

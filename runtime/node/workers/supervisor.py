@@ -1,12 +1,14 @@
-"""Runs a node's jobs in its worker process, replaces that process when it dies or hangs, and finds the request that is to blame.
+"""Runs a node's jobs in its worker process, replaces that process when it dies or hangs, and finds who is to blame.
 
     what happens to the process                     its jobs
-    it crashes with one job                         that job fails as `bad_input`, which no node retries
-    it crashes with several, or is killed           they are retried, each alone on the node
+    it crashes, or is killed                        they are retried, each alone on the node
+    it ignores a cancellation or a Poll             it is killed, and all are retried
+    it crashes or hangs again with such a job       that job fails as `bad_input`, which no node retries, if the machine is healthy
     it is killed again with such a job alone        that job fails as `overload`: another machine may have more memory
-    it ignores a cancellation or a Poll             it is killed, and all are retried; a job's second hang is `bad_input`
-    its successor dies while it loads the models    the machine is at fault, so jobs fail as `internal` until one starts
+    its successor fails the self-test               the machine is sick, so jobs fail as `internal` until a process passes
 
+A new process runs the self-test before it gets any job, on the node's own inputs. So no request
+can make it fail. crash_history.py chooses its length.
 Batches and cancelled jobs are retried by the scheduler, and the others here.
 """
 
@@ -34,9 +36,23 @@ from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.providers import MAX_BACKEND_WORKERS
 from drlctl.runtime.messages import Status
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.workers.channel import Call, CallReply, Channel, Done, Interrupt, Job, LoadModel, Poll, StartSlots, WorkerStatus
+from drlctl.runtime.node.workers.channel import (
+    Call,
+    CallReply,
+    Channel,
+    Done,
+    EngineStatus,
+    Interrupt,
+    Job,
+    LoadModel,
+    Poll,
+    StartSlots,
+    Trial,
+    WorkerStatus,
+)
+from drlctl.runtime.node.workers.crash_history import CrashHistory
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
-from drlctl.runtime.protocol.events import DropModel, Event, Inspect, RunBatch, Tick, fail_job
+from drlctl.runtime.protocol.events import ComputedBatch, DropModel, Event, Inspect, Run, RunBatch, Tick, fail_job
 
 GRACE_S = 1.0
 """The grace period, in which a cancelled job must stop, is this time plus that for loading the models, which a kill would cost."""
@@ -50,6 +66,16 @@ CALL_S = 600.0
 """Longest wait for a model to load."""
 PAUSE_S = 5.0
 """Time between two attempts to start a process."""
+LONG_TEST_S, MIN_TEST_RUNS, MAX_TEST_RUNS = 2.0, 4, 50
+"""A long self-test runs each model until the time is over, within these numbers of runs."""
+SICK_FACTOR = 3
+"""A sick machine's self-test is this many times as long, and allows each run as much more time."""
+HUNG_FACTOR = 10
+"""A run of the self-test hangs after SILENT_PERIODS plus this multiple of its expected time."""
+RELOAD_S = 30.0
+"""A new process hangs if a model takes this time, plus HUNG_FACTOR times its first load, to load."""
+UNMEASURED_SLOWDOWN = 100.0
+"""The slowdown that the self-test assumes for a model whose speed is unknown."""
 INSPECTOR = -1
 """The slot for inspections. They have their own, because a cache hit saves the wait for the others."""
 
@@ -77,12 +103,16 @@ class _Child:
             socket.send_fds(self._calls.socket, [b"+"], [theirs.fileno()])
         return Channel(ours, kind)
 
-    def call(self, call: Call) -> CallReply:
+    def call(self, call: Call, limit_s: float = CALL_S) -> CallReply:
+        activity = "in its self-test" if isinstance(call, Trial) else "while it loaded a model"
+        self._calls.socket.settimeout(limit_s)
         try:
             self._calls.send(call)
             reply: CallReply = self._calls.receive()
         except OSError as exc:
-            raise ChildProcessError(f"the worker process ended {describe_exit(self.end())} while it loaded a model") from exc
+            exit_code = self.end()
+            how = "hung" if isinstance(exc, TimeoutError) else f"ended {describe_exit(exit_code)}"
+            raise ChildProcessError(f"the worker process {how} {activity}") from exc
         return reply
 
     def end(self) -> int:
@@ -100,6 +130,10 @@ class _Task:
     kill_at_s: float = math.inf
     """When it counts as hung."""
     is_cancelled: bool = False
+    has_crashed: bool = False
+    """Whether it was alone in a process that crashed."""
+    accusation: str = ""
+    """How it has ended a second process. It then only waits for the result of the self-test."""
 
 
 class WorkerSupervisor:
@@ -110,7 +144,14 @@ class WorkerSupervisor:
         """The loaded models by key."""
         self.status = WorkerStatus()
         self.fault = ""
-        """Why no worker process starts; else empty."""
+        """Why the machine is sick, and computes nothing; else empty."""
+        self.can_start = True
+        """Whether the last new process got as far as its self-test."""
+        self.lacks_files = False
+        """Whether a model's files may be missing or damaged. Whoever fetches them resets it."""
+        self._history = CrashHistory()
+        self._model_errors: dict[str, str] = {}
+        """Key -> the error of a model that has failed its self-test, and has not worked since."""
         self.busy = BusyTime()
         self._config = config
         self._child = _Child(config)
@@ -120,6 +161,7 @@ class WorkerSupervisor:
         self._calling = threading.Lock()
         self._closed = threading.Event()
         self._grace_s = GRACE_S
+        self._longest_load_s = 0.0
         self._watched_at_s = self._spared_until_s = 0.0
         self._silent_at_s = math.inf
         """When the oldest unanswered Poll is overdue."""
@@ -143,6 +185,7 @@ class WorkerSupervisor:
             began_at_s = time.perf_counter()
             if isinstance(call, DropModel):
                 del self.models[call.key]
+                self._model_errors.pop(call.key, None)
                 with suppress(ChildProcessError):  # that has freed the memory too
                     self._child.call(call)
                 return CallReply()
@@ -157,7 +200,9 @@ class WorkerSupervisor:
                 raise {kind.exit_code: kind for kind in (UnknownModel, InvalidConfig)}.get(reply.exit_code, SystemFailure)(reply.error)
             if isinstance(call, LoadModel):
                 self.models[call.key] = replace(call, is_recovery=True)
-                self._grace_s = max(self._grace_s, GRACE_S + time.perf_counter() - began_at_s)
+                load_s = time.perf_counter() - began_at_s
+                self._longest_load_s = max(self._longest_load_s, load_s)
+                self._grace_s = max(self._grace_s, GRACE_S + load_s)
             elif isinstance(call, StartSlots):
                 self._start = replace(call, is_hurried=True)
             self.status = reply.status or self.status
@@ -165,42 +210,107 @@ class WorkerSupervisor:
 
     def _revive(self) -> _Child:
         """The process, or a new one with the same models if it has ended. Raises OSError."""
-        if self._child.exit_code is not None and not self._closed.is_set():
-            began_at_s = time.perf_counter()
+        if self._child.exit_code is None or self._closed.is_set():
+            return self._child
+
+        began_at_s = time.perf_counter()
+        limit_s = min(RELOAD_S + HUNG_FACTOR * self._longest_load_s, CALL_S)
+        try:
             self._child = _Child(self._config)
             for call in filter(None, (*self.models.values(), self._start)):
-                if error := self._child.call(call).error:
+                if error := self._child.call(call, limit_s).error:
                     log_state("a model has failed in the new worker process", {"reason": error}, "warning")
-            self._grace_s = GRACE_S + time.perf_counter() - began_at_s
+        except OSError:
+            self.can_start = False
+            raise
+        self.can_start = True
+        self._grace_s = GRACE_S + time.perf_counter() - began_at_s
         return self._child
 
+    # ------------------------------------------------------------ health
+
+    def describe_health(self) -> str:
+        """The worst fault, as the rest of a sentence that begins with the node's name, or ""."""
+        if self.fault:
+            return self.fault
+        for key, error in self._model_errors.copy().items():
+            return f"cannot compute {key.partition('@')[0]}: {error}"
+        return self._history.describe_unexplained(time.perf_counter())
+
     def _recover(self) -> None:
-        """Start processes until one works. It runs in a thread."""
+        """Start processes until one passes the self-test. It runs in a thread."""
         while not self._closed.is_set():
             try:
-                with self._calling, suppress(RuntimeError):  # the event loop may have closed
-                    self._loop.call_soon_threadsafe(self._serve, self._revive())
-            except OSError as exc:
-                self.fault = f"cannot compute: {exc}; check its memory and drivers, or run `drlctl rollback`"
-                self._closed.wait(PAUSE_S)
-            else:
+                with self._calling:
+                    child = self._revive()
+                    self._run_self_test(child)
+                    self._call_in_loop(self._serve, child)
                 return
+            except OSError as exc:
+                self._history.record_failed_test(time.perf_counter())
+                advice = "check its memory, disk and drivers, or run `drlctl rollback`"
+                self._call_in_loop(self._set_fault, f"cannot compute: {exc}; {advice}")
+                self._closed.wait(PAUSE_S)
+
+    def _call_in_loop(self, function: Callable[..., None], argument: object) -> None:
+        with suppress(RuntimeError):  # the event loop may have closed
+            self._loop.call_soon_threadsafe(function, argument)
+
+    def _run_self_test(self, child: _Child) -> None:
+        """Raises ChildProcessError if the process crashes or hangs, or if no model works."""
+        began_at_s = time.perf_counter()
+        factor = SICK_FACTOR if self.fault else 1
+        is_long = bool(self.fault) or self._history.needs_long_test(began_at_s)
+
+        self._model_errors = errors = {}
+        for number in range(factor * MAX_TEST_RUNS if is_long else 1):
+            is_over = time.perf_counter() > began_at_s + factor * LONG_TEST_S
+            if is_over and number >= factor * MIN_TEST_RUNS:
+                break
+            for key in self.models.keys() - errors.keys():
+                trial = Trial(key, self.status.engines.get(key, EngineStatus()).is_testable)
+                limit_s = min(factor * self._find_trial_limit_s(key), CALL_S)
+                if error := child.call(trial, limit_s).error:
+                    errors[key] = error
+
+        self.lacks_files |= bool(errors)
+        if errors and errors.keys() == self.models.keys():
+            child.end()
+            raise ChildProcessError(next(iter(errors.values())))
+        if is_long:
+            self._history.record_long_test(began_at_s, time.perf_counter())
+
+    def _find_trial_limit_s(self, key: str) -> float:
+        manifest = self.models[key].manifest
+        speed = self.status.speeds.get(manifest.version)
+        slowdown = UNMEASURED_SLOWDOWN if speed is None else speed.slowdown * speed.speedup
+        return SILENT_PERIODS * self._grace_s + HUNG_FACTOR * slowdown * manifest.full_reference_s
+
+    def _set_fault(self, fault: str) -> None:
+        has_changed = bool(fault) != bool(self.fault)
+        self.fault = fault
+        if has_changed and fault:
+            log_state("the machine is sick", {"reason": fault}, "error")
+        elif has_changed:
+            log_state("the machine computes again", {})
+        self._dispatch()
+        if has_changed:
+            self._deliver(Tick(at_s=time.perf_counter(), is_sick=bool(fault)))
 
     # ------------------------------------------------------------ jobs
 
     def attach(self, loop: asyncio.AbstractEventLoop, deliver: Callable[[Event], None]) -> None:
-        """Begin to take jobs. The loop calls `deliver` with each result, and with a Tick if `status` has changed."""
+        """Begin to take jobs. The loop calls `deliver` with each result, and with a Tick if `status` or `fault` has changed."""
         self._loop = loop
         self._deliver = deliver
         self._serve(self._child)
 
     def _serve(self, child: _Child) -> None:
         self._serving = child
-        self.fault = ""
         self._silent_at_s = math.inf
         for slot, channel in (*child.slots.items(), (None, child.control)):
             self._loop.add_reader(channel.socket, self._read, channel, slot)
-        self._dispatch()
+        self._set_fault("")
 
     def submit(self, job: Job) -> None:
         """Run a job. It gets exactly one result."""
@@ -212,9 +322,9 @@ class WorkerSupervisor:
 
     def _dispatch(self) -> None:
         for task in self._waiting.copy():
-            if self.fault or task.is_cancelled:
+            if failure := self._find_failure(task):
                 self._waiting.remove(task)
-                self._fail(task, "internal", self.fault or "has cancelled the computation")
+                self._fail(task, *failure)
         for task in self._waiting.copy():
             if self._serving is None or (self._isolated and self._must_wait(task)):
                 break
@@ -225,6 +335,20 @@ class WorkerSupervisor:
                 task.kill_at_s = task.started_at_s + SILENT_PERIODS * self._grace_s if task.slot == INSPECTOR else math.inf
                 self._serving.slots[task.slot].send(task.job)
         self.busy.set(bool(self._running))
+
+    def _find_failure(self, task: _Task) -> tuple[Status, str] | None:
+        """Why a waiting task will not run; None if it may."""
+        if self.fault:
+            return "internal", self.fault
+        if not task.accusation:
+            return ("internal", "has cancelled the computation") if task.is_cancelled else None
+        if self._serving is None:
+            return None
+        if self._history.may_blame_inputs(time.perf_counter()):
+            return "bad_input", f"refuses this input: {task.accusation}"
+        # The scheduler would retry a cancelled job that fails as `internal`, and it would hang again.
+        status: Status = "overload" if task.is_cancelled else "internal"
+        return status, f"has been unreliable lately, and {task.accusation}"
 
     def _must_wait(self, task: _Task) -> bool:
         """Whether this task or a running one must run alone. A job that takes long does not block the others for ever."""
@@ -274,6 +398,7 @@ class WorkerSupervisor:
             return
         if slot is None:
             self._silent_at_s = math.inf
+            self.lacks_files |= message.lacks_files
             # A new process has not measured the speeds yet.
             versions = {call.manifest.version for call in list(self.models.values())}
             message.speeds = {version: speed for version, speed in (self.status.speeds | message.speeds).items() if version in versions}
@@ -281,9 +406,21 @@ class WorkerSupervisor:
                 self.status = message
                 self._deliver(Tick(at_s=time.perf_counter(), speeds=message.speeds))
             return
-        job = self._running.pop(slot).job
+        task = self._running.pop(slot)
+        job = task.job
         self._dispatch()
+        if task.has_crashed or self._model_errors:
+            self._record_result(task, message)
         self._report(replace(message, payload=job.payload) if isinstance(job, Inspect) else message)
+
+    def _record_result(self, task: _Task, done: Done) -> None:
+        """A job that works acquits its input and its model."""
+        if isinstance(done, ComputedBatch) or done.error:
+            return
+        if task.has_crashed:
+            self._history.record_unexplained(time.perf_counter())
+        if isinstance(task.job, Run) and task.job.start < task.job.stop:
+            self._model_errors.pop(task.job.model, None)
 
     def _report(self, done: Done) -> None:
         self._deliver(replace(done, at_s=time.perf_counter()))
@@ -302,17 +439,21 @@ class WorkerSupervisor:
         self._serving = None
         reason = "hung" if hung else f"ended {describe_exit(exit_code)}"
         log_state("the worker process starts again", {"reason": f"it {reason}", "jobs": len(self._running)}, "error")
+        self._history.record_crash(time.perf_counter())
+        is_crash = exit_code != -signal.SIGKILL
         causes = hung or list(self._running.values())
         for task in reversed(self._running.values()):
             is_cause = causes == [task] and not self._calling.locked()
             is_repeated = is_cause and task.request_ids[0] in self._suspects
             if isinstance(task.job, RunBatch):
                 self._fail(task, "internal", "has lost the batch")
-            elif (is_cause and exit_code != -signal.SIGKILL) or (is_repeated and hung):
-                self._fail(task, "bad_input", f"refuses this input: its worker process {reason} while computing it")
+            elif is_repeated and (is_crash or hung):
+                task.accusation = f"its worker process {reason} twice while computing the input"
+                self._waiting.insert(0, task)
             elif is_repeated:
                 self._fail(task, "overload", "probably has too little memory for this input: its worker process was killed twice")
             else:
+                task.has_crashed = is_cause and is_crash
                 self._waiting.insert(0, task)
         for task in causes:
             self._suspects += task.request_ids

@@ -24,11 +24,12 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.store import StoredModel
 from drlctl.runtime.energy.meter import measure_power
-from drlctl.runtime.errors import UnknownModel, describe_error
+from drlctl.runtime.errors import InvalidPicture, MissingFile, UnknownModel, describe_error
 from drlctl.runtime.host.job_thread import lower_priority
 from drlctl.runtime.host.limits import count_usable_cores, read_peak_memory_bytes, return_free_memory
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
-from drlctl.runtime.inference.sessions import Cancellation
+from drlctl.runtime.inference.sessions import Cancellation, RunCancelled
+from drlctl.runtime.messages import Status
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.channel import (
     Call,
@@ -41,13 +42,14 @@ from drlctl.runtime.node.workers.channel import (
     MeasurePower,
     Poll,
     StartSlots,
+    Trial,
     WorkerStatus,
 )
-from drlctl.runtime.node.workers.compute_worker import ComputeWorker
+from drlctl.runtime.node.workers.compute_worker import ComputeWorker, classify_error
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.pictures import load_formats
-from drlctl.runtime.protocol.events import DropModel, Inspect
+from drlctl.runtime.protocol.events import DropModel, Inspect, Run
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 log = logging.getLogger(__name__)
@@ -105,11 +107,19 @@ class _Worker:
         self._inherited_bytes = read_peak_memory_bytes()
         self._has_dropped = False
         """Whether the memory of a dropped engine is yet to be returned to the system."""
+        self._testable: set[str] = set()
+        """The keys of the models that are known to take the input of a Trial."""
+        self._broken: set[str] = set()
+        """The keys of the models whose last Trial has failed."""
+        self._lacks_files = False
 
     def answer(self, call: Call) -> CallReply:
         match call:
             case LoadModel():
                 self._load(call)
+                return CallReply()
+            case Trial():
+                self._try(call)
                 return CallReply()
             case DropModel():
                 self._engines.pop(call.key, None)
@@ -138,9 +148,9 @@ class _Worker:
         if manifest.pictures is not None:
             load_formats()
         if call.is_recovery:
-            self._engines[call.key] = engine  # a model may refuse the trial's random input, and still serve
+            self._engines[call.key] = engine  # even without its files, which may come back
             if engine.best_variant is not None:
-                _prepare_trial(engine, engine.best_variant)()
+                engine.load(engine.best_variant, *manifest.whole_segment)
             return
         if call.is_hurried:
             for variant in engine.variants:
@@ -148,6 +158,46 @@ class _Worker:
         elif config.preload:
             engine.preload(config.tier)
         self._engines[call.key] = engine
+
+    def _try(self, call: Trial) -> None:
+        engine = self._engines[call.key]
+        if engine.best_variant is None:
+            return
+        if call.is_testable:
+            self._testable.add(call.key)
+
+        self._broken.add(call.key)
+        engine.load(engine.best_variant, *engine.manifest.whole_segment)
+        try:
+            _prepare_trial(engine, engine.best_variant)()
+        except Exception:
+            if call.is_testable:
+                raise
+        self._broken.remove(call.key)
+
+    def _diagnose(self, job: Run, error: Exception) -> Status:
+        """The status of a failed job. If the node's own input fails too, the job is not to blame.
+
+        The process then ends, because a new one may work, as after an error of a GPU's driver.
+        """
+        if isinstance(error, MissingFile):
+            self._lacks_files = True
+        has_clear_cause = isinstance(error, MemoryError | RunCancelled | UnknownModel | InvalidPicture)
+        if has_clear_cause or job.model not in self._testable or job.start == job.stop:
+            return classify_error(error)
+
+        engine = self._engines.get(job.model)
+        try:
+            if engine is not None and engine.best_variant is not None:
+                _prepare_trial(engine, engine.best_variant)()
+        except (MemoryError, RunCancelled, UnknownModel):
+            pass  # the trial shows nothing
+        except Exception:
+            if job.model in self._broken:  # a new process has not helped
+                return "internal"
+            log.exception("the worker process ends, because %s fails with any input", job.model)
+            os._exit(1)
+        return classify_error(error)
 
     def _start(self, call: StartSlots) -> WorkerStatus:
         config = self._config
@@ -166,7 +216,7 @@ class _Worker:
             self._meter.begin_at_s = time.perf_counter() + SETTLING_S
         else:
             self._meter.measure_all()
-        self._computer = ComputeWorker(self._engines, self._meter)
+        self._computer = ComputeWorker(self._engines, self._meter, self._diagnose)
         slots = [partial(self._serve_slot, *each) for each in zip(self._slots, self._cancellations, strict=True)]
         for loop in (self._serve_control, self._check_providers, *slots):
             threading.Thread(target=run_and_exit, args=[loop]).start()
@@ -200,9 +250,18 @@ class _Worker:
                     return_free_memory()
 
     def _read_status(self, poll: Poll) -> WorkerStatus:
-        engines = {key: EngineStatus(engine.list_providers(), engine.fallback) for key, engine in self._engines.copy().items()}
         speeds = self._meter.report_speeds(time.perf_counter(), may_repeat=poll.may_repeat, is_needed=poll.is_needed)
-        return WorkerStatus(engines, speeds, max(0, read_peak_memory_bytes() - self._inherited_bytes))
+        engines = {}
+        for key, engine in self._engines.copy().items():
+            if self._meter.has_measured(engine):
+                self._testable.add(key)
+            engines[key] = EngineStatus(engine.list_providers(), engine.fallback, key in self._testable)
+
+        memory_bytes = max(0, read_peak_memory_bytes() - self._inherited_bytes)
+        status = WorkerStatus(engines, speeds, memory_bytes, self._lacks_files)
+        if status.lacks_files:
+            self._lacks_files = False
+        return status
 
     def _check_providers(self) -> None:
         took_s = 0.0

@@ -4,12 +4,14 @@
     open   --- after each pause; each failure doubles it, up to LONGEST_PAUSE_S --> one request may try the tier
     open   --- an answer, or a report that is newer than the loss ----------------> closed
 
+A tier that reports itself as sick is avoided without probes, until it reports otherwise.
+
 Source: Nygard, Release It!, 2nd edition, 2018 (circuit breaker).
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from drlctl.runtime.messages import NodeTelemetry, Tier
@@ -39,6 +41,8 @@ class Breakers:
     def __init__(self) -> None:
         self._breakers: dict[Tier, Breaker] = {}
         """Breakers of the tiers where requests have failed since the last answer."""
+        self.sick: list[Tier] = []
+        """The tiers that were sick in the latest report."""
 
     def note_failure(self, tier: Tier, at_s: float, *, is_lost: bool = False) -> None:
         """A request failed on the tier. `is_lost`: because the tier is gone."""
@@ -55,8 +59,9 @@ class Breakers:
         for tier in tiers:
             self._breakers.pop(tier, None)
 
-    def note_reports(self, nodes: Iterable[NodeTelemetry], at_s: float) -> None:
-        """Close the breaker of each lost tier that has sent a report since its loss."""
+    def note_reports(self, nodes: Sequence[NodeTelemetry], at_s: float) -> None:
+        """Note the sick tiers. Close the breaker of each lost tier that has sent a report since its loss."""
+        self.sick = [node.tier for node in nodes if node.is_sick]
         if self._breakers:
             for node in nodes:
                 breaker = self._breakers.get(node.tier)
@@ -65,8 +70,10 @@ class Breakers:
 
     def list_avoided(self, at_s: float) -> list[Tier]:
         """Tiers that the next request should not use. An open breaker lets one request pass after each pause."""
-        avoided = []
+        avoided = self.sick.copy()
         for tier, breaker in self._breakers.items():
+            if tier in self.sick:
+                continue
             if breaker.pause_s and at_s < breaker.retry_at_s:
                 avoided.append(tier)
             else:

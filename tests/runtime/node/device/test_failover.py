@@ -11,7 +11,7 @@ from drlctl.runtime.latency import choose_backup, choose_hedge_at_s
 from drlctl.runtime.messages import Cancel, Decision, Failure, NodeTelemetry, Observation, Outcome, Pong, Result, Span, Status, Work
 from drlctl.runtime.node.device.failover import list_backup_decisions
 from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import CancelRun, ConnectionChanged, Instruction, Run
+from drlctl.runtime.protocol.events import CancelRun, ConnectionChanged, Instruction, Run, Tick
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.runtime.protocol_helpers import (
     LOGITS,
@@ -313,3 +313,51 @@ def test_a_request_that_the_cloud_rejects_goes_to_the_edge() -> None:
     failure = Failure(request_id=1, status="overload", message="the cloud is full")
     (work,) = sent(device.handle(received(failure, at_s=1.05, source="up")), "up")
     assert work.decision == TO_EDGE
+
+
+def report_edge(device: DeviceMachine, at_s: float, *, is_sick: bool) -> None:
+    nodes = (NodeTelemetry(tier="edge", is_sick=is_sick),)
+    device.handle(received(Pong(sequence=1, nodes=nodes), at_s=at_s, source="up"))
+
+
+def test_a_sick_edge_gets_no_probe_until_it_has_recovered() -> None:
+    """The device is too slow for the deadline, so it would try an edge that has merely failed."""
+    device = make_device(fallback=offload)
+    report_edge(device, 0.9, is_sick=True)
+    assert not sent(device.handle(submit(1, 1.0, deadline_s=0.02)), "up")
+
+    report_edge(device, 1.1, is_sick=False)
+    assert sent(device.handle(submit(2, 1.1)), "up")
+
+
+def test_a_failed_local_attempt_skips_a_sick_edge() -> None:
+    device = make_device(fallback=lambda _: ON_DEVICE)
+    nodes = (NodeTelemetry(tier="edge", is_sick=True), NodeTelemetry(tier="cloud"))
+    device.handle(received(Pong(sequence=1, nodes=nodes), at_s=0.9, source="up"))
+    (work,) = sent(fail_locally(device, 1), "up")
+    assert work.decision.cuts == (0, 0)
+
+
+@pytest.mark.parametrize("cuts", [(3, 3), (1, 3)])
+def test_a_sick_device_offloads_the_whole_request(cuts: tuple[int, int]) -> None:
+    device = make_device(fallback=lambda _: decision(cuts))
+    device.handle(Tick(at_s=0.95, is_sick=True))
+    out = device.handle(submit(1, 1.0))
+    assert [work.decision for work in sent(out, "up")] == [TO_EDGE]
+    assert not runs(out)
+
+
+def test_a_sick_device_keeps_its_privacy_limit() -> None:
+    device = make_device(fallback=lambda _: ON_DEVICE)
+    device.handle(Tick(at_s=0.95, is_sick=True))
+    out = fail_locally(device, 1, max_similarity=0.5)
+    assert not sent(out, "up")
+    assert outcome_in(out).status == "internal"
+
+
+def test_a_partitioned_request_is_offloaded_if_the_device_falls_sick() -> None:
+    device = make_device(fallback=lambda _: decision((1, 3)))
+    (run,) = runs(device.handle(submit(1, 1.0)))
+    device.handle(Tick(at_s=1.0, is_sick=True))
+    out = device.handle(replace(computed(run.request_id, 1.0, 1.0, []), error="cannot compute"))
+    assert [work.decision for work in sent(out, "up")] == [TO_EDGE]

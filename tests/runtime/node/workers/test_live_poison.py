@@ -94,6 +94,10 @@ def ask(session: Session, kind: str = "") -> str:
     return collect(session, [number])[number]
 
 
+def read_fault(session: Session) -> str:
+    return session.status().condition.faults.get("restarts", "")
+
+
 def mix(session: Session, kind: str, tier: str, rng: random.Random) -> None:
     """Send poison amid normal requests, and more of those until it has failed. An endless input is cancelled instead."""
     normal = [send(session, tier=tier) for _ in range(rng.randint(1, 4))]
@@ -166,14 +170,50 @@ def test_a_hung_worker_is_replaced(model: Path, context: Context) -> None:
 
 
 @pytest.mark.long
-def test_a_machine_that_crashes_with_any_input_takes_the_blame(model: Path, context: Context, tmp_path: Path) -> None:
+@pytest.mark.parametrize("fault", ["crash 1", "crash 3", "hang 1", "hang 3", "error 1"])
+def test_a_sick_machine_takes_the_blame_and_recovers(model: Path, context: Context, tmp_path: Path, fault: str) -> None:
+    statuses: set[str] = set()
+
+    def has_failed() -> bool:
+        pair = [send(session), send(session)]  # a hang is cancelled only if another job waits
+        statuses.update(collect(session, pair).values())
+        return "internal" in statuses
+
     with run_device(model, context, make_topology()) as (_, session):
-        (tmp_path / "broken").touch()
-        ask(session)
-        assert ask(session) == "internal"
-        wait_until(lambda: "cannot compute" in str(session.status().condition.faults), "the fault")
+        (tmp_path / "broken").write_text(fault)
+        wait_until(has_failed, "a failure", 100.0)
+        assert "bad_input" not in statuses
+        wait_until(lambda: "self-test" in read_fault(session) or "driver has" in read_fault(session), "the fault")
+        assert session.status().telemetry[0].is_sick
+
         (tmp_path / "broken").unlink()
-        wait_until(lambda: ask(session) == "ok", "a working process")
+        wait_until(lambda: not read_fault(session), "the recovery", 100.0)
+        assert ask(session) == "ok"
+        assert not session.status().telemetry[0].is_sick
+
+
+@pytest.mark.long
+def test_a_stream_of_poison_leaves_the_machine_healthy(model: Path, context: Context) -> None:
+    with run_device(model, context, make_topology()) as (_, session):
+        assert [ask(session, "crash") for _ in range(6)] == 6 * ["bad_input"]
+        assert ask(session) == "ok"
+        assert not session.status().telemetry[0].is_sick
+
+
+@pytest.mark.long
+def test_a_machine_with_an_unexplained_crash_blames_no_input(model: Path, context: Context, tmp_path: Path) -> None:
+    """The poison has just used up the long self-test, so the machine passes despite its fault."""
+    with run_device(model, context, make_topology()) as (nodes, session):
+        assert ask(session, "crash") == "bad_input"
+
+        worker = list_processes(nodes)[-1]
+        (tmp_path / "broken").write_text("crash 3")
+        assert [ask(session) for _ in range(3)] == 3 * ["ok"]
+        (tmp_path / "broken").unlink()
+        assert not is_running(worker)
+
+        assert ask(session, "crash") == "internal"
+        assert not session.status().telemetry[0].is_sick
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
