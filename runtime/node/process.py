@@ -350,7 +350,7 @@ class NodeLoop:
             if inspected.error:
                 raise InvalidPicture(inspected.error)
             if inspected.is_skipped:
-                raise SystemFailure("the device's worker cannot check the image; see `drlctl status`")
+                raise SystemFailure("the device cannot check the image; see `drlctl status`")
         finally:
             del self._trials[number]
             self._workers.withdraw(number)

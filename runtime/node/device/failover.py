@@ -199,7 +199,7 @@ class Failover:
         return self._get_backups(request)[0].decision.variant not in self._list_absent(request)
 
     def fit_to_device(self, request: DeviceRequest, decided: Attempt, at_s: float) -> Attempt | Failed:
-        """The decided attempt, or else one that needs neither a sick device, nor a variant which it does not hold.
+        """The decided attempt, or else one that avoids a sick device, and variants that it lacks.
 
         Policies avoid such variants, but must choose something in overload, in an outage and under a privacy limit.
         """

@@ -73,7 +73,7 @@ SICK_FACTOR = 3
 HUNG_FACTOR = 10
 """A run of the self-test hangs after SILENT_PERIODS plus this multiple of its expected time."""
 RELOAD_S = 30.0
-"""A new process hangs if a model takes this time, plus HUNG_FACTOR times its first load, to load."""
+"""Loading a model again hangs after this time plus HUNG_FACTOR times the longest first load."""
 UNMEASURED_SLOWDOWN = 100.0
 """The slowdown that the self-test assumes for a model whose speed is unknown."""
 INSPECTOR = -1
@@ -346,7 +346,7 @@ class WorkerSupervisor:
             return None
         if self._history.may_blame_inputs(time.perf_counter()):
             return "bad_input", f"refuses this input: {task.accusation}"
-        # The scheduler would retry a cancelled job that fails as `internal`, and it would hang again.
+        # After `internal`, the scheduler would retry a cancelled job, which would hang again.
         status: Status = "overload" if task.is_cancelled else "internal"
         return status, f"has been unreliable lately, and {task.accusation}"
 

@@ -60,6 +60,8 @@ DEVICE_NICENESS = 5
 """A device computes with a lower priority than its event loop. Else it reads acknowledgements late, and takes a fast link for slow."""
 CHECK_PERIOD_S, CHECK_PAUSE_FACTOR = 2.0, 20
 """The shortest pause between two checks of backends and failed accelerators, in seconds and as a multiple of a check's CPU time."""
+CLEAR_ERRORS = (MemoryError, RunCancelled, UnknownModel, InvalidPicture)
+"""The errors of a job that say nothing about whether the machine can compute."""
 
 
 def run_and_exit(function: Callable[..., object], *arguments: object) -> NoReturn:
@@ -182,15 +184,15 @@ class _Worker:
         """
         if isinstance(error, MissingFile):
             self._lacks_files = True
-        has_clear_cause = isinstance(error, MemoryError | RunCancelled | UnknownModel | InvalidPicture)
-        if has_clear_cause or job.model not in self._testable or job.start == job.stop:
+        has_stages = job.start < job.stop
+        if isinstance(error, CLEAR_ERRORS) or not has_stages or job.model not in self._testable:
             return classify_error(error)
 
         engine = self._engines.get(job.model)
         try:
             if engine is not None and engine.best_variant is not None:
                 _prepare_trial(engine, engine.best_variant)()
-        except (MemoryError, RunCancelled, UnknownModel):
+        except CLEAR_ERRORS:
             pass  # the trial shows nothing
         except Exception:
             if job.model in self._broken:  # a new process has not helped
@@ -255,7 +257,8 @@ class _Worker:
         for key, engine in self._engines.copy().items():
             if self._meter.has_measured(engine):
                 self._testable.add(key)
-            engines[key] = EngineStatus(engine.list_providers(), engine.fallback, key in self._testable)
+            is_testable = key in self._testable
+            engines[key] = EngineStatus(engine.list_providers(), engine.fallback, is_testable)
 
         memory_bytes = max(0, read_peak_memory_bytes() - self._inherited_bytes)
         status = WorkerStatus(engines, speeds, memory_bytes, self._lacks_files)

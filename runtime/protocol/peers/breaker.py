@@ -60,7 +60,7 @@ class Breakers:
             self._breakers.pop(tier, None)
 
     def note_reports(self, nodes: Sequence[NodeTelemetry], at_s: float) -> None:
-        """Note the sick tiers. Close the breaker of each lost tier that has sent a report since its loss."""
+        """Note the sick tiers, and close the breaker of each lost tier that has reported since."""
         self.sick = [node.tier for node in nodes if node.is_sick]
         if self._breakers:
             for node in nodes:
