@@ -135,8 +135,11 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     max_batch: AtLeastOne = 1
     capacities: dict[Version, CapacityReport] = {}
     """Empty from a machine with fixed times. `pace`, `cores` and the batch fields describe the first model."""
-    is_sick: bool = False
-    """Whether it has failed its self-test. It computes nothing then, but still forwards work."""
+    is_sick: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether it has failed its self-test. It computes nothing then, but still forwards work.
+
+    A healthy node leaves it unset, which is false, so that its heartbeats stay as small.
+    """
 
     def get_capacity(self, version: str) -> CapacityReport:
         """The node's capacity for a version of a model."""

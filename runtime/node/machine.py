@@ -14,6 +14,7 @@ import math
 from collections import Counter
 from typing import Any, TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from drlctl.runtime import messages
@@ -306,7 +307,7 @@ class NodeMachine:
             max_batch=capacity.max_batch,
             capacities=self.scheduler.capacities.report(at_s),
             time_factor=self.identity.time_factor,
-            is_sick=self.is_sick,
+            is_sick=self.is_sick or UNSET,
         )
 
     def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:

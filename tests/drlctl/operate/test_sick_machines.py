@@ -48,7 +48,8 @@ class SickSite(NamedTuple):
         return page(self.nodes[tier].ready["http"] + path)[0]
 
     def list_blamed(self) -> list[str]:
-        done = run_cli("status", "--json", "--site", str(self.folder / "site"))
+        done = run_cli("status", "--json", env={"DRLCTL_SITE": str(self.folder / "site")})
+        assert done.stdout, done.stderr
         problems = json.loads(done.stdout)["problems"]
         return [problem.split()[0] for problem in problems if "cannot compute" in problem]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 import signal
 import socket
 from collections.abc import Iterator
@@ -175,15 +176,16 @@ def test_a_sick_machine_takes_the_blame_and_recovers(model: Path, context: Conte
     statuses: set[str] = set()
 
     def has_failed() -> bool:
-        pair = [send(session), send(session)]  # a hang is cancelled only if another job waits
-        statuses.update(collect(session, pair).values())
+        send(session)
+        statuses.add(session.receive(100.0)[0].status)
         return "internal" in statuses
 
     with run_device(model, context, make_topology()) as (_, session):
         (tmp_path / "broken").write_text(fault)
+        send(session)  # two are in flight, because a hang is cancelled only if another job waits
         wait_until(has_failed, "a failure", 100.0)
         assert "bad_input" not in statuses
-        wait_until(lambda: "self-test" in read_fault(session) or "driver has" in read_fault(session), "the fault")
+        wait_until(lambda: re.search("self-test|driver has", read_fault(session)), "the fault")
         assert session.status().telemetry[0].is_sick
 
         (tmp_path / "broken").unlink()
