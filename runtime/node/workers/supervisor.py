@@ -262,7 +262,7 @@ class WorkerSupervisor:
         factor = SICK_FACTOR if self.fault else 1
         is_long = bool(self.fault) or self._history.needs_long_test(began_at_s)
 
-        self._model_errors = errors = {}
+        errors: dict[str, str] = {}
         for number in range(factor * MAX_TEST_RUNS if is_long else 1):
             is_over = time.perf_counter() > began_at_s + factor * LONG_TEST_S
             if is_over and number >= factor * MIN_TEST_RUNS:
@@ -273,6 +273,7 @@ class WorkerSupervisor:
                 if error := child.call(trial, limit_s).error:
                     errors[key] = error
 
+        self._model_errors = errors
         self.lacks_files |= bool(errors)
         if errors and errors.keys() == self.models.keys():
             child.end()

@@ -185,6 +185,7 @@ CASES: list[tuple[Message, list[np.ndarray]]] = [
     (Ping(sequence=5), []),
     (Ping(sequence=5, sender="device"), []),
     (Pong(sequence=5, nodes=(NodeTelemetry(tier="edge", backlog_s=0.1),), links=(LINK,)), []),
+    (Pong(sequence=5, nodes=(NodeTelemetry(tier="edge", is_sick=True),)), []),
     (ResumeEpisode(seed=3, elapsed_s=2.5, client=1), []),
     (StartEpisode(seed=3, starts_in_s=0.5, decides=True), []),
     (EpisodeStarted(seed=3), []),
