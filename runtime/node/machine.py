@@ -14,6 +14,7 @@ import math
 from collections import Counter
 from typing import Any, TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from drlctl.runtime import messages
@@ -58,6 +59,8 @@ class NodeMachine:
         self.clients = Clients()
         self.counters: Counter[str] = Counter()
         self.is_stopping = False
+        self.is_sick = False
+        """Whether the machine has failed its self-test, and computes nothing."""
         self.pipeline = Pipeline(identity, models, peers, downstream.bytes_of, self.counters, self.out)
         self.scheduler = self.pipeline.scheduler
         self.memory_bytes = 0
@@ -222,6 +225,8 @@ class NodeMachine:
 
     def _on_tick(self, tick: events.Tick) -> None:
         self.memory_bytes = tick.memory_bytes or self.memory_bytes
+        if tick.is_sick is not None:
+            self.is_sick = tick.is_sick
         if tick.condition is not None:
             self.update_condition(tick.condition, tick.at_s)
         if tick.speeds is not None or tick.providers is not None:
@@ -302,6 +307,7 @@ class NodeMachine:
             max_batch=capacity.max_batch,
             capacities=self.scheduler.capacities.report(at_s),
             time_factor=self.identity.time_factor,
+            is_sick=self.is_sick or UNSET,
         )
 
     def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:
