@@ -99,6 +99,10 @@ def command(
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.site.folder import NODE_NAME, get_lasting_site_dir
 
+    node_options = (tier, name, node_listen, node_http, provider, backend, backend_token, backend_ca, policies)
+    if no_node and any(node_options):
+        raise typer.BadParameter("the options of a node would have no effect; give them to `drlctl join`", param_hint="--no-node")
+
     require_posix()
     configure()
     settings = [*(settings or ()), *list_goal_settings(slo, on_time, traffic, energy, degrade)]

@@ -215,6 +215,12 @@ def test_a_person_gets_no_ephemeral_token(site: VirtualSite) -> None:
         issue_token(site.folder, "client", 60.0, is_ephemeral=True)
 
 
+def test_a_controller_without_a_node_refuses_a_nodes_options(tmp_path: Path) -> None:
+    done = run_cli("init", "net", "--no-node", "--provider", "cuda", env=environment(tmp_path))
+    assert done.returncode == 2
+    assert "--no-node" in done.stderr
+
+
 def test_dead_edges_do_not_hide_the_live_one(site: VirtualSite) -> None:
     """A device tries only the first MAX_EDGES addresses of its keyring."""
     for number in range(MAX_EDGES + 1):
