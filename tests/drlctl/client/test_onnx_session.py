@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import shlex
@@ -79,6 +80,13 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
         offloader._get_submitter(os.getpid()).close()
     offloader._get_submitter.cache_clear()
     offloader._said.clear()
+
+
+@pytest.fixture(autouse=True)
+def _capture_only_sessions(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """The nodes run in this process, and log at any time."""
+    with caplog.filtering(logging.Filter(offloader.log.name)):
+        yield
 
 
 @pytest.fixture
