@@ -51,7 +51,8 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
             print_text(f"{end.num_gone} more had been connected, and did not come back; `drlctl status` names them")
     if has_members(site):
         note(*fetch_slo_warnings(format_controller_address(site), str(site / "keys")))
-    raise typer.Exit(1 if end.result == "withdrawn" else 0)
+    if end.result == "withdrawn":
+        raise typer.Exit(1)
 
 
 def print_releases(site: Path, as_json: bool) -> None:
