@@ -193,7 +193,7 @@ class _Worker:
             if engine is not None and engine.best_variant is not None:
                 _prepare_trial(engine, engine.best_variant)()
         except CLEAR_ERRORS:
-            pass  # the trial shows nothing
+            return classify_error(error)  # the trial says nothing about the machine
         except Exception:
             if job.model in self._broken:  # a new process has not helped
                 return "internal"
