@@ -120,6 +120,7 @@ def command(
     --set changes all other keys of the scenario's [fit] and [topology], like fit.compressor=qsgd8 or topology.num_edges=2.
     """
     from drlctl.experiments.output.terminal import print_grid
+    from drlctl.operate.releasing import adopt_versions_in_use
     from drlctl.runtime.factory import identify_code
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import has_members
@@ -149,6 +150,7 @@ def command(
         start = partial(fitting.resume, resume, on_clients=on_clients, strategies=strategies)
     elif is_on_site:
         site = machines.locate_site(site)
+        adopt_versions_in_use(site)  # nobody may have waited for the last rollout
         chosen = load_site_job(site, options, data)
         found = machines.select_machines(site, client or (), needs_cloud=chosen.fit.architecture == "hierarchical")
         if release and len(found.devices) == 1:
@@ -171,8 +173,7 @@ def command(
 
 def _release(site: Path, version: TrainedVersion, mode: RolloutMode) -> None:
     """Roll the version out.  Once it is in use, the model's name points to it, so that the next job starts from it."""
-    from drlctl.operate.releasing import follow, release_trained
-    from drlctl.runtime.models.registry import adopt_trained_version
+    from drlctl.operate.releasing import adopt_versions_in_use, follow, release_trained
 
     release, order = release_trained(site, version, mode, note)
     note(f"release {release.number}: {release.label}")
@@ -180,7 +181,7 @@ def _release(site: Path, version: TrainedVersion, mode: RolloutMode) -> None:
     if end.result == "withdrawn":
         note(end.reason)
         raise typer.Exit(1)
-    adopt_trained_version(Path(version.folder))
+    adopt_versions_in_use(site)
     note(f"release {release.number} is in use")
 
 

@@ -82,7 +82,6 @@ def command(
     from drlctl.policy.model_policy import ModelPolicy
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
     from drlctl.runtime.models.build import ensure_trained_model
-    from drlctl.runtime.models.registry import adopt_trained_version
     from drlctl.site.description import read_description
     from drlctl.site.folder import find_site_dir
     from drlctl.site.releases import read_site_key
@@ -128,5 +127,3 @@ def command(
     )
     note(f"release {release.number}: {release.label}")
     follow_order(site, order, wait, as_json)
-    for folder in folders:
-        adopt_trained_version(folder)

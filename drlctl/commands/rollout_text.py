@@ -20,7 +20,7 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
 
     `order`: the instruction to bring a release into use, which the command has left for the controller.
     """
-    from drlctl.operate.releasing import follow
+    from drlctl.operate.releasing import adopt_versions_in_use, follow
     from drlctl.operate.status import fetch_slo_warnings
     from drlctl.site.local_nodes import format_controller_address
     from drlctl.site.members import has_members, read_members
@@ -33,6 +33,7 @@ def follow_order(site: Path, order: Order, wait: bool, as_json: bool) -> None:
             print_json({"release": order.number, "result": "ordered"})
         return
     end = follow(site, order, note)
+    adopt_versions_in_use(site)
     view = end.rollout
     if as_json:
         print_json(end)

@@ -29,6 +29,7 @@ EVENTS: dict[str, str] = {
     "overdue": "The upstream response was overdue, so the device hedged the request locally.",
     "audits": "The device audited a degraded response against the full model.",
     "edge_changes": "The device switched to another edge, because its edge was lost, stopped or moved.",
+    "waited_for_cpu": "An HTTP request waited for the device's event loop for over 10 ms, and over a tenth of its deadline.",
     "refused_wait": "A request was shed, because queueing would have made it late.",
     "refused_deadline": "A request was rejected, because its deadline was too short even without waiting.",
     "refused_queue_full": "A request was rejected, because the queue was full.",

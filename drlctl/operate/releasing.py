@@ -19,6 +19,7 @@ from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidRelease
 from drlctl.runtime.messages import RolloutView
+from drlctl.runtime.models.registry import switch_version
 from drlctl.site.releases import Order, ReleaseFolder, RolloutMode, RolloutState
 
 LOOK_S = 0.1
@@ -63,6 +64,14 @@ def release_trained(
             f" `drlctl release {version.folder}` releases it anyway"
         )
     return publish(site, [Path(version.folder)], mode=mode, tell=tell)
+
+
+def adopt_versions_in_use(site: Path) -> None:
+    """Point the names of trained models to the versions that the site serves, so that the next job starts from those."""
+    releases = ReleaseFolder(site)
+    if number := releases.find_present():
+        for model, version in releases.read(number).release.versions.items():
+            switch_version(model, version)
 
 
 def follow(site: Path, order: Order, tell: Callable[[str], None]) -> RolloutEnd:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel, describe_unknown_name
 from drlctl.runtime.files import get_models_dir, read_json, write_json
-from drlctl.runtime.models.folders import IMPORTED, check_whole, copy_folder, list_folders
+from drlctl.runtime.models.folders import IMPORTED, check_whole, copy_folder, is_whole, list_folders
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
 
@@ -48,8 +48,8 @@ class _NameFile(msgspec.Struct, frozen=True, kw_only=True):
     """The specification, decoded only when needed, so that the model stays usable if a later drlctl changes the format."""
     source: ModelSource | None = None
     addition: Addition | None = None
-    trained: dict[str, object] = {}
-    """Folder name -> specification, for the versions that jobs have trained from this one."""
+    versions: dict[str, object] = {}
+    """Folder name -> specification, for the versions that jobs have trained, and those from which they started."""
 
 
 def find_folder(name: str) -> Path | None:
@@ -134,20 +134,23 @@ def register(spec: ModelSpec, folder: Path | None = None, source: ModelSource | 
 
 
 def keep_trained_version(spec: ModelSpec, folder: Path) -> None:
-    """Remember a trained version of one of the user's models, for `adopt_trained_version`."""
+    """Remember a trained version of one of the user's models, and the present one, for `switch_version`."""
     entry = _read_entry(spec.name)
     if entry is not None and spec.name not in ZOO:
-        trained = entry.trained | {folder.name: spec}
-        write_json(_get_path(spec.name), replace(entry, trained=trained))
+        versions = entry.versions | {entry.folder: entry.spec, folder.name: spec}
+        write_json(_get_path(spec.name), replace(entry, versions=versions))
 
 
-def adopt_trained_version(folder: Path) -> None:
-    """If a job has trained this version here, let the model's name point to it, so that the next job starts from it."""
-    name = load_manifest(folder).model
+def switch_version(name: str, version: str) -> None:
+    """Let a name point to this version, if it is one that `keep_trained_version` has remembered."""
     entry = _read_entry(name)
-    key = folder.resolve().name
-    if entry is not None and key in entry.trained:
-        write_json(_get_path(name), replace(entry, folder=key, spec=entry.trained[key], source=None))
+    if entry is None:
+        return
+    for key, spec in entry.versions.items():
+        folder = get_models_dir() / key
+        if key != entry.folder and is_whole(folder) and load_manifest(folder).version == version:
+            write_json(_get_path(name), replace(entry, folder=key, spec=spec, source=None))
+            return
 
 
 def add_folder(source: Path) -> Path:

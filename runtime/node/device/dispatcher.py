@@ -24,7 +24,7 @@ from drlctl.runtime.latency import STALL_S, choose_hedge_at_s, is_device_fast_en
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.node.device.failover import Failover
-from drlctl.runtime.node.device.lag_guard import LagGuard
+from drlctl.runtime.node.device.lag_guard import LagGuard, is_long_lag
 from drlctl.runtime.node.device.late_gate import LateGate
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -77,7 +77,11 @@ class Dispatcher:
 
     def admit(self, request: DeviceRequest, at_s: float) -> bool:
         """Whether the device's event loop has time for a new request."""
-        return request.lag_s is None or self._lag_guard.admit(request.lag_s, request.deadline_s, at_s)
+        if request.lag_s is None:
+            return True
+        if is_long_lag(request.lag_s, request.deadline_s):
+            self._node.counters["waited_for_cpu"] += 1
+        return self._lag_guard.admit(request.lag_s, request.deadline_s, at_s)
 
     def hold_undecided(self, request: DeviceRequest, at_s: float) -> bool:
         """Let a request wait for its decision, unless it can be decided now. Returns whether it waits."""

@@ -25,6 +25,11 @@ SATURATED_S = 2.0
 """The loop counts as saturated for this long after a request was shed."""
 
 
+def is_long_lag(lag_s: float, deadline_s: float) -> bool:
+    """Whether a request has waited too long for the event loop."""
+    return lag_s > max(TARGET_SHARE * deadline_s, MIN_TARGET_S)
+
+
 class LagGuard:
     """Follows the time for which new requests have waited for the event loop."""
 
@@ -42,8 +47,7 @@ class LagGuard:
         self._queued_share *= math.exp(-gap_s / memory_s)
         self._queued_share += min(lag_s, gap_s, STALL_S) / memory_s  # one long pause is no queue
 
-        is_quick = lag_s <= max(TARGET_SHARE * deadline_s, MIN_TARGET_S)
-        if is_quick or self._queued_share < STANDING_SHARE:
+        if not is_long_lag(lag_s, deadline_s) or self._queued_share < STANDING_SHARE:
             return True
         self.saturated_until_s = at_s + SATURATED_S
         return False

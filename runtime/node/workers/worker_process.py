@@ -181,6 +181,7 @@ class _Worker:
         """The status of a failed job. If the node's own input fails too, the job is not to blame.
 
         The process then ends, because a new one may work, as after an error of a GPU's driver.
+        The check takes one inference, so an invalid request costs at most twice as much as a valid one.
         """
         if isinstance(error, MissingFile):
             self._lacks_files = True

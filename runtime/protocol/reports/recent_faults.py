@@ -25,6 +25,9 @@ REMEDIES = {
     "failed_bad_input": "the inputs were invalid; see the errors that the application gets",
     "failed_internal": "the model failed; see the node's log, and try `drlctl rollback`",
 }
+SATURATED_SHARE = 0.2
+"""If more of the recent requests have waited for the device's event loop, its CPU is the cause of their failures."""
+SATURATED = "its own CPU is saturated, so clients on it may count even more misses; reduce the load, or use a faster device"
 FALLBACKS = ("no_decision", "bad_decisions", "decision_timeouts", "decided_again")
 
 
@@ -57,7 +60,9 @@ class RecentFaults:
         if num_failed >= FEWEST_FAULTS and num_failed > max(FAILED_SHARE, 1 - (in_time or 1)) * num_ended:
             cause = max(self._failures, key=recent.__getitem__)
             verb = "missed the SLO for" if cause in ("failed_late", "unanswered") else "failed"
-            faults["requests"] = f"has {verb} {num_failed} of its last {num_ended} requests: {REMEDIES[cause]}"
+            is_saturated = recent["waited_for_cpu"] > SATURATED_SHARE * num_ended and cause not in ("failed_bad_input", "failed_internal")
+            remedy = SATURATED if is_saturated else REMEDIES[cause]
+            faults["requests"] = f"has {verb} {num_failed} of its last {num_ended} requests: {remedy}"
         if num_fallbacks >= FEWEST_FAULTS and num_fallbacks > FALLBACK_SHARE * num_ended:
             faults["fallback"] = (
                 f"has fallen back {num_fallbacks} times in its last {num_ended} requests; its log says if the policy or a server fails"
@@ -75,7 +80,8 @@ class RecentFaults:
             if at_s - changed_at_s < (RECENT_S if has_enough else LONGEST_S):
                 break
             self._before = self._since.popleft()[2]
-        return {name: counters.get(name, 0) - self._before.get(name, 0) for name in ("results", *self._failures, *FALLBACKS)}
+        names = ("results", "waited_for_cpu", *self._failures, *FALLBACKS)
+        return {name: counters.get(name, 0) - self._before.get(name, 0) for name in names}
 
     def _count_ended(self, counters: Mapping[str, int]) -> int:
         return sum([counters.get(name, 0) for name in ("results", *self._failures)])

@@ -43,6 +43,12 @@ def test_outcomes_are_judged(tier: Tier, counts: dict[str, int], in_time: float 
     assert list(RecentFaults(tier).find(Counter(counts), in_time, 0.0)) == kinds
 
 
+@pytest.mark.parametrize(("num_waited", "remedy"), [(20, "add a server"), (21, "own CPU is saturated")])
+def test_a_device_without_spare_cpu_is_not_told_to_add_a_server(num_waited: int, remedy: str) -> None:
+    counters = Counter(results=50, failed_overload=50, waited_for_cpu=num_waited)
+    assert remedy in RecentFaults("device").find(counters, None, 0.0)["requests"]
+
+
 def test_only_a_goal_that_is_not_met_is_a_problem() -> None:
     goals = (GoalView("in_time", "violated", 0.99, 0.9, 9.0), GoalView("traffic_bytes", "met", 2e9, 1e9))
     (problem,) = judge_node("pi", replace(EMPTY, goals=goals))

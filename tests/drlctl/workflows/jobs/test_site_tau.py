@@ -22,12 +22,14 @@ from drlctl.experiments.studies.fit.run import read_fit_run
 from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish
+from drlctl.operate.releasing import follow
 from drlctl.runtime.errors import InvalidRelease, NotAllowed
 from drlctl.runtime.messages import RoundRecord
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
+from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.jobs.job_world import leave_out_slow_taus
 from drlctl.workflows.jobs.site_job import read_site_job
 from tests.drlctl.conftest import RunHere
@@ -113,8 +115,14 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     assert refusal.index("--release needs two devices") < refusal.index("at least 2 clients, got 1")
     version = read_fit_run(RunFolder(tmp_path / "runs/second"))[0].version
     assert version is not None
+    untrained = ensure_model(version.model)
     run(f"release {version.folder} --no-canary")
     assert ensure_model(version.model) == Path(version.folder), "the next job starts from it"
+    run("rollback")
+    assert ensure_model(version.model) == untrained
+    run(f"release {version.folder} --no-canary --no-wait")
+    assert ensure_model(version.model) == untrained, "its rollout may yet fail"
+    follow(site, ReleaseFolder(site).read_last_order(), print)
     assert read_rounds("second")[0].tau == learned.tau
     assert load_site_job(site, [], "").fit.tau.rule == "decided"
     assert load_site_job(site, as_settings(tau="3"), "").fit.tau.rule == "fixed"
@@ -133,6 +141,7 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
         finally:
             is_over.set()
         asking.result()
+    assert ensure_model(version.model) == Path(version.folder), "the job has started from the version in use"
     first, *_, final = read_rounds("third")
     assert first.tau == 7
     assert final.tau in learned.taus

@@ -63,7 +63,9 @@ def make_saturated_device() -> DeviceMachine:
 
 
 def test_a_shed_request_with_a_hard_deadline_fails_at_once() -> None:
-    (outcome,) = sent(send_lagging(make_saturated_device(), 1, 2.0, grace_s=0), "down")
+    device = make_saturated_device()
+    (outcome,) = sent(send_lagging(device, 1, 2.0, grace_s=0), "down")
+    assert device.node.counters["waited_for_cpu"] == 1
     assert isinstance(outcome, Outcome)
     assert (outcome.status, outcome.decided_by) == ("overload", "nobody")
 
