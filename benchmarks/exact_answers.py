@@ -43,7 +43,7 @@ from benchmarks.real_models import DRLCTL, MODELS, Model, examples
 from benchmarks.untouched import Tensors
 from drlctl.operate.local_site import find_free_port
 
-SETTINGS = {"default": "", "degrade": "--set goals.degrade=true"}
+SETTINGS = {"default": "", "degrade": "--degrade"}
 TOLERANCE = 1e-3
 """A value may differ by this share of 1 + its own magnitude.  So scores count beside coordinates in the same tensor."""
 LARGE_SIDE = 2400

@@ -18,9 +18,10 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import load_exit_results
 from drlctl.runtime.artifacts.manifest import load_manifest
-from drlctl.runtime.inference.early_exit import take_exits
+from drlctl.runtime.inference.early_exit import calibrate_thresholds, take_exits
 from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.building.measure import MAX_EARLY_EXIT_LOSS
 from drlctl.runtime.models.learn import trained_network
 from drlctl.runtime.models.learn.export import Untraceable
 from drlctl.runtime.models.spec.options import ModelOptions
@@ -33,7 +34,9 @@ def describe(folder: Path) -> str:
     costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
     places = costs_s / costs_s[-1]
     exits = ", ".join(f"{accuracy:.1%} after {place:.0%}" for accuracy, place in zip(results.correct.mean(axis=1), places, strict=True))
-    taken = take_exits(results.entropies, info.exit_thresholds)
+    validation = load_exit_results(folder, "validation", "fp32")  # the build gives thresholds only to trained exits
+    thresholds = calibrate_thresholds(validation.entropies, validation.correct, costs_s.tolist(), MAX_EARLY_EXIT_LOSS)
+    taken = take_exits(results.entropies, thresholds)
     return f"{len(taken)} | {exits} | {results.correct[taken, np.arange(len(taken))].mean():.1%} | {1 - places[taken].mean():.1%}"
 
 

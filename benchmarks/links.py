@@ -41,7 +41,8 @@ from drlctl.runtime.transport.tcp_model import PACKET_BYTES
 
 SCENARIO = """name = "my"
 model = "{model}"
-workload = {{ rate_per_s = 4.0, burst_rate_per_s = 8.0, deadline_s = 0.75, allow_lossy = ["all"] }}
+workload = {{ rate_per_s = 4.0, burst_rate_per_s = 8.0, deadline_s = 0.75 }}
+lossy.always = ["all"]
 [topology]
 device.full_model_s = 0.3
 edge.full_model_s = 0.06

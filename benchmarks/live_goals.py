@@ -120,7 +120,7 @@ def measure_budget(site: Site) -> None:
 def measure_shift(site: Site) -> None:
     site.release("workload.max_similarity=1")
     exact_s = median(answer["parameters"]["latency_s"] for *_, answer in site.play(5, 0.5))
-    site.release("goals.degrade=true", f"workload.deadline_s={0.7 * exact_s}")
+    site.release('lossy.under_pressure=["all"]', f"workload.deadline_s={0.7 * exact_s}")
     site.play(60, 0.15)
     print("usual pictures:", site.read_goals())
     site.pictures = map(spoil, site.pictures)

@@ -38,7 +38,7 @@ INVALID = 3
 SCENARIO = f"""extends = "cellular"
 name = "loadgen"
 model = "bench"
-techniques.picture_codecs = []
+codecs = []
 workload.deadline_s = {BOUND_S}
 [topology]
 uplink.rate.median_bytes_per_s = 1_875_000  # the 15 Mbit/s of the measured drives behind the scenario `grocery`

@@ -22,6 +22,7 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds, fit_to_speeds
+from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import WorkloadConfig
@@ -71,10 +72,10 @@ def draw_world(reference: Profile, rng: np.random.Generator) -> World:
     )
     per_s = between(0.5, 30)
     deadline_s = 2.0 if rng.random() < 2 / 3 else between(0.15, 0.75)
-    workload = WorkloadConfig(
-        num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s, allow_lossy=("all",)
+    workload = WorkloadConfig(num_requests=200, rate_per_s=per_s, burst_rate_per_s=per_s * between(1, 4), deadline_s=deadline_s)
+    scenario = restrict_to_profile(
+        Scenario(name="random", topology=topology, workload=workload, lossy=LossyConfig(always=("all",))), profile
     )
-    scenario = restrict_to_profile(Scenario(name="random", topology=topology, workload=workload), profile)
     others = max(0.0, rng.uniform(-0.9, 0.9))
     return World(replace(scenario, background=scale_background(scenario, profile, others)), profile, speeds, per_s * device_s)
 
@@ -109,7 +110,7 @@ def main() -> None:
     worlds, rows = [], []
     for model_dir in given.model_dirs:
         reference = build_reference_profile(model_dir, PICTURE_CODECS)
-        bundle = pack_generalist(reference, load_scenario("local", settings=['workload.allow_lossy=["all"]']))
+        bundle = pack_generalist(reference, load_scenario("local", settings=['lossy.always=["all"]']))
         for _ in range(given.worlds):
             worlds.append(draw_world(reference, rng))
             rows.append(costs_in(worlds[-1], bundle))

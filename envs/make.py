@@ -26,7 +26,7 @@ def resolve(scenario: AnyScenario, profile: AnyProfile) -> Pair:
     elif not isinstance(profile, Profile):
         profile = load_profile(Path(profile))
     if len(scenario.models) == 1:  # else a name may be a variant of another model
-        scenario.workload.check_techniques(profile.variants)
+        scenario.lossy.check_techniques(profile.variants)
     return pair(scenario, profile)
 
 

@@ -21,6 +21,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios
+from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import Machine, Profile
@@ -174,15 +175,21 @@ def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
 
 
 def _check_measured(scenario: Scenario, profile: Profile) -> None:
-    """Raise InvalidProfile for a codec that was not profiled, and InvalidConfig for a background variant that the model does not have."""
+    """Raise InvalidProfile for a codec or cascade that was not profiled, and InvalidConfig for an unknown background variant."""
     for variant, info in profile.variants.items():
         wanted = scenario.techniques.codecs + (scenario.techniques.picture_codecs if profile.takes_pictures else ())
         missing = [codec for codec in wanted if codec not in ("identity", *info.codecs)]
-        if missing:
+        if missing and variant != LEARNED:
             raise InvalidProfile(
-                f"scenario {scenario.name!r} allows the codec {missing[0]!r} (techniques), which was not profiled on {variant!r};"
+                f"scenario {scenario.name!r} allows the codec {missing[0]!r}, which was not profiled on {variant!r};"
                 f" {_suggest_remedy(scenario, profile)}, or remove the codec"
             )
+    has_lossy_steps = len(profile.variants) > 1 or len(profile.exit_ends) > 1
+    if scenario.lossy.agreement and profile.classes and has_lossy_steps and not any(info.checks for info in profile.variants.values()):
+        raise InvalidProfile(
+            f"scenario {scenario.name!r} has lossy.agreement, but the profile cannot calibrate a cascade;"
+            f" {_suggest_remedy(scenario, profile)}, or remove that setting"
+        )
     background = scenario.background
     if background.variant not in profile.variants:
         raise InvalidConfig(

@@ -22,6 +22,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import CONSTRAINED, TERMS, OutcomeQuantities, OwnPrice, price_terms, sum_terms
 from drlctl.envs.observation_batch import RawState
+from drlctl.runtime.artifacts.losses import CASCADE
 from drlctl.runtime.messages import Outcome
 
 
@@ -34,6 +35,7 @@ class Rewards:
         self._terms = dict.fromkeys(() if own_price else TERMS, 0.0)
         paths = zip(cost_model.exit_path_decision, cost_model.exit_path_exit, cost_model.expected_error, strict=True)
         self._errors = {(cost_model.decisions[owner], exit): error for owner, exit, error in paths if expected_error}
+        self._first_step_errors = cost_model.first_step_errors if expected_error else {}
         self.prepaid: dict[int, float] = {}
         """What each decided or ended request of the episode has paid in advance."""
 
@@ -62,4 +64,6 @@ class Rewards:
         """A reused response, and that of a backup which is no action, always counts with its measured error."""
         if outcome.decision is None or outcome.exit is None or outcome.reused != "no":
             return OutcomeQuantities(outcome)
+        if outcome.losses.endswith(CASCADE):
+            return OutcomeQuantities(outcome, self._first_step_errors.get(outcome.decision.to_candidate()))
         return OutcomeQuantities(outcome, self._errors.get((outcome.decision.to_candidate(), outcome.exit)))

@@ -6,20 +6,21 @@ import hashlib
 import math
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from drlctl.envs.job_config import JobConfig, check_beside
+from drlctl.envs.lossy import DEFAULT_CODECS, LossyConfig, refuse_renamed_keys, translate_renamed_keys
 from drlctl.envs.objective import Objective
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s
-from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, Allowance
 from drlctl.runtime.config import Config, FilePath, decode_config, load_toml, locate_files, parse_setting
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
-from drlctl.runtime.messages.goals import NO_GOALS, Goals
+from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
 from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.training.access import check_files, list_allowed_names
@@ -28,31 +29,14 @@ from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 SCENARIO_DIR = Path(__file__).parent / "scenarios"
 
 
-class Techniques(Config, kw_only=True):
-    """Techniques that decisions can use besides cuts, exits and variants. For your own model, `[workload]` must allow lossy codecs."""
+class Techniques(NamedTuple):
+    """The options that a scenario gives decisions, besides partition points, exits and variants."""
 
     codecs: tuple[str, ...] = ("identity",)
-    """Codecs that a decision may choose for the tensors on the links. `identity` must be among them."""
-    picture_codecs: tuple[str, ...] = ("jpeg20", "webp1", "webp30")
-    """Formats in which the device may encode an image before it sends it: avif, jpeg or webp with a quality of 1 to 100. `webp30/2` also
-    halves both sides. They have no effect on models whose input is not an image. A site replaces the default by jpeg75 and webp30."""
+    """For the tensors on the links, beginning with `identity`."""
+    picture_codecs: tuple[str, ...] = DEFAULT_CODECS
     early_exit: bool = False
-    """Whether a request may leave the network at the first exit that is confident enough, at any time. That is lossy."""
-    cascade_below: Fraction = 0.0
-    """A classifier's lossy response with a lower confidence is computed again exactly, and is delivered only if that would be late.
-    The simulators refuse this setting."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if "identity" not in self.codecs or len(set(self.codecs)) != len(self.codecs):
-            raise ValueError(f"techniques.codecs must contain 'identity' and no name twice, got {list(self.codecs)}")
-        for name in self.codecs:
-            find_codec(name)
-            if is_for_pictures(name):
-                raise ValueError(f"{name!r} in techniques.codecs is a codec for images; move it to techniques.picture_codecs")
-        for name in self.picture_codecs:
-            if not is_for_pictures(name):
-                raise ValueError(f"techniques.picture_codecs must have names like webp30, jpeg75 or avif50/2, got {name!r}")
+    """Whether a request may leave the network at the first exit that is confident enough."""
 
 
 NO_TECHNIQUES = Techniques()
@@ -134,6 +118,9 @@ class Scenario(Config, kw_only=True):
     """Profile of the machines that the scenario is for, as `drlctl profile --site` writes it. Default: any that fits the model."""
     other_models: tuple[str, ...] = ()
     """Further models that the same nodes serve."""
+    codecs: tuple[str, ...] = DEFAULT_CODECS
+    """Codecs that a decision may choose for the links, if `[lossy]` allows them or they are lossless. Images can be avif, jpeg or webp
+    with a quality of 1 to 100, and `webp30/2` also halves both sides. A site replaces the default by jpeg75 and webp30."""
     topology: Topology = Topology()
     """Machines, links and energy model."""
     workload: WorkloadConfig = WorkloadConfig()
@@ -141,15 +128,15 @@ class Scenario(Config, kw_only=True):
     background: BackgroundConfig = BackgroundConfig()
     """Requests that other users send to the edge."""
     goals: Goals = NO_GOALS
-    """Target SLO attainment, graceful degradation, and budgets."""
+    """Target SLO attainment, and budgets."""
+    lossy: LossyConfig = LossyConfig()
+    """Techniques that may change a prediction."""
     objective: Objective = Objective()
     """Weights of the cost, which policies minimise within the goals."""
     queue_factors: QueueFactors | None = None
     """Factors of the queue price for device, uplink and edge. If absent, `drlctl evaluate` finds them in the simulator."""
     fleet_factors: FleetFactors | None = None
     """Factors of the queue price for devices that share servers. They are tuned with `queue_factors`, unless either is set."""
-    techniques: Techniques = NO_TECHNIQUES
-    """Options that decisions have in addition to partition point, exit and variant."""
     fit: FitJob = FitJob()
     """Training job of `drlctl fit`. There are as many devices as the job has clients."""
     job: JobConfig | None = None
@@ -163,6 +150,10 @@ class Scenario(Config, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if len(set(self.codecs)) != len(self.codecs):
+            raise ValueError(f"codecs must have no name twice, got {list(self.codecs)}")
+        for name in self.codecs:
+            find_codec(name)
         if self.job is not None:
             check_beside(self.job, self.fit)
             if self.topology.num_devices > 1:
@@ -188,12 +179,25 @@ class Scenario(Config, kw_only=True):
     @property
     def allowance(self) -> Allowance:
         """The lossy techniques that the scenario allows."""
-        return Allowance(self.goals.degrade, self.workload.allow_lossy, self.techniques.early_exit)
+        return self.lossy.allowance
 
     @property
-    def episode_goals(self) -> Goals:
+    def techniques(self) -> Techniques:
+        """The options of its decisions. They include confidence-based exits only if [lossy] names them."""
+        for_tensors = (name for name in self.codecs if name != "identity" and not is_for_pictures(name))
+        for_pictures = tuple(filter(is_for_pictures, self.codecs))
+        return Techniques(("identity", *for_tensors), for_pictures, early_exit=CONFIDENT_EXITS in self.lossy.named)
+
+    @property
+    def device_goals(self) -> DeviceGoals:
+        """The goals with the limit on degraded responses."""
+        degrade = None if self.lossy.under_pressure is None else bool(self.lossy.under_pressure)
+        return DeviceGoals(**asdict(self.goals), degrade=degrade, max_degraded=self.lossy.max_share)
+
+    @property
+    def episode_goals(self) -> DeviceGoals:
         """The goals of an episode.  An episode that is shorter than the goals' period gets a proportional share of the budgets."""
-        goals = self.goals
+        goals = self.device_goals
         share = min(self.workload.num_requests / compute_mean_rate_per_s(self.workload) / goals.period_s, 1.0)
         budgets = {name: share * limit for name in ("traffic_bytes", "energy_joules") if (limit := getattr(goals, name))}
         return replace(goals, period_s=share * goals.period_s, **budgets)
@@ -201,12 +205,7 @@ class Scenario(Config, kw_only=True):
     @property
     def episode_limits(self) -> RequestLimits:
         """The limits of a device during an episode."""
-        return RequestLimits(
-            max_similarity=self.workload.max_similarity,
-            allowance=self.allowance,
-            goals=self.episode_goals,
-            cascade_below=self.techniques.cascade_below,
-        )
+        return RequestLimits(max_similarity=self.workload.max_similarity, allowance=self.allowance, goals=self.episode_goals)
 
     @property
     def num_devices(self) -> int:
@@ -349,11 +348,12 @@ def read_scenario(path: Path) -> Scenario:
 
 def decode_scenario(tables: dict[str, Any], origin: str) -> Scenario:
     """The scenario in the tables of a file.  Raises InvalidConfig."""
+    refuse_renamed_keys(tables, origin)
     return decode_config(tables, Scenario, origin)
 
 
 def _load_tables(path: Path) -> dict[str, Any]:
-    return extend_tables(load_toml(path), str(path))
+    return extend_tables(translate_renamed_keys(load_toml(path)), str(path))
 
 
 def extend_tables(tables: dict[str, Any], origin: str) -> dict[str, Any]:

@@ -6,7 +6,6 @@ An episode has R requests of each of its devices.  Request k of device d has the
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Annotated
 
 import msgspec
@@ -14,14 +13,10 @@ import numpy as np
 
 from drlctl.envs.arrivals import replay_arrival_times
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, EXITS, name_codec
 from drlctl.runtime.config import Config, FilePath
-from drlctl.runtime.errors import describe_unknown_name
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
-from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
 from drlctl.runtime.topology import require
-from drlctl.runtime.transport.codecs import CODECS, is_for_pictures
 
 
 class WorkloadConfig(Config, kw_only=True):
@@ -49,8 +44,6 @@ class WorkloadConfig(Config, kw_only=True):
     max_similarity: Fraction = 1.0
     """Privacy limit: highest structural similarity (SSIM) of an image reconstructed from the data that leave the device. 0 keeps everything
     on the device, 1 is no limit. Partition points exceed every limit until a release or `drlctl profile --privacy` has measured them."""
-    allow_lossy: tuple[str, ...] = ()
-    """Lossy techniques allowed at any time: variants such as `int8-160`, `exits`, codecs such as `webp30` or `fp16-codec`, or `all`."""
     inputs: InputsConfig = InputsConfig()
     """Images that the requests carry."""
     arrivals: FilePath = ""
@@ -76,13 +69,6 @@ class WorkloadConfig(Config, kw_only=True):
     def grace_s(self) -> float:
         """Time from the deadline of an episode's request to its timeout."""
         return self.timeout_s - self.deadline_s if self.soft_slo else 0.0
-
-    def check_techniques(self, variants: Iterable[str]) -> None:
-        """Raise InvalidConfig for a name in `allow_lossy` that is neither a technique of drlctl nor one of these variants."""
-        known = {ALL_TECHNIQUES, EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS), *variants}
-        for name in self.allow_lossy:
-            is_known = name in known or known.issuperset(name.split("+")) or is_for_pictures(name)
-            require(is_known, describe_unknown_name("technique in workload.allow_lossy", name, sorted(known)))
 
 
 class BackgroundConfig(Config, kw_only=True):

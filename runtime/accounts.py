@@ -90,7 +90,7 @@ class Accounts:
     """The recent mean energy of a computed answer; 0 before the first one."""
     responses: Window = field(default_factory=Window)
     degraded: Window = field(default_factory=Window)
-    """The degraded ones among the responses.  Both are counted while `goals.degrade` is on."""
+    """The degraded ones among the responses.  Both are counted while graceful degradation is on."""
 
 
 def is_sound(accounts: Accounts) -> bool:
@@ -197,7 +197,7 @@ def count_request(accounts: Accounts, is_missed: bool) -> None:
 
 
 def count_response(accounts: Accounts, is_degraded: bool) -> None:
-    """Count a response for `goals.max_degraded`."""
+    """Count a response for `lossy.max_share`."""
     _add(accounts.responses, 1.0)
     _add(accounts.degraded, 1.0 if is_degraded else 0.0)
 

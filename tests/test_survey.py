@@ -151,7 +151,7 @@ def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     add(tmp_path, "small", f"{SIGNATURE} {{ {BODY} }}", pictures, HALF_BLIND, **PLAIN)
     large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
     add_model(str(large), ModelOptions(name="MODEL", data=pictures, other_models=("small=small",)), ignore_progress)
-    small, cascade = run("study techniques --model MODEL --set 'workload.allow_lossy=[\"small\"]'", "tiny.toml --seeds 5 --requests 15")
+    small, cascade = run("study techniques --model MODEL --set 'lossy.always=[\"small\"]'", "tiny.toml --seeds 5 --requests 15")
     assert small["on"]["accuracy"] == cascade["off"]["accuracy"] < cascade["on"]["accuracy"] == 1
 
 

@@ -80,5 +80,5 @@ def list_accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decisi
 
 
 def is_plain(decision: Decision) -> bool:
-    """Whether the decision is for fp32 without codec and early exit."""
-    return decision.variant == FULL_VARIANT and decision.codec == "identity" and not decision.early_exit
+    """Whether the decision is for fp32 without codec, early exit and cascade."""
+    return decision.variant == FULL_VARIANT and decision.codec == "identity" and not (decision.early_exit or decision.first)

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
+from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, decode_scenario
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import read_json, write_atomically, write_json
@@ -86,7 +87,9 @@ class TrainingFolder:
     def check_same(self, request: RunRequest) -> None:
         """Raise InvalidInput if the folder's run began with other arguments."""
         before = read_json(self.path / RUN_NAME, dict[str, Any], "the arguments of a training")
-        before["scenario"] = decode_scenario(before.get("scenario", {}), str(self.path / RUN_NAME))  # absent keys are defaults
+        before["scenario"] = decode_scenario(
+            translate_renamed_keys(before.get("scenario", {})), str(self.path / RUN_NAME)
+        )  # absent keys are defaults
         given = msgspec.json.decode(msgspec.json.encode(request)) | {"scenario": request.scenario}
         changed = [name for name, value in given.items() if before.get(name) != value]
         if changed:

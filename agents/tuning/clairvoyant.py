@@ -21,7 +21,7 @@ from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
 from drlctl.envs.simulation.compiled.episodes import Pool
-from drlctl.envs.simulation.compiled.setup import Setup
+from drlctl.envs.simulation.compiled.setup import Setup, check_no_cascades
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision
@@ -60,6 +60,7 @@ def find_clairvoyant_actions(
     if reasons := (*list_event_driven_features(scenario), *(name for name, is_used in others.items() if is_used)):
         raise InvalidConfig(f"the clairvoyant bound needs one device in the compiled simulator, but {scenario.name} has {reasons[0]}")
     cost_model = build_catalogue_costs(scenario, profile, split, decisions)
+    check_no_cascades(cost_model)
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
     rule = QueuePrice(cost_model)
     blocks = [seeds[start : start + _BLOCK] for start in range(0, len(seeds), _BLOCK)]

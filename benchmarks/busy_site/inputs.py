@@ -41,8 +41,7 @@ def prepare_inputs(work: Path, photos: Path, models: dict[str, Path], *, with_en
     """Make what the folder lacks."""
     if not (work / "tls.pem").exists():
         write_pictures(work, photos)
-        command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=servers -days 3650 -keyout -"
-        (work / "tls.pem").write_bytes(subprocess.run(command.split(), capture_output=True, check=True).stdout)
+        write_certificate(work)
     for name, file in models.items():
         if not (work / f"{name}.json").exists():
             shutil.copy(file, work / f"{name}.onnx")
@@ -51,6 +50,11 @@ def prepare_inputs(work: Path, photos: Path, models: dict[str, Path], *, with_en
         write_encoder(work / "encoder.onnx")
         write_sequences(work / "sequences")
         add_model(work, "encoder")
+
+
+def write_certificate(work: Path) -> None:
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=servers -days 3650 -keyout -"
+    (work / "tls.pem").write_bytes(subprocess.run(command.split(), capture_output=True, check=True).stdout)
 
 
 def write_pictures(work: Path, photos: Path) -> None:

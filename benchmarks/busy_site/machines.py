@@ -46,6 +46,7 @@ class Machines:
         self._keepers: list[multiprocessing.process.BaseProcess] = []
         self.cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, self.cores[:1])
+        stack.callback(os.sched_setaffinity, 0, self.cores)
         self._groups: dict[str, Path] = {}
         self._processes: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
         for name in SPEEDS if self.has_quotas else ():
@@ -95,17 +96,17 @@ class Machines:
         self._processes[name].append(process)
         return process
 
-    def _list_processes(self, name: str) -> list[psutil.Process]:
+    def list_processes(self, name: str) -> list[psutil.Process]:
         parents = [psutil.Process(process.pid) for process in self._processes[name] if process.poll() is None]
         return parents + [child for parent in parents for child in parent.children(recursive=True)]
 
     def read_cpu_s(self, *names: str) -> float:
         """The CPU time that the processes of these machines have used so far, with their ended children."""
-        return float(sum(sum(process.cpu_times()[:4]) for name in names for process in self._list_processes(name)))
+        return float(sum(sum(process.cpu_times()[:4]) for name in names for process in self.list_processes(name)))
 
     def signal(self, name: str, number: int) -> list[psutil.Process]:
         """Send a signal to all processes of a machine, and return them."""
-        processes = self._list_processes(name)
+        processes = self.list_processes(name)
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.send_signal(number)

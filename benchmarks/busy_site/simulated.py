@@ -65,7 +65,9 @@ class SiteModel:
 
     def __init__(self, work: Path, name: str, max_similarity: float, degrades: bool, without: Sequence[str]) -> None:
         folder = find_model_folder(work, name)
-        self.scenario = load_scenario(SCENARIO, settings=[f"workload.max_similarity={max_similarity}", *["goals.degrade=true"] * degrades])
+        self.scenario = load_scenario(
+            SCENARIO, settings=[f"workload.max_similarity={max_similarity}", *['lossy.under_pressure=["all"]'] * degrades]
+        )
         self.manifest = load_manifest(folder)
         self.profile = measure_reference(folder, self.scenario)
         self.policy = make_general_policy(self.profile, self.scenario)
@@ -75,7 +77,7 @@ class SiteModel:
         # Withdrawing them takes the lossy ones from the device's backups too.
         before, after = ({name_choice(find_techniques(self.manifest, each)) for each in part} for part in (costs.decisions, kept))
         self.limits = RequestLimits(
-            allowance=replace(self.scenario.allowance, withdrawn=frozenset(before - after)), goals=self.scenario.goals
+            allowance=replace(self.scenario.allowance, withdrawn=frozenset(before - after)), goals=self.scenario.device_goals
         )
 
 

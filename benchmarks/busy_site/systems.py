@@ -9,6 +9,7 @@ import time
 import urllib.request
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 from benchmarks.busy_site.machines import Machines
 from benchmarks.busy_site.sequences import LONG_BYTES
@@ -82,6 +83,18 @@ def wait_for_answer(machines: Machines, url: str, expected: bytes = b"") -> None
             return False
 
     machines.wait_until(is_answered, url)
+
+
+class System(Protocol):
+    """What a situation is played on."""
+
+    ports: dict[str, int]
+
+    def deploy(self, situation: Situation) -> None: ...
+
+    def start_server(self, name: str, situation: Situation) -> None: ...
+
+    def name_model(self, situation: Situation) -> str: ...
 
 
 class RivalSystem:
@@ -161,7 +174,7 @@ class RivalSystem:
 
 
 class DrlctlSystem:
-    """A site of `drlctl init` and `join`.  Its only settings are the privacy limit, and `goals.degrade` for those in DEGRADING."""
+    """A site of `drlctl init` and `join`.  Its only settings are the privacy limit, and `--degrade` for those in DEGRADING."""
 
     def __init__(self, name: str, machines: Machines) -> None:
         self._name = name
@@ -210,7 +223,7 @@ class DrlctlSystem:
         shutil.rmtree(self._folder, ignore_errors=True)
         options = ["--name", "first", "--address", self._machines.network.place("edge")]
         if self._name in DEGRADING:
-            options += ["--set", "goals.degrade=true"]
+            options.append("--degrade")
         if self._max_similarity < 1:
             options += ["--set", f"workload.max_similarity={self._max_similarity}"]
         process = self._machines.start("first", sys.executable, "-m", "drlctl", "init", model, *options, is_read=True)
@@ -264,7 +277,6 @@ class DrlctlSystem:
             self.run("release", "--bundle", "runs/train/bundle", "--no-canary")
 
 
-System = RivalSystem | DrlctlSystem
 RIVALS = (*SINGLE_TUNINGS, "haproxy-tuned", "script")
 DEGRADING = {"drlctl-degrade": "haproxy-overflow", "drlctl-small": "haproxy-small"}
 """A site with graceful degradation -> its rival.  The second pair also has a small model."""

@@ -172,7 +172,8 @@ class _Stage:
         workload = settings.get("workload", {})
         listed = experiment.deadlines_s if isinstance(experiment.deadlines_s, tuple) else tuple(folder.numbers(experiment.deadlines_s))
         self.deadlines_s = listed or ((workload["deadline_s"],) if "deadline_s" in workload else ())
-        exits = {"techniques": {"early_exit": any(info.exit_taken for info in profile.variants.values())}}
+        has_thresholds = any(info.exit_taken for info in profile.variants.values())
+        exits = {"lossy": {"always": ["all", "confident-exits"]}} if has_thresholds else {}
         self._num_requests = workload.get("num_requests", len(listed) or NUM_REQUESTS)
         if is_saturated and self._num_requests < 2:
             raise InvalidConfig(f"{experiment.name!r}: a throughput needs two requests or more; raise workload.num_requests")

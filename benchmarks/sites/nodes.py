@@ -75,7 +75,7 @@ def build_manifest(model: ModelSpec) -> Manifest:
 
 @cache
 def load_site_scenario(*, degrades: bool) -> Scenario:
-    return load_scenario(SCENARIO, settings=[f"goals.degrade={str(degrades).lower()}"])
+    return load_scenario(SCENARIO, settings=['lossy.under_pressure=["all"]' if degrades else "lossy.under_pressure=[]"])
 
 
 @cache
@@ -123,7 +123,7 @@ class SimulatedHost(VirtualNode):
         site = self._world.site
         scenario = self._nodes.scenario
         models = HostedModels(list(self._manifests.values()))
-        limits = RequestLimits(allowance=scenario.allowance, goals=scenario.goals)
+        limits = RequestLimits(allowance=scenario.allowance, goals=scenario.device_goals)
         policies = {
             model.name: RunningPolicy(build_policy(model, degrades=site.degrades)) for model in (site.models if tier == "device" else ())
         }

@@ -19,6 +19,7 @@ from benchmarks.goals import read_uplinks
 from drlctl.agents.heuristics.selection import is_plain
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
+from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.objective import Objective
 from drlctl.envs.pairing import Pair, pair
 from drlctl.envs.scenario import Scenario
@@ -27,7 +28,6 @@ from drlctl.runtime.energy.model import RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.messages.goals import Goals
 from drlctl.runtime.profiling.profile import Overheads, Profile, SpeedTrace, VariantProfile
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, RateConfig, TraceRate
@@ -63,7 +63,7 @@ def draw_world(profile: Profile, rng: np.random.Generator, measured: TraceRate |
     """
     scenario, changed = _draw_scenario(profile, rng, measured)
     decisions: Sequence[Decision] = list_allowed_decisions(changed, scenario)
-    if scenario.goals.degrade:
+    if scenario.lossy.under_pressure:
         decisions = [each for each in decisions if each.codec == "identity" and changed.end(each) == changed.num_stages]
     elif rng.random() < 0.45:
         decisions = [each for each in decisions if is_plain(each) and changed.end(each) == changed.num_stages]
@@ -119,7 +119,7 @@ def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRa
             name="random",
             model=profile.model,
             topology=topology,
-            goals=Goals(degrade=rng.random() < 0.15),
+            lossy=LossyConfig(under_pressure=("all",) if rng.random() < 0.15 else ()),
             workload=WorkloadConfig(
                 num_requests=100 // num_devices if batches else int(between(100, 300) / math.sqrt(num_devices)),
                 rate_per_s=calm,

@@ -2,6 +2,7 @@
 
 The text `int8 x1 d2-e5` means the variant int8 up to exit 1.  The device computes the stages before 2, the edge those from 2 to before 5,
 and the cloud the rest.  With `x<1`, an earlier exit may answer if it is confident.  A further word names the codec for the links.
+`int8 x0 then fp32 x1 d0-e5` is a cascade.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidDecision, InvalidInput, UnknownModel
 from drlctl.runtime.messages import TIERS, Decision, Outcome, StatusReport
 
-LABEL = re.compile(r"(?P<variant>\S+) x(?P<early><?)(?P<exit>\d+) d(?P<p>\d+)-e(?P<q>\d+)(?: (?P<codec>\S+))?")
+FIRST_STEP = r"(?:(?P<first>\S+) x(?P<first_exit>\d+) then )?"
+LABEL = re.compile(FIRST_STEP + r"(?P<variant>\S+) x(?P<early><?)(?P<exit>\d+) d(?P<p>\d+)-e(?P<q>\d+)(?: (?P<codec>\S+))?")
 """A decision as text, as written by `Decision.label`."""
 
 
@@ -28,6 +30,7 @@ def parse_decision(text: str, manifest: Manifest) -> Decision:
         exit=int(match["exit"]),
         early_exit=bool(match["early"]),
         codec=match["codec"] or "identity",
+        first=(match["first"], int(match["first_exit"])) if match["first"] else None,
     )
     manifest.check(decision)
     return decision

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import describe_saving
+from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
+from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.extras import is_installed
 from drlctl.runtime.inference.quality import KINDS
 from drlctl.runtime.messages import TensorSpec
@@ -91,7 +93,8 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
     accuracies = {name: f"{each.accuracy[-1]:.1%}" for name, each in built.variants.items() if each.accuracy}
     rows = [(built.full_variant, "exact", "-", accuracies.get(built.full_variant, "-"), f"{full_ms:.1f}", "0%")]
     points = {built.full_variant: (full_ms, 1.0)}
-    for name, each in sorted(built.lossy_choices.items(), key=lambda item: -item[1].agreement):
+    shown = {name: each for name, each in built.lossy_choices.items() if wide or len(each.techniques) == 1}
+    for name, each in sorted(shown.items(), key=lambda item: -item[1].agreement):
         time_ms = full_ms * (1 - each.saved_time)
         agreement = f"{each.agreement:.1%}" if each.num_examples else "-"
         rows.append((name, agreement, str(each.num_examples), accuracies.get(name, "-"), f"{time_ms:.1f}", f"{each.saved_traffic:.0%}"))
@@ -104,14 +107,20 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
         _plot_agreement(points)
     print_text(f"agreement: with the full model; a prediction disagrees if it has {KINDS[built.answer].change}")
     print_text("examples: empty predictions, and one that most examples share, count only if the technique changes them")
-    for name, each in built.lossy_choices.items():
+    if num_combined := len(built.lossy_choices) - len(shown):
+        print_text(f"{num_combined} combinations of these were measured too, and --wide shows them; no other combination is used")
+    if LEARNED in built.variants:
+        print_text(f"{LEARNED}: an exit that each device fits to its own traffic, and measures there")
+    for name, each in shown.items():
         if each.flaw:
             print_text(f"note: graceful degradation does not use {name}, because {each.flaw}")
     print_text()
     print_text("Responses are exact unless you enable lossy optimisations, with an option of up, init or release.")
     print_text("To degrade only the responses that would be late:  --degrade")
-    example = next(iter(built.lossy_choices.values())).techniques[0]
-    print_text(f"To allow a technique at any time:  --set 'workload.allow_lossy=[\"{example}\"]'")
+    if built.answer == CLASS:
+        print_text("To let cheap predictions answer whenever they are safe enough:  --set lossy.agreement=0.99")
+    example = max(shown.values(), key=lambda each: (bool(each.saved_time), each.agreement)).techniques[0]
+    print_text(f"To allow a technique at any time:  --set 'lossy.always=[\"{example}\"]'")
     print_text()
 
 

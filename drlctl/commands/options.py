@@ -168,7 +168,7 @@ TrafficOption = Annotated[
 ]
 EnergyOption = Annotated[str, typer.Option(help="Energy budget for the same period, such as 500Wh [default: goals.energy_joules].")]
 DegradeOption = Annotated[
-    bool | None, typer.Option(help="Serve a lossy variant where the full model would miss the SLO or a budget [default: goals.degrade].")
+    bool | None, typer.Option(help="Serve a lossy variant where the full model would miss the SLO or a budget [default: as in lossy].")
 ]
 TimestepsOption = Annotated[
     int | None, typer.Option("--n-timesteps", "-n", min=1, help="Number of training timesteps, one per decision [default: the scenario's].")
@@ -211,7 +211,7 @@ def list_goal_settings(slo: str, on_time: str, traffic: str, energy: str, degrad
         if value[-1:].isdigit():
             raise typer.BadParameter(f"{value} needs a unit, as in --slo 300ms, --traffic 2GB or --energy 500Wh")
     if degrade is not None:
-        given["goals.degrade"] = str(degrade).lower()
+        given["lossy.under_pressure"] = '["all"]' if degrade else "[]"
     return [f"{key}={value}" for key, value in given.items() if value]
 
 

@@ -41,4 +41,6 @@ def describe_choice(decision: Decision, cost_model: CostModel) -> DecisionText:
         details.append(f"{'up to ' if decision.early_exit else ''}exit {decision.exit}")
     if decision.codec != "identity":
         details.append(decision.codec)
+    if decision.first is not None:
+        details.append(f"if {decision.first[0]} at exit {decision.first[1]} is unsure")
     return DecisionText(describe_placement(decision, cost_model.exit_ends), ", ".join(details))

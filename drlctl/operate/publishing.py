@@ -54,7 +54,8 @@ POLICY_KEYS = (
     "objective.*",
     "goals.*",
     "workload.*",
-    "techniques.*",
+    "lossy.*",
+    "codecs",
     "*_factors*",
     "topology.compute_power*",
     "topology.radio*",
@@ -273,7 +274,9 @@ def _ensure_privacy(
         return model
     model = measured.get(model.version, model)
     manifest = folder.manifest(model)
-    missing = [name for name in manifest.list_allowed_variants(scenario.allowance) if not manifest.variants[name].reconstruction_ssim]
+    missing = [
+        name for name in manifest.list_allowed_variants(scenario.allowance, "edge") if not manifest.variants[name].reconstruction_ssim
+    ]
     if not missing:
         return model
     with TemporaryDirectory(prefix="drlctl-") as name:
@@ -309,7 +312,7 @@ def _choose_policies(
     if unknown := {*given, *choosers} - draft.versions.keys():
         raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(draft.versions)}")
     scenario = parse_description(draft.description)
-    scenario.workload.check_techniques({name for model in draft.models for name in folder.manifest(model).variants})
+    scenario.lossy.check_techniques({name for model in draft.models for name in folder.manifest(model).variants})
     is_outdated = select_keys(list_changes(base.description, draft.description), POLICY_KEYS)
     chosen = {}
     for model in draft.models:

@@ -28,10 +28,10 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_rule
-from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.model import CostModel, follow_measurements
 from drlctl.envs.observation_batch import RawState
 from drlctl.policy.choosers import Chooser, ChooserProcess, find_allowed
-from drlctl.policy.drift import MAX_DRIFT, DriftWatch
+from drlctl.policy.drift import MAX_ADJUSTED, MAX_DRIFT, DriftWatch
 from drlctl.policy.model_policy import ModelPolicy, open_policy
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
@@ -40,6 +40,7 @@ from drlctl.runtime.errors import InvalidBundle, InvalidDecision, InvalidInput
 from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
+from drlctl.runtime.messages.learning import MeasuredOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.protocol.policy import OwnDecision
 
@@ -63,6 +64,7 @@ class RunningPolicy:
         self._degraded: dict[Decision, float] = {}
         """The expected error of each degraded decision."""
         self._network = BundlePolicy(policy.bundle)
+        self._recent_networks: deque[BundlePolicy] = deque(maxlen=MAX_ADJUSTED)
         self._chooser = chooser
         self._errors: deque[str] = deque(maxlen=NUM_RECENT)
         """For each of the last requests, why the policy failed; empty if it did not."""
@@ -75,20 +77,26 @@ class RunningPolicy:
             return errors[-1]
         return ""
 
-    def keep_to(self, manifest: Manifest, allowance: Allowance) -> None:
-        """Choose only what `allowance` permits.  A class or agent keeps its catalogue; the fallback replaces forbidden choices."""
-        if allowance == self._allowance:
-            return
+    def keep_to(self, manifest: Manifest, allowance: Allowance, measured: MeasuredOptions = ()) -> None:
+        """Choose only what `allowance` permits.  A class or agent keeps its catalogue; the fallback replaces forbidden choices.
+
+        The network and the fallback also use `measured`. A chooser does not, so it never takes the learned exit.
+        """
+        if allowance != self._allowance:
+            self._follow_allowance(manifest, allowance)
+        self.fallback.adjust(measured)
+
+    def _follow_allowance(self, manifest: Manifest, allowance: Allowance) -> None:
         self._allowance = allowance
         errors = zip(self._policy.cost_model.decisions, self._policy.cost_model.mean("expected_error"), strict=True)
         self._degraded = {each: error for each, error in errors if allowance.classify(manifest, each) == LossLevel.DEGRADED}
         with suppress(InvalidInput):  # the policy needs a choice that is no longer allowed, so the device replaces its decisions
             catalogue = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
-            present = self.fallback.cost_model
+            present = self.fallback.given
             if (catalogue.decisions, catalogue.loss_levels) != (present.decisions, present.loss_levels):
                 self.fallback = DriftWatch(catalogue, self._max_drift)
                 if isinstance(self._chooser, Chooser):
-                    self._chooser = Chooser(self._policy.chooser, _keep_allowed(self._policy.cost_model, manifest, allowance), catalogue)
+                    self._chooser = Chooser(self._policy.chooser, *_list_for_chooser(self._policy, manifest, allowance))
 
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request.  Raises nothing."""
@@ -127,12 +135,12 @@ class RunningPolicy:
             decision = self._chooser.decide(observation, watch.speeds)
             error = self._degraded.get(decision.to_candidate())
             if error is not None and error > self._find_max_error(observation):
-                raise InvalidDecision(f"{decision.label()} degrades this request further than goals.degrade allows")
+                raise InvalidDecision(f"{decision.label()} degrades this request further than graceful degradation allows")
             return decision, "policy"
         # `beyond` has the tiers, links and other parts whose drift is beyond the limit.
         if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
             return watch(observation), "drift"
-        if self._network.bundle.manifest.cost_model is not watch.cost_model:  # the speeds or the allowed decisions have changed
+        if self._network.bundle.manifest.cost_model is not watch.cost_model:  # the speeds, measurements or allowed decisions have changed
             self._refit_network()
         return self._network.decide(observation), "policy"
 
@@ -143,7 +151,13 @@ class RunningPolicy:
         return max(self._degraded.get(each, -1.0) for each in itertools.compress(rule.decisions, allowed))
 
     def _refit_network(self) -> None:
-        self._network = BundlePolicy(self._network.bundle.replace_cost_model(self.fallback.cost_model))
+        cost_model = self.fallback.cost_model
+        known = (each for each in self._recent_networks if each.bundle.manifest.cost_model is cost_model)
+        network = next(known, None)
+        if network is None:
+            network = BundlePolicy(self._network.bundle.replace_cost_model(cost_model))
+            self._recent_networks.append(network)
+        self._network = network
 
     def _count_error(self, error: Exception) -> Reason:
         text = f"the policy for {self.fallback.cost_model.model} fails: {error}"[:MAX_ERROR_CHARS]
@@ -188,8 +202,7 @@ class PolicyLoader:
         policy.bundle.check_built(manifest)
         if policy.warning:
             log.warning("%s", policy.warning)
-        catalogue = _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
-        all_decisions = _keep_allowed(policy.cost_model, manifest, allowance)  # may have more than the catalogue
+        all_decisions, catalogue = _list_for_chooser(policy, manifest, allowance)
         chooser: Chooser | ChooserProcess | None = None
         if find_rule(policy.chooser):
             chooser = Chooser(policy.chooser, all_decisions, catalogue)
@@ -199,6 +212,14 @@ class PolicyLoader:
         running = RunningPolicy(policy, max_drift, chooser)
         running.keep_to(manifest, allowance)
         return running
+
+
+def _list_for_chooser(policy: ModelPolicy, manifest: Manifest, allowance: Allowance) -> tuple[CostModel, CostModel]:
+    """The cost models of all allowed decisions, and of those in the catalogue."""
+    all_decisions, catalogue = (
+        follow_measurements(_keep_allowed(each, manifest, allowance), ()) for each in (policy.cost_model, policy.bundle.manifest.cost_model)
+    )
+    return all_decisions, catalogue
 
 
 def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowance) -> CostModel:

@@ -31,7 +31,7 @@ import numpy as np
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.comparison import RequestComparer, Times
-from drlctl.envs.cost.model import CostModel, remove_tuning
+from drlctl.envs.cost.model import CostModel, follow_measurements, remove_tuning
 from drlctl.envs.cost.ranges import LinkRange
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.observation_batch import RawState
@@ -52,6 +52,7 @@ from drlctl.runtime.messages import (
     Tier,
 )
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
+from drlctl.runtime.messages.learning import MeasuredOptions
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES
 
 MAX_DRIFT = 2.0
@@ -78,6 +79,8 @@ LINK_AGE_S = 30.0
 """Older measurements of a link do not count."""
 NUM_ARRIVALS = 64
 """Number of recent requests over which the load is measured."""
+MAX_ADJUSTED = 8
+"""Number of tenants between which a device switches without computing a cost model anew."""
 SHORTEST_S = 1e-6
 LINKS: tuple[Part, Part] = ("uplink", "wan")
 CONDITIONS = frozenset({*LINKS, "load"})
@@ -132,8 +135,13 @@ class DriftWatch:
         if all(num_bytes > 0 for num_bytes in cost_model.uplink_bytes):
             raise InvalidProfile("the cost model has no decision that runs everything on the device, which it needs if the edge is down")
         self._comparison = RequestComparer(cost_model)
-        self.cost_model = self._given = cost_model
-        """`_given` never changes.  `cost_model` is scaled to the reported `speeds`, and `rule` also applies `_factors` to it."""
+        self.given = cost_model
+        self.cost_model = follow_measurements(cost_model, ())
+        """`given` never changes.  `cost_model` has the reported `speeds` and the measurements, and `rule` also applies `_factors` to it."""
+        self._measured: MeasuredOptions = ()
+        self._fitted = cost_model
+        self._adjusted: dict[MeasuredOptions, CostModel] = {(): self.cost_model}
+        """`_fitted`, which has only the speeds, with each of the latest measurements. Tenants have different ones, and take turns."""
         self._followed: dict[Tier, object] = {}
         """The speeds and cores in each tier's last telemetry."""
         self._batch: dict[Hashable, tuple[Observation, Ended]] = {}
@@ -167,18 +175,31 @@ class DriftWatch:
     def follow(self, nodes: Sequence[NodeTelemetry]) -> None:
         """Update the cost model to these nodes' speeds.  A tier that is away keeps its last speed."""
         for node in nodes:
-            if self._given.speeds is not None and self._followed.get(node.tier) != (node.speeds, node.cores):
+            if self.given.speeds is not None and self._followed.get(node.tier) != (node.speeds, node.cores):
                 self._followed[node.tier] = node.speeds, node.cores
                 self._refit(nodes)
 
+    def adjust(self, measured: MeasuredOptions) -> None:
+        """Update the cost model to what the device has measured on the traffic of the next request's tenant."""
+        if measured == self._measured:
+            return
+        self._measured = measured
+        self.cost_model = self._adjusted.pop(measured, None) or follow_measurements(self._fitted, measured)
+        self._adjusted[measured] = self.cost_model
+        if len(self._adjusted) > MAX_ADJUSTED:
+            del self._adjusted[next(iter(self._adjusted))]
+        self._rule = None
+
     def _refit(self, nodes: Sequence[NodeTelemetry]) -> None:
         """A change of a tier's speed takes milliseconds, and clears its samples."""
-        reported = read_reported_speeds(nodes, self._given.model_version)
+        reported = read_reported_speeds(nodes, self.given.model_version)
         changed = [tier for tier, speed in reported.items() if speed != self.speeds.get(tier)]
         if not changed:
             return
         self.speeds = self.speeds | reported
-        self.cost_model = fit_to_speeds(self._given, self.speeds)
+        self._fitted = fit_to_speeds(self.given, self.speeds)
+        self.cost_model = follow_measurements(self._fitted, self._measured)
+        self._adjusted = {self._measured: self.cost_model}
         self._comparison = RequestComparer(self.cost_model)
         for tier in changed:
             self._samples[tier] = _Samples()

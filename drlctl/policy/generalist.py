@@ -12,9 +12,8 @@ A chooser is a rule, class or agent that decides in place of the network.
 from __future__ import annotations
 
 import hashlib
-import itertools
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -25,9 +24,10 @@ from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
 from drlctl.agents.own_policies import find_rule
 from drlctl.envs.cost.catalogue import build_general_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model
-from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, Techniques, load_scenario
+from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, EXITS, PICTURE_CODECS, find_techniques
+from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, EXITS, PICTURE_CODECS, find_techniques, uses_learned_exit
+from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.transport.codecs import is_for_pictures
@@ -51,9 +51,8 @@ def measure_reference(model_dir: Path, scenario: Scenario, chooser: str = "") ->
         codecs = PICTURE_CODECS
         if chooser and not find_rule(chooser):
             codecs += NO_TECHNIQUES.picture_codecs
-    return build_reference_profile(
-        model_dir, sorted({*codecs, *scenario.techniques.codecs, *filter(is_for_pictures, scenario.workload.allow_lossy)})
-    )
+    named = filter(is_for_pictures, scenario.lossy.named)
+    return build_reference_profile(model_dir, sorted({*codecs, *scenario.techniques.codecs, *named}))
 
 
 def pack_generalist(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
@@ -121,33 +120,50 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with all decisions that the scenario allows."""
     built = build_cost_model(profile, restrict_to_profile(scenario, profile))
     every = replace(built, link_ranges=(), shortest_gap_s=0.0)  # without ranges of a training, no link or load counts as drift
-    # A decision is useful unless its answers are always wrong.  The warnings name the settings that no useful decision follows.
-    useful = [decision for decision, error in zip(every.decisions, every.mean("expected_error"), strict=True) if error < 1]
-    if scenario.goals.degrade and not any(find_techniques(profile, decision) for decision in useful):
-        log.warning("goals.degrade has no effect on %s, which has no measured variant; add it again with --unlabelled", profile.model)
-    for name in scenario.workload.allow_lossy:
-        if name != ALL_TECHNIQUES and not any(name in find_techniques(profile, decision) for decision in useful):
-            log.warning("workload.allow_lossy has %r, but the policy for %s cannot use that technique", name, profile.model)
-    techniques = scenario.techniques
-    named = set(techniques.codecs)
-    if set(techniques.picture_codecs) not in (set(NO_TECHNIQUES.picture_codecs), set(PICTURE_CODECS)):
-        named.update(techniques.picture_codecs)
-    if unused := named - {decision.codec for decision in useful}:
-        log.warning("[techniques] has %s, which the policy for %s cannot use within the limits of [workload]", min(unused), profile.model)
-    if techniques.early_exit and not any(decision.early_exit for decision in useful):
-        log.warning("techniques.early_exit has no effect on %s, which has no calibrated exits that the site allows", profile.model)
+    # A decision is useful unless its answers are always wrong. The learned exit gets better on a device.
+    errors = zip(every.decisions, every.mean("expected_error"), strict=True)
+    useful = [decision for decision, error in errors if error < 1 or uses_learned_exit(decision)]
+    _warn_of_unused_settings(profile, scenario, useful)
     if useful:
         return every.restrict(useful)
     return every
 
 
+def _warn_of_unused_settings(profile: Profile, scenario: Scenario, useful: Sequence[Decision]) -> None:
+    lossy = scenario.lossy
+    model = profile.model
+    used = {name for decision in useful for name in find_techniques(profile, decision)}
+    if any(decision.early_exit for decision in useful):
+        used.add(CONFIDENT_EXITS)
+
+    if lossy.under_pressure and not used:
+        log.warning("graceful degradation has no effect on %s, which has no measured variant; add it again with --unlabelled", model)
+    for name in dict.fromkeys(lossy.named):
+        if name != ALL_TECHNIQUES and name not in used:
+            log.warning("[lossy] has %r, but the policy for %s cannot use that technique", name, model)
+    if lossy.agreement and not any(decision.first for decision in useful):
+        log.warning("lossy.agreement gives %s no cascade; that needs a classifier that this version has added with examples", model)
+
+    techniques = scenario.techniques
+    named = set(techniques.codecs)
+    if set(techniques.picture_codecs) not in (set(NO_TECHNIQUES.picture_codecs), set(PICTURE_CODECS)):
+        named.update(techniques.picture_codecs)
+    if unused := named - {decision.codec for decision in useful}:
+        log.warning("codecs has %s, which the policy for %s cannot use within [lossy] and the privacy limit", min(unused), model)
+
+
 def restrict_to_profile(scenario: Scenario, profile: Profile) -> Scenario:
-    """The scenario with the model of a reference profile, and only the techniques that such a profile measures."""
+    """The scenario with the model of a reference profile, and the codecs and confidence-based exits that this profile has measured."""
     full = profile.variants[profile.full_variant]
-    wants_exits = scenario.techniques.early_exit or scenario.goals.degrade or EXITS in scenario.workload.allow_lossy
-    techniques = Techniques(
-        codecs=("identity", *itertools.filterfalse(is_for_pictures, full.codecs)),
-        picture_codecs=tuple(filter(is_for_pictures, full.codecs)),
-        early_exit=bool(wants_exits and full.exit_taken),
-    )
-    return replace(scenario.replace_model(profile.model), techniques=techniques, job=None)
+    lossy = scenario.lossy
+
+    def complete(names: tuple[str, ...]) -> tuple[str, ...]:
+        others = tuple(name for name in names if name != CONFIDENT_EXITS)
+        wants_exits = not {ALL_TECHNIQUES, EXITS, CONFIDENT_EXITS}.isdisjoint(names)
+        return (*others, CONFIDENT_EXITS) if wants_exits and full.exit_taken else others
+
+    under_pressure = lossy.under_pressure and complete(lossy.under_pressure)
+    if lossy.always and not complete(lossy.always):
+        under_pressure = under_pressure or ()  # two unset lists would allow a built-in model everything
+    lossy = replace(lossy, always=complete(lossy.always), under_pressure=under_pressure)
+    return replace(scenario.replace_model(profile.model), codecs=tuple(full.codecs), lossy=lossy, job=None)

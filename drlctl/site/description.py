@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 import tomli_w
 
+from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
 from drlctl.runtime.config import list_named_files, parse_setting
 from drlctl.runtime.errors import InvalidConfig
@@ -82,13 +83,12 @@ def read_limits(description: str) -> RequestLimits:
         workload.deadline_s,
         workload.max_similarity,
         scenario.allowance,
-        scenario.goals,
+        scenario.device_goals,
         timeout_s=max(workload.timeout_s, workload.deadline_s),
         tenant_similarities={"": tenants[0].max_similarity} | {tenant.name: tenant.max_similarity for tenant in tenants},
         has_private_data=scenario.fit.data.private,
         max_distances={tier: -1 if cache is None or cache.max_distance is None else cache.max_distance for tier, cache in caches.items()},
         filter_threshold=device.filter.threshold if device.filter else -1,
-        cascade_below=scenario.techniques.cascade_below,
     )
 
 
@@ -204,7 +204,7 @@ def check_no_files(before: str, after: str) -> None:
 
 def _parse_tables(text: str) -> Tables:
     try:
-        return BASE | tomllib.loads(text)
+        return BASE | translate_renamed_keys(tomllib.loads(text))
     except (ValueError, RecursionError) as exc:
         raise InvalidConfig(f"the site's configuration is not valid TOML: {exc}") from exc
 

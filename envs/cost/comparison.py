@@ -122,6 +122,8 @@ class RequestComparer:
                 error = float(not ended.correct)
             else:
                 error = model.expected_error[path]
+                if ended.is_first_step:
+                    error = self.cost_model.first_step_errors.get(model.decisions[0], error)
             quantities = _Quantities(outcome, error)
             quantities.leakage = model.leakage[path]
             quantities.memory_bytes = int(model.memory_bytes[path])

@@ -11,16 +11,23 @@ that leaves at an exit after n stages uses
 
 and the heads of all exits on the way.  So an exit path is predicted, simulated and charged like a decision without early exit.
 
+A cascade has two exit paths: its first step alone, and that step followed by the escalation.
+
 Two simplifications: the exit of each example is the one measured without a codec, although a lossy codec changes the confidence.  If a
 lossy codec is used on both links, an answer counts as right if it is right with the codec on each link alone.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
+from msgspec.structs import replace
 
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
+from drlctl.runtime.inference.calibration import calibrate, thin_checks
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile, read_bits
 from drlctl.runtime.transport.codecs import is_for_pictures
@@ -50,8 +57,10 @@ FACTS = ExitPath._fields[2:]
 """Fields from which costs are computed."""
 
 
-def list_exit_paths(profile: Profile, decision: Decision, split: str) -> list[ExitPath]:
-    """The exit paths of a decision, by rising exit.  Their shares sum to 1, and some may be 0."""
+def list_exit_paths(profile: Profile, decision: Decision, split: str, agreement: float = DEFAULT_AGREEMENT) -> list[ExitPath]:
+    """The exit paths of a decision, by rising exit.  Their shares sum to 1, and some may be 0. `agreement`: the target of a cascade."""
+    if decision.first is not None:
+        return _list_cascade_paths(profile, decision, split, find_escalations(profile, decision.first, split, agreement))
     if not decision.early_exit:
         return [_build_exit_path(profile, decision, decision.exit, split, 1.0, None)]
     taken = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit)
@@ -60,6 +69,36 @@ def list_exit_paths(profile: Profile, decision: Decision, split: str) -> list[Ex
         leaves = taken == exit
         exit_paths.append(_build_exit_path(profile, decision, exit, split, float(leaves.mean()), leaves if leaves.any() else None))
     return exit_paths
+
+
+def split_cascade(decision: Decision, exit_ends: Sequence[int]) -> tuple[Decision, ...]:
+    """The first step and the escalation of a cascade, as decisions of their own."""
+    assert decision.first is not None
+    variant, exit = decision.first
+    end = exit_ends[exit]
+    return Decision(model=decision.model, variant=variant, cuts=(end, end), exit=exit), replace(decision, first=None)
+
+
+def find_escalations(profile: Profile, first: tuple[str, int], split: str, agreement: float) -> np.ndarray:
+    """bool [examples]: those of the split for which this first step of a cascade is too risky."""
+    variant, exit = first
+    checks = profile.variants[variant].checks
+    escalates: np.ndarray = np.abs(checks[split][exit]) < _find_min_margin(checks["validation"][exit], agreement)
+    return escalates
+
+
+@lru_cache(maxsize=64)
+def _find_min_margin(checks: tuple[float, ...], agreement: float) -> float:
+    return calibrate(thin_checks(checks), agreement).min_margin
+
+
+def _list_cascade_paths(profile: Profile, decision: Decision, split: str, escalates: np.ndarray) -> list[ExitPath]:
+    first, second = (
+        _build_exit_path(profile, step, step.exit, split, float(ends.mean()), ends if ends.any() else None)
+        for step, ends in zip(split_cascade(decision, profile.exit_ends), (~escalates, escalates), strict=True)
+    )
+    device_bytes = 0.0 if second.device_s else first.memory_bytes
+    return [first, second._replace(device_s=first.device_s + second.device_s, memory_bytes=second.memory_bytes + device_bytes)]
 
 
 def find_right_answers(profile: Profile, decision: Decision, exit: int, split: str) -> np.ndarray:
@@ -142,7 +181,7 @@ def _estimate_bytes(profile: Profile, decision: Decision, cut: int, split: str) 
 
 
 def _compute_error(profile: Profile, decision: Decision, exit: int, split: str, leaves: np.ndarray | None) -> float:
-    if not decision.early_exit and decision.codec == "identity":
+    if leaves is None and not decision.early_exit and decision.codec == "identity":
         return 1.0 - profile.variants[decision.variant].accuracy[split][exit]
     right = find_right_answers(profile, decision, exit, split)
     return 1.0 - float(right[leaves].mean() if leaves is not None else right.mean())

@@ -10,7 +10,7 @@ model.  A decision with cuts (p, q) whose exit is after `end` stages
     runs stages [q, end) in the cloud         if q < end
 
 The exit's head runs with the last stage.  An exit path is a decision together with the exit at which a request really leaves.
-A decision with early exit has several of them (envs/cost/exit_paths.py).
+A decision with early exit has several of them, and a cascade has two (envs/cost/exit_paths.py).
 The FACTS of an exit path are its compute times, bytes, error, leakage and memory: the fields `device_s` to `memory_bytes` of CostModel.
 
 A bundle, the files of a trained policy, stores its cost model as JSON, and its digest covers that.
@@ -27,17 +27,18 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.exit_paths import FACTS, find_decoding_tier, list_exit_paths
+from drlctl.envs.cost.exit_paths import FACTS, find_decoding_tier, list_exit_paths, split_cascade
 from drlctl.envs.cost.ranges import LinkRange, compute_link_range, compute_shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, build_training_job
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario, Techniques
-from drlctl.runtime.artifacts.losses import estimate_agreement
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, LEARNED, estimate_agreement, uses_learned_exit
 from drlctl.runtime.artifacts.manifest import look_up_similarity
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
 from drlctl.runtime.messages.common import LossLevel
+from drlctl.runtime.messages.learning import MeasuredOptions
 from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
@@ -95,7 +96,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """[V] bytes from the device on the wire, header included; 0 if nothing leaves it."""
     wan_bytes: tuple[float, ...]
     expected_error: tuple[float, ...]
-    """[V] 1 - accuracy, measured on `split`.  For your own model, policies count each disagreement with it as an error."""
+    """[V] 1 - accuracy, measured on `split`.  For your own model, policies count each disagreement with it as an error,
+    except in a cascade, whose disagreement the owner has accepted."""
     leakage: tuple[float, ...]
     """[V] 1 if the raw input leaves the device, 0 if nothing does, else the distance correlation of the sent tensors with it."""
     memory_bytes: tuple[float, ...]
@@ -193,7 +195,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         num_exits = len(self.exit_ends)
         if num_exits == 0 or self.exit_ends[0] < 1 or list(self.exit_ends) != sorted(set(self.exit_ends)):
             raise InvalidProfile(f"cost model: exit_ends must rise from at least 1, got {self.exit_ends}")
-        last = max(*self.exit_path_exit, *[decision.exit for decision in self.decisions])
+        firsts = [decision.first[1] for decision in self.decisions if decision.first is not None]
+        last = max(*self.exit_path_exit, *firsts, *[decision.exit for decision in self.decisions])
         if last >= num_exits:
             raise InvalidProfile(f"cost model: exit {last} does not exist; exits are 0..{num_exits - 1}")
 
@@ -204,6 +207,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         worst = int(np.abs(shares - 1.0).argmax())
         if abs(shares[worst] - 1.0) > 1e-6:
             raise InvalidProfile(f"cost model: the exit path shares of decision {worst} must sum to 1, got {shares[worst]:g}")
+        if any(each.first is not None and self.exit_path_decision.count(index) != 2 for index, each in enumerate(self.decisions)):
+            raise InvalidProfile("cost model: every cascade needs two exit paths")
         if max(self.expected_error) > 1:
             raise InvalidProfile(f"cost model: every expected_error must be in 0..1, got {max(self.expected_error):g}")
 
@@ -263,13 +268,32 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return np.array(self.exit_ends)[np.array(self.exit_path_exit)]
 
     @cached_property
+    def escalations(self) -> list[int]:
+        """The exit paths on which a cascade escalates. The one before each is its first step alone."""
+        owners = self.exit_path_decision
+        return [path for path in range(1, len(owners)) if owners[path] == owners[path - 1] and self.decisions[owners[path]].first]
+
+    @cached_property
+    def exit_path_steps(self) -> list[Decision]:
+        """[V] each exit path's decision. For a cascade it is the step that answers."""
+        steps = [self.decisions[owner] for owner in self.exit_path_decision]
+        for path in self.escalations:
+            steps[path - 1 : path + 1] = split_cascade(steps[path], self.exit_ends)
+        return steps
+
+    @cached_property
+    def first_step_errors(self) -> dict[Decision, float]:
+        """The first step of each cascade -> the expected error of its responses that do not escalate."""
+        return {self.exit_path_steps[path - 1]: self.expected_error[path - 1] for path in self.escalations}
+
+    @cached_property
     def exit_path_cuts(self) -> np.ndarray:
-        """int64 [2, V]: the cuts p and q of each exit path's decision."""
-        return np.array([decision.cuts for decision in self.decisions]).T[:, np.array(self.exit_path_decision)]
+        """int64 [2, V]: the cuts p and q of each exit path's step."""
+        return np.array([step.cuts for step in self.exit_path_steps]).T
 
     def _list_decodings(self) -> list[tuple[int, int]]:
-        """(exit path, index of the tier that decodes its picture file)."""
-        return [(path, find_decoding_tier(self.decisions[owner])) for path, owner in enumerate(self.exit_path_decision)]
+        """(exit path, index of a tier that decodes its picture file). An escalation decodes it twice, first on the device."""
+        return [*((path, 0) for path in self.escalations), *enumerate(map(find_decoding_tier, self.exit_path_steps))]
 
     @cached_property
     def per_file_byte(self) -> dict[str, np.ndarray]:
@@ -277,12 +301,12 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         change = {name: np.zeros(self.num_exit_paths) for name in ("device_s", "edge_s", "cloud_s", "uplink_bytes", "wan_bytes")}
         if self.files is not None:
             for exit_path, tier in self._list_decodings():
-                change[f"{TIERS[tier]}_s"][exit_path] = self.files.decode_s_per_byte[tier]
+                change[f"{TIERS[tier]}_s"][exit_path] += self.files.decode_s_per_byte[tier]
                 # The file crosses the links before the tier that decodes it.
                 change["uplink_bytes"][exit_path] = tier > 0
                 change["wan_bytes"][exit_path] = tier > 1
         else:
-            is_plain = [self.decisions[index].codec == "identity" for index in self.exit_path_decision]
+            is_plain = [step.codec == "identity" for step in self.exit_path_steps]
             for name, cuts in zip(("uplink_bytes", "wan_bytes"), self.exit_path_cuts, strict=True):
                 change[name][:] = (cuts == 0) & is_plain
         return change
@@ -301,7 +325,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         if self.files is not None:
             for exit_path, tier in self._list_decodings():
                 fixed_s = self.files.decode_s[tier] if self.files.decode_s is not None else 0.0
-                parts[f"{TIERS[tier]}_s"][exit_path] = fixed_s + self.files.mean_bytes * self.files.decode_s_per_byte[tier]
+                parts[f"{TIERS[tier]}_s"][exit_path] += fixed_s + self.files.mean_bytes * self.files.decode_s_per_byte[tier]
         return parts
 
     @cached_property
@@ -338,10 +362,37 @@ def remove_tuning(cost_model: CostModel) -> CostModel:
     return replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)
 
 
+def follow_measurements(cost_model: CostModel, measured: MeasuredOptions) -> CostModel:
+    """The cost model with what a device has measured on its own traffic. The learned exit is forbidden unless it is among that."""
+    decisions = cost_model.decisions
+    options = {each.option: each for each in measured}
+    if not options and not any(map(uses_learned_exit, decisions)):
+        return cost_model
+
+    shares = list(cost_model.exit_path_share)
+    for path in cost_model.escalations:
+        if option := options.get(decisions[cost_model.exit_path_decision[path]].first or ("", 0)):
+            shares[path - 1 : path + 1] = 1 - option.escalation_rate, option.escalation_rate
+
+    errors = list(cost_model.expected_error)
+    levels = list(cost_model.loss_levels or [LossLevel.EXACT] * len(decisions))
+    learned = options.get((LEARNED, len(cost_model.exit_ends) - 1))
+    exact_error = min(
+        (error for error, step in zip(errors, cost_model.exit_path_steps, strict=True) if step.variant != LEARNED), default=0.0
+    )
+    for path, owner in enumerate(cost_model.exit_path_decision):
+        if learned is None and uses_learned_exit(decisions[owner]):
+            levels[owner] = LossLevel.FORBIDDEN
+        elif learned is not None and decisions[owner].variant == LEARNED:
+            errors[path] = 1 - (1 - exact_error) * learned.agreement_alone
+    return replace(cost_model, exit_path_share=tuple(shares), expected_error=tuple(errors), loss_levels=tuple(levels))
+
+
 def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
     """The valid decisions whose losses the scenario allows, and that keep its privacy limit."""
     allowance = scenario.allowance
-    valid = tuple(each for each in list_valid_decisions(profile, scenario.techniques) if allowance.allows(profile, each))
+    candidates = (*list_valid_decisions(profile, scenario.techniques), *(list_cascades(profile) if allowance.agreement else ()))
+    valid = tuple(each for each in candidates if allowance.allows(profile, each))
     limit = scenario.workload.max_similarity
     if limit >= 1:
         return valid
@@ -354,18 +405,40 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
 
     `techniques` adds codecs for decisions that use a link, and early exit for decisions with an earlier exit.  Codecs for pictures are for
     decisions that send the input, if the profile has them.  Codecs for tensors do not apply to picture files.  A model that is only a
-    table has the decisions whose stages were measured on their tiers.
+    table has the decisions whose stages were measured on their tiers. The learned exit has one decision, on the device.
     """
-    return tuple(
+    learned = profile.list_tier_decisions(LEARNED)[:1] if LEARNED in profile.variants else ()
+    others = tuple(
         Decision(model=profile.model, variant=variant, cuts=(p, q), exit=exit, early_exit=early, codec=codec)
         for variant in profile.variants
+        if variant != LEARNED
         for exit, end in enumerate(profile.exit_ends)
-        for early in ((False, True) if techniques.early_exit and exit > 0 else (False,))
+        for early in ((False, True) if techniques.early_exit and exit > 0 and not _has_fitted_exits(profile, variant) else (False,))
         for p in range(end + 1)
         for q in range(p, end + 1)
         if all(profile.variants[variant].can_run((p, q), stop) for stop in (profile.exit_ends[: exit + 1] if early else (end,)))
         # Only a decision that sends something has a choice of codecs.  Its last sent cut is q if it uses the cloud, else p.
         for codec in (_list_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
+    )
+    return (*others, *learned)
+
+
+def _has_fitted_exits(profile: Profile, variant: str) -> bool:
+    """Such exits have no thresholds. They answer in cascades."""
+    info = profile.variants[variant]
+    return bool(info.checks) and not info.exit_taken
+
+
+def list_cascades(profile: Profile) -> tuple[Decision, ...]:
+    """Each calibrated first step, followed by the full model: in the cloud, or with any partition point between device and edge."""
+    end = profile.num_stages
+    whole = Decision(model=profile.model, variant=profile.full_variant, cuts=(0, 0), exit=len(profile.exit_ends) - 1)
+    return tuple(
+        replace(whole, cuts=cuts, first=(variant, exit))
+        for variant, info in profile.variants.items()
+        for exit, checks in enumerate(info.checks.get("validation", ()))
+        if checks
+        for cuts in ((0, 0), *((cut, end) for cut in range(end + 1)))
     )
 
 
@@ -398,25 +471,27 @@ def build_cost_model(
     for decision in chosen:
         _check_decision(profile, decision)
     # Each row has the values of PER_EXIT_PATH in that order, and each column becomes a field of the cost model.
-    exit_paths = [(index, *exit_path) for index, decision in enumerate(chosen) for exit_path in list_exit_paths(profile, decision, split)]
+    target = scenario.lossy.agreement or DEFAULT_AGREEMENT
+    exit_paths = [(index, *path) for index, decision in enumerate(chosen) for path in list_exit_paths(profile, decision, split, target)]
     columns = zip(*exit_paths, strict=True) if exit_paths else [()] * len(PER_EXIT_PATH)
     per_exit_path: dict[str, Any] = dict(zip(PER_EXIT_PATH, columns, strict=True))
     if profile.evidence and split == "validation":
         # Measured accuracies of a few hundred examples would rank the choices by chance, and some above the full model.
         accuracy = profile.variants[profile.full_variant].accuracy[split][-1]
-        agreements = [estimate_agreement(profile, chosen[owner]) for owner in per_exit_path["exit_path_decision"]]
+        of_decisions = [1.0 if each.first is not None else estimate_agreement(profile, each) for each in chosen]
+        agreements = [of_decisions[owner] for owner in per_exit_path["exit_path_decision"]]
         errors = zip(per_exit_path["expected_error"], agreements, strict=True)
         per_exit_path["expected_error"] = tuple(error if agreement is None else 1 - accuracy * agreement for error, agreement in errors)
     topology = scenario.topology
     job = build_training_job(scenario, profile)
-    return CostModel(
+    cost_model = CostModel(
         model=profile.model,
         model_version=profile.model_version,
         tier_cores=_find_tier_cores(profile, scenario),
         speeds=profile.speeds,
         reference_s=tuple(_find_reference_times(profile).items()),
         exit_ends=profile.exit_ends,
-        loss_levels=tuple(scenario.allowance.classify(profile, each) for each in chosen) if scenario.goals.degrade else (),
+        loss_levels=tuple(scenario.allowance.classify(profile, each) for each in chosen) if scenario.allowance.has_degradation else (),
         decisions=chosen,
         **per_exit_path,
         split=split,
@@ -439,6 +514,7 @@ def build_cost_model(
         joules=_list_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
         has_prices=scenario.goals.has_prices,
     )
+    return follow_measurements(cost_model, ())
 
 
 def list_slowdowns(speed: Speed, variant: str, exit_ends: Sequence[int]) -> np.ndarray:
@@ -500,6 +576,8 @@ def _check_decision(profile: Profile, decision: Decision) -> None:
     end = profile.exit_ends[decision.exit]
     if decision.cuts[1] > end:
         raise InvalidDecision(f"partition points {decision.cuts} are after exit {decision.exit}, which needs {end} stages")
+    if decision.first is not None and replace(decision, cuts=(0, 0)) not in list_cascades(profile):
+        raise InvalidDecision(f"the profile cannot calibrate the cascade {decision.label()}")
     if decision.codec not in ("identity", *variant.codecs):
         raise InvalidDecision(f"codec {decision.codec!r} was not profiled; the profile has {', '.join(('identity', *variant.codecs))}")
 

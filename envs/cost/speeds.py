@@ -105,13 +105,20 @@ def _fit_times(model: CostModel, tier: Tier, before: Speed, now: Speed) -> tuple
         starts < stops, _average_slowdowns(model, now, starts, stops) / _average_slowdowns(model, before, starts, stops), decoding
     )
     decoding_s = model.decoding_s[f"{tier}_s"]  # the part of the tier's time that decodes the picture file
-    times_s = decoding * decoding_s + factors * np.maximum(0.0, getattr(model, f"{tier}_s") - decoding_s)
+    computing_s = np.maximum(0.0, getattr(model, f"{tier}_s") - decoding_s)
+
+    # An escalation includes the time of its first step, which has another variant.
+    escalations = np.array(model.escalations, int)
+    computing_s[escalations] = np.maximum(0.0, computing_s[escalations] - computing_s[escalations - 1])
+    computing_s *= factors
+    computing_s[escalations] += computing_s[escalations - 1]
+    times_s = decoding * decoding_s + computing_s
     return tuple(times_s.tolist())
 
 
 def _average_slowdowns(model: CostModel, speed: Speed, starts: np.ndarray, stops: np.ndarray) -> np.ndarray:
     """float64 [V]: for each exit path, the slowdown of the stages [start, stop) and of the heads that it runs after them."""
-    decisions = [model.decisions[owner] for owner in model.exit_path_decision]
+    decisions = model.exit_path_steps
     variants = np.array([decision.variant for decision in decisions])
     is_early = np.array([decision.early_exit for decision in decisions])
     exits = np.array([decision.exit for decision in decisions])

@@ -14,6 +14,7 @@ import numpy as np
 from msgspec.structs import asdict
 
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
+from drlctl.runtime.inference.calibration import thin_checks
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 from drlctl.runtime.profiling.profile import Profile, VariantProfile
 from drlctl.runtime.transport.frames import HEADER_BYTES
@@ -87,6 +88,7 @@ def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tie
         accuracy=info.accuracy,
         exit_thresholds=(1.0,) * (num_exits - 1) if taken else (),
         exit_shares=exit_shares,
+        checks=tuple(map(thin_checks, info.checks.get("validation", ()))),
         reconstruction_ssim=info.reconstruction_ssim,
         size_bytes=info.size_bytes,
     )

@@ -15,7 +15,6 @@ from importlib.util import find_spec
 from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.topology import TierConfig
@@ -25,8 +24,10 @@ from drlctl.runtime.transport.codecs import is_lossless
 def list_event_driven_features(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that only the event-driven simulator models.  If there are any, agents train in that one."""
     features = [text for tier in TIERS for text in _list_tier_features(scenario, tier)]
-    if scenario.goals.degrade and scenario.goals.max_degraded < 1:
-        features.append("goals.max_degraded (the count of degraded responses)")
+    if scenario.lossy.under_pressure and scenario.lossy.max_share < 1:
+        features.append("lossy.max_share (the count of degraded responses)")
+    if scenario.lossy.agreement:
+        features.append("lossy.agreement (cascades)")
     if scenario.workload.soft_slo:
         features.append("workload.soft_slo (late responses)")
     if not has_numba():
@@ -46,22 +47,18 @@ def choose_training_steps(scenario: Scenario) -> int:
     return scenario.training.timesteps or (1_000_000 if is_long else 200_000)
 
 
-def check_simulated(scenario: Scenario) -> None:
-    """Raise InvalidConfig for a feature without which a simulation would be misleading."""
-    if scenario.techniques.cascade_below:
-        raise InvalidConfig("cascades cannot be simulated, because profiles have no confidences; add --set techniques.cascade_below=0")
-
-
 def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that no simulator models."""
     features = []
-    if scenario.goals.degrade:
-        features.append("goals.degrade (the load of a site's audits)")
+    if scenario.lossy.under_pressure:
+        features.append("lossy.under_pressure (a site's audits and learned exits)")
+    if scenario.lossy.agreement:
+        features.append("lossy.agreement (what a site's cascades learn from its traffic)")
     inputs = scenario.workload.inputs
     if inputs.perturbation != "none" and inputs.perturbed_fraction > 0:
         features.append("workload.inputs.perturbation (its effect on answers)")
     if not all(is_lossless(codec) for codec in scenario.techniques.codecs):
-        features.append("techniques.codecs (the combined error of a lossy codec on two links, and its effect on early exits)")
+        features.append("codecs (the combined error of a lossy codec on two links, and its effect on early exits)")
     return tuple(features)
 
 

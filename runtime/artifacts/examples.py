@@ -77,6 +77,8 @@ class ExitResults(msgspec.Struct, frozen=True, kw_only=True):
     """uint8 [num_exits, N]: 1 where the exit is right."""
     entropies: np.ndarray
     """float64 [num_exits, N]: normalised entropy of the logits (runtime/inference/early_exit.py)."""
+    checks: np.ndarray | None = None
+    """float32 [num_exits, N]: a classifier's comparisons with the full model (runtime/inference/calibration.py); None if not stored."""
 
 
 def load_examples(directory: Path, split: str) -> Examples:
@@ -107,7 +109,8 @@ def _are_known(labels: np.ndarray) -> bool:
 def load_exit_results(directory: Path, split: str, variant: str) -> ExitResults:
     """The results of the variant's exits on a split. Raises UnknownModel like `load_examples`."""
     with _open_examples(directory) as arrays:
-        return ExitResults(correct=arrays[f"correct_{split}_{variant}"], entropies=arrays[f"entropies_{split}_{variant}"])
+        key = f"{split}_{variant}"
+        return ExitResults(correct=arrays[f"correct_{key}"], entropies=arrays[f"entropies_{key}"], checks=arrays.get(f"checks_{key}"))
 
 
 def save_examples(directory: Path, examples: dict[str, Examples], results: dict[str, dict[str, ExitResults]]) -> None:
@@ -128,6 +131,8 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
         for variant, of_variant in results[split].items():
             arrays[f"correct_{split}_{variant}"] = of_variant.correct
             arrays[f"entropies_{split}_{variant}"] = of_variant.entropies
+            if of_variant.checks is not None:
+                arrays[f"checks_{split}_{variant}"] = of_variant.checks
     with (directory / EXAMPLES_NAME).open("wb") as file:
         np.savez_compressed(file, allow_pickle=False, **arrays)
 
@@ -188,7 +193,8 @@ def load_sample_results(directory: Path, split: str, variant: str) -> ExitResult
         return ExitResults(correct=correct, entropies=1.0 - correct)
     every = load_exit_results(directory, split, variant)
     chosen = sample_indices(every.correct.shape[1])
-    return ExitResults(correct=every.correct[:, chosen], entropies=every.entropies[:, chosen])
+    checks = None if every.checks is None else every.checks[:, chosen]
+    return ExitResults(correct=every.correct[:, chosen], entropies=every.entropies[:, chosen], checks=checks)
 
 
 def sample_indices(count: int, most: int = MAX_SAMPLE) -> np.ndarray:

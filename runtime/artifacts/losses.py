@@ -2,11 +2,11 @@
 
 A decision is exact if it runs the full variant to the last exit, and sends its tensors without loss.  Its cuts do not matter.
 Every other decision is a lossy choice, which combines up to three techniques: a variant, an exit and a codec.
+A cascade has the techniques of its first step. Errors of techniques are not independent, so each combination is measured as a whole.
 """
 
 from __future__ import annotations
 
-import math
 from typing import Protocol
 
 import msgspec
@@ -17,7 +17,15 @@ from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 
 EXITS = "exits"
 """The name of the technique that answers before the last exit."""
+CONFIDENT_EXITS = "confident-exits"
+"""The part of EXITS in which a request leaves only at an exit that is confident."""
+LEARNED = "learned"
+"""The variant whose exit a device fits to its own traffic. The device measures it, so the build does not."""
+CASCADE = "cascade"
+"""Marks the response of a cascade's first step, which has passed the test of its risk."""
 ALL_TECHNIQUES = "all"
+DEFAULT_AGREEMENT = 0.99
+"""The target by which a build judges early exits. It also stands in for `cascade_below` of version 0.3.0."""
 MIN_AGREEMENT = 1 / 3
 """Graceful degradation never uses a choice that agrees with the full model less often.  A late response is worth more."""
 CODEC_SUFFIX = "-codec"
@@ -73,30 +81,63 @@ class JudgedModel(Protocol):
 
 
 class Allowance(msgspec.Struct, frozen=True):
-    """The losses that an owner allows: a scenario's `goals.degrade`, `workload.allow_lossy` and `techniques.early_exit`."""
+    """The losses that an owner allows in [lossy].
+
+    Version 0.3.0 reads only the first four fields. They never allow more than all fields together.
+    """
 
     degrades: bool | None = None
-    """Whether graceful degradation is on.  None: the owner has not said."""
+    """Whether graceful degradation may use all techniques.  None: the owner has not said."""
     techniques: tuple[str, ...] = ()
-    """The techniques that the owner has named, which are allowed at any time."""
+    """The techniques that are allowed at any time."""
     confident_exits: bool = False
-    """Whether confident requests may leave at an early exit at any time."""
+    """Whether CONFIDENT_EXITS is among them."""
     withdrawn: frozenset[str] = frozenset()
     """The choices that have collapsed in a device's audits (runtime/node/features/audits.py)."""
+    degrading: tuple[str, ...] = ()
+    """The techniques of graceful degradation, if it may use only some."""
+    targeted: tuple[str, ...] = ()
+    """The techniques that are allowed at any time in the choices that reach `agreement`."""
+    agreement: float = 0.0
+    """The target of cascades; 0 if there are none."""
+
+    @property
+    def has_degradation(self) -> bool:
+        """Whether graceful degradation is on."""
+        return bool(self.degrades or self.degrading)
 
     def classify(self, model: JudgedModel, decision: Decision) -> LossLevel:
         """When a policy, a fallback or a hedge may take a decision.  By default, a model that comes with drlctl may use any."""
         used = find_techniques(model, decision)
         if not used:
             return LossLevel.EXACT
-        if ALL_TECHNIQUES in self.techniques or (model.evidence is None and self.degrades is None and not self.techniques):
+        if decision.first is not None and not self.agreement:
+            return LossLevel.FORBIDDEN
+        if model.evidence is None and self.degrades is None and not self.techniques:
             return LossLevel.NAMED
-        may_exit = self.confident_exits and decision.early_exit and decision.exit == len(model.exit_ends) - 1
-        if all(name in self.techniques or (name == EXITS and may_exit) for name in used):
+
+        def permits(names: tuple[str, ...]) -> bool:
+            is_confident = decision.early_exit and decision.exit == len(model.exit_ends) - 1
+            may_exit = is_confident and (self.confident_exits or CONFIDENT_EXITS in names)
+            return ALL_TECHNIQUES in names or all(name in names or (name == EXITS and may_exit) for name in used)
+
+        evidence = (model.evidence or {}).get(name_choice(used))
+        is_measured = model.evidence is None or evidence is not None or list(used) == [LEARNED]
+        # A release measures a codec that the owner has named, on the full model.
+        is_named_codec = list(used) == [name_codec(decision.codec)] and name_codec(decision.codec) in self.techniques
+        if (is_measured or is_named_codec) and permits(self.techniques):
             return LossLevel.NAMED
+        if not is_measured:
+            return LossLevel.FORBIDDEN
+
+        reaches_target = decision.first is not None or (estimate_agreement(model, decision) or 0.0) >= self.agreement
+        if reaches_target and self.targeted and permits(self.targeted):
+            return LossLevel.NAMED
+
         is_withdrawn = any(set(name.split(", ")) <= set(used.values()) for name in self.withdrawn)
-        is_flawed = any(each.flaw for name, each in (model.evidence or {}).items() if name in used.values())
-        if self.degrades and not (is_withdrawn or is_flawed) and (estimate_agreement(model, decision) or 1) >= MIN_AGREEMENT:
+        is_flawed = evidence is not None and bool(evidence.flaw)
+        may_degrade = self.degrades or (self.degrading and permits((*self.degrading, *self.techniques, *self.targeted)))
+        if may_degrade and not (is_withdrawn or is_flawed):
             return LossLevel.DEGRADED
         return LossLevel.FORBIDDEN
 
@@ -109,15 +150,19 @@ DEFAULT_ALLOWANCE = Allowance()
 
 
 def estimate_agreement(model: JudgedModel, decision: Decision) -> float | None:
-    """The share of a decision's predictions that equal the full model's; None unless the build has measured all its techniques.
+    """The share of a decision's predictions that equal the full model's; None for a cascade, and unless the build has measured it.
 
-    Techniques count as independent.  Each gets half a disagreement more (Jeffreys' prior), so that none ranks with the full model.
+    A lossy choice gets half a disagreement more (Jeffreys' prior), so that none ranks with the full model.
     """
-    names = find_techniques(model, decision).values()
-    evidence = model.evidence
-    if evidence is None or any(name not in evidence for name in names):
+    if model.evidence is None or decision.first is not None:
         return None
-    return math.prod(1 - (evidence[name].num_changed + 0.5) / (evidence[name].num_examples + 1) for name in names)
+    used = find_techniques(model, decision)
+    if not used:
+        return 1.0
+    evidence = model.evidence.get(name_choice(used))
+    if evidence is None:
+        return None
+    return 1 - (evidence.num_changed + 0.5) / (evidence.num_examples + 1)
 
 
 def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
@@ -125,17 +170,23 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
 
     Example: {"int8": "int8", "exits": "exit 0"} for the variant int8 up to exit 0.
     """
+    variant, exit = decision.first or (decision.variant, decision.exit)
     used = {}
-    if decision.variant != model.full_variant:
-        used[decision.variant] = decision.variant
+    if variant != model.full_variant:
+        used[variant] = variant
     if decision.early_exit:
-        used[EXITS] = f"exits 0-{decision.exit}"
-    elif decision.exit < len(model.exit_ends) - 1:
-        used[EXITS] = f"exit {decision.exit}"
+        used[EXITS] = f"exits 0-{exit}"
+    elif exit < len(model.exit_ends) - 1:
+        used[EXITS] = f"exit {exit}"
     if not is_lossless(decision.codec):
         name = name_codec(decision.codec)
         used[name] = name
     return used
+
+
+def uses_learned_exit(decision: Decision) -> bool:
+    """Whether the learned exit answers a decision's request, or gets the first try."""
+    return decision.variant == LEARNED or (decision.first is not None and decision.first[0] == LEARNED)
 
 
 def name_codec(codec: str) -> str:

@@ -21,8 +21,9 @@ from pathlib import Path
 
 import msgspec
 import numpy as np
+from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import Allowance, Evidence
+from drlctl.runtime.artifacts.losses import LEARNED, Allowance, Evidence
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
@@ -102,6 +103,8 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Threshold of the normalised entropy for an early exit, for all exits but the last. Empty if it was not calibrated."""
     exit_shares: tuple[float, ...] = ()
     """Share of the validation examples that stop at each exit."""
+    checks: tuple[tuple[float, ...], ...] = ()
+    """For each exit of a classifier, its checks on the validation examples (runtime/inference/calibration.py). Cascades start from them."""
     reconstruction_ssim: tuple[float, ...] = ()
     """Structural similarity between pictures and their best reconstruction from each cut 0..S; empty if it was not measured.
 
@@ -235,6 +238,22 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if decision.early_exit and not self.variants[decision.variant].exit_thresholds:
             raise InvalidDecision(f"early_exit needs calibrated thresholds, which {self.model}/{decision.variant} does not have")
         find_codec(decision.codec)
+        if decision.variant == LEARNED and decision.cuts[0] < end:
+            raise InvalidDecision(
+                f"only the device has the learned exit; expected the partition points ({end}, {end}), got {decision.cuts}"
+            )
+        if decision.first is not None:
+            self._check_cascade(decision, *decision.first)
+
+    def _check_cascade(self, decision: Decision, variant: str, exit: int) -> None:
+        if variant not in self.variants:
+            raise UnknownModel(describe_unknown_name(f"variant of {self.model}", variant, sorted(self.variants)))
+        escalation = (decision.variant, decision.exit, decision.early_exit, decision.codec)
+        if escalation != (self.full_variant, len(self.exit_ends) - 1, False, "identity"):
+            raise InvalidDecision(f"a cascade must escalate to the full model without a codec, got {decision.label()}")
+        checks = self.variants[variant].checks
+        if exit >= len(checks) or not checks[exit]:
+            raise InvalidDecision(f"a cascade needs a lossy step that the build has calibrated, which {variant} x{exit} is not")
 
     def check_tensors(self, variant: str, cut: int, specs: tuple[TensorSpec, ...]) -> None:
         """Raise InvalidTensor unless these are the specifications of the tensors of the cut, or cut 0 and a picture file."""
@@ -358,9 +377,24 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """The decision for all stages of a variant, in the cloud."""
         return Decision(model=self.model, variant=variant, cuts=(0, 0), exit=len(self.exit_ends) - 1)
 
-    def list_allowed_variants(self, allowance: Allowance) -> tuple[str, ...]:
-        """The variants that a policy may ever choose."""
-        return tuple(name for name in self.variants if allowance.allows(self, self.decide_whole(name)))
+    def decide_on_device(self, variant: str, exit: int) -> Decision:
+        """The decision for a variant and an exit on the device."""
+        end = self.exit_ends[exit]
+        return Decision(model=self.model, variant=variant, cuts=(end, end), exit=exit)
+
+    def list_allowed_variants(self, allowance: Allowance, tier: Tier = "device") -> tuple[str, ...]:
+        """The variants that a policy may ever choose for a tier. Only the device computes the first step of a cascade."""
+        exact = self.decide_whole(self.full_variant)
+
+        def is_allowed(name: str) -> bool:
+            if tier != "device" and name == LEARNED:
+                return False
+            decisions = [self.decide_on_device(name, exit) for exit in range(len(self.exit_ends))]
+            if tier == "device":
+                decisions += [replace(exact, first=(name, exit)) for exit, checks in enumerate(self.variants[name].checks) if checks]
+            return any(allowance.allows(self, decision) for decision in decisions)
+
+        return tuple(filter(is_allowed, self.variants))
 
     def any_batch(self, variant: str, start: int, stop: int, exit: int | None) -> bool:
         """Whether the segment supports any batch size."""

@@ -10,7 +10,7 @@ import msgspec
 NOT_IN_VERSION = frozenset({
     "format", "built_on", "dataset", "is_unlabelled",
     "stage_reference_s", "head_reference_s", "decode_s", "decode_s_per_byte",
-    "accuracy", "exit_shares", "reconstruction_ssim",
+    "accuracy", "exit_shares", "checks", "reconstruction_ssim",
     "size_bytes", "num_parameters", "flops",
     "largest_difference", "parameters", "origins", "notes", "warnings",
     "saved_time", "saved_traffic",

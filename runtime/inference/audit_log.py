@@ -38,11 +38,13 @@ class AuditLog:
         """None if the responses have no confidence."""
         return fmean(self.confidence_errors) if self.confidence_errors else None
 
-    def add(self, credit: float, confidence_error: float | None, expected: float) -> None:
-        """Record an audit, and withdraw the choice if it has collapsed.  `expected`: its agreement in the build."""
+    def add(self, credit: float, confidence_error: float | None, expected: float | None) -> None:
+        """Record an audit, and withdraw the choice if it has collapsed.  `expected`: its agreement in the build; None for no such test."""
         self.agreed = [*self.agreed, credit][-NUM_KEPT:]
         if confidence_error is not None:
             self.confidence_errors = [*self.confidence_errors, confidence_error][-NUM_KEPT:]
+        if expected is None:
+            return
         expected = min(expected, MAX_EXPECTED)
         collapsed = expected / 2
         log_likelihood_ratio = credit * math.log(collapsed / expected) + (1 - credit) * math.log((1 - collapsed) / (1 - expected))

@@ -14,6 +14,7 @@ import msgspec
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status, Tagged
 from drlctl.runtime.messages.goals import GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.health import Condition
+from drlctl.runtime.messages.learning import LearnedExitViews
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
 from drlctl.runtime.messages.route_map import RouteReports
@@ -57,6 +58,8 @@ class Ended(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     correct: bool | None = None
     """Whether the prediction is correct; None without a label."""
     route: Annotated[str, msgspec.Meta(max_length=MAX_NAME_CHARS)] = ""
+    is_first_step: bool = False
+    """Whether `decision` is the first step of a cascade, and has passed the test of its risk."""
 
     @property
     def parts_s(self) -> tuple[float, float, float, float, float]:
@@ -137,6 +140,7 @@ class DeviceReport(Tagged, kw_only=True):
     slo_totals: tuple[Count, Count] | None = None
     """The requests on time and the misses since the device's start, also those in no report."""
     infeasible_slo: InfeasibleSlo | None = None
+    learned_exits: LearnedExitViews = ()
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

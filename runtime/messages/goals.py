@@ -1,6 +1,6 @@
 """The goals of a device's owner, and how well the device meets each.
 
-The owner sets `Goals`: a share of requests in time, graceful degradation, and budgets for traffic and energy.  A device turns the
+The owner sets `Goals`: a share of requests in time, and budgets for traffic and energy.  A device turns the
 share in time and the budgets into prices (runtime/accounts.py).  A price is an extra cost that its policy sees, and it rises while the
 device falls short of the goal.  Its unit is the cost of one missed deadline.
 
@@ -31,22 +31,12 @@ class Goals(Config, kw_only=True):
 
     in_time: Annotated[float, msgspec.Meta(gt=0, lt=1)] | None = None
     """Target SLO attainment: share of the requests that must be on time, such as 0.99. `--on-time` sets it."""
-    degrade: bool | None = None
-    """Graceful degradation: if the full model cannot meet the SLO or the budgets, serve the best variant, exit or compression that can.
-    Default: your model is exact, and the built-in models use all techniques at any time."""
-    max_degraded: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
-    """Largest share of a device's responses in a period that `degrade` may affect."""
     traffic_bytes: Positive | None = None
     """Bytes that a device may exchange with its servers and its controller in a period, with heartbeats, reports and packet headers."""
     energy_joules: Positive | None = None
     """Modelled energy that a device may spend on requests in a period, above its idle power. Beyond it, the device refuses requests."""
     period_s: Positive = 30 * 86_400.0
-    """The period of the budgets, and of both shares. The default is 30 days."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if self.max_degraded < 1 and self.degrade is None:
-            raise ValueError("goals.max_degraded limits graceful degradation, which is off; also set goals.degrade=true")
+    """The period of the budgets, of `in_time` and of `lossy.max_share`. The default is 30 days."""
 
     @property
     def has_prices(self) -> bool:
@@ -55,6 +45,15 @@ class Goals(Config, kw_only=True):
 
 
 NO_GOALS = Goals()
+
+
+class DeviceGoals(Goals, kw_only=True):
+    """The goals as a device gets them, with its limit on degraded responses."""
+
+    degrade: bool | None = None
+    """Whether graceful degradation is on."""
+    max_degraded: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
+    """`lossy.max_share`."""
 
 
 class AuditView(msgspec.Struct, frozen=True):

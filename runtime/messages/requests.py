@@ -52,6 +52,9 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
     route: str = ""
     """Name of the server to which the request goes first; empty: the one that the device has chosen, which is in the observation.
     If that server is lost, the request may take another route."""
+    first: tuple[str, int] | None = None
+    """Makes it a cascade: the device first computes this variant up to this exit, and answers if its risk of disagreeing with the full
+    model is low enough. Otherwise the request escalates to the other fields, which must be exact."""
 
     def __post_init__(self) -> None:
         p, q = self.cuts
@@ -61,6 +64,8 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
             raise InvalidDecision(f"exit must be >= 0, got {self.exit}")
         if max(len(self.model), len(self.variant), len(self.codec), len(self.route)) > MAX_NAME_CHARS:
             raise InvalidDecision(f"model, variant, codec and route names are at most {MAX_NAME_CHARS} characters long")
+        if self.first is not None and (self.first[1] < 0 or len(self.first[0]) > MAX_NAME_CHARS):
+            raise InvalidDecision(f"a cascade begins with a variant of at most {MAX_NAME_CHARS} characters, and an exit >= 0")
         if self.tau is not None and self.tau < 1:
             raise InvalidDecision(f"tau must be >= 1, got {self.tau}")
 
@@ -71,11 +76,15 @@ class Decision(Tagged, kw_only=True, omit_defaults=True):
         return replace(self, tau=None, route="")
 
     def label(self) -> str:
-        """Short text such as `int8 x1 d2-e5`. `x<1`: may stop before exit 1. A codec other than identity comes last."""
+        """Short text such as `int8 x1 d2-e5`. `x<1`: may stop before exit 1. A codec other than identity comes last.
+
+        A cascade begins with its first step: `int8 x0 then fp32 x1 d0-e5`.
+        """
         p, q = self.cuts
         early = "<" if self.early_exit else ""
         codec = "" if self.codec == "identity" else f" {self.codec}"
-        return f"{self.variant} x{early}{self.exit} d{p}-e{q}{codec}"
+        first = "" if self.first is None else f"{self.first[0]} x{self.first[1]} then "
+        return f"{first}{self.variant} x{early}{self.exit} d{p}-e{q}{codec}"
 
 
 class Submit(Tagged, kw_only=True):
@@ -346,4 +355,6 @@ class Outcome(Tagged, kw_only=True):
     next_timeout_s: NotNegative = 0.0
     """The site's timeout for those requests."""
     losses: str = ""
-    """The lossy techniques that produced the response, such as "int8, exit 0" or "cache-similar"; empty if it is exact."""
+    """The lossy techniques that produced the response, such as "int8, exit 0", "learned, cascade" or "cache-similar"; empty if it is exact.
+
+    In a cascade, `decision` is the step that has answered."""

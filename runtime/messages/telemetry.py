@@ -330,6 +330,6 @@ class Observation(Tagged, kw_only=True):
     waited_s: NotNegative = 0.0
     """Time since the request's arrival."""
     max_loss: LossLevel = LossLevel.DEGRADED
-    """0 if the caller demands an exact response, 1 while `goals.max_degraded` is used up, and otherwise 2."""
+    """0 if the caller demands an exact response, 1 while `lossy.max_share` is used up, and otherwise 2."""
     pressure: Fraction = 0.0
     """On a site that may degrade: the highest `CapacityReport.pressure` of the route's servers."""

@@ -97,6 +97,8 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     """Share of a run's time that a batch takes only once (runtime/inference/batching.py, `estimate_batch_s`); None: not measured."""
     exit_taken: dict[str, str] = {}
     """split -> a digit per example: the first exit with enough confidence, or the last. Empty if thresholds were not calibrated."""
+    checks: dict[str, tuple[tuple[float, ...], ...]] = {}
+    """split -> exit -> a check for each example (runtime/inference/calibration.py). Empty for an exit that begins no cascade."""
     stage_joules: dict[str, tuple[float, ...]] = {}
     """tier -> joules of each stage there, from a table. Without any, the energy is modelled (runtime/energy/model.py)."""
     runs: dict[str, dict[str, StagesCost]] = {}

@@ -15,6 +15,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, has_labels, load_sample, load_sample_results
+from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.inference.early_exit import take_exits
@@ -128,6 +129,8 @@ def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_f
         to_reference = _compare_with_builder(engine, examples[SPLITS[0]].inputs(0))
     of_input: dict[str, tuple[int, np.ndarray]] = {}
     for name, info in variants.items():
+        if name == LEARNED:  # it sends nothing
+            continue
         measured = profile_codecs(engine, examples, name, info, codecs, spoiled_shares, of_input)
         variants[name] = replace(info, codecs={codec: one.scale_times(to_reference) for codec, one in measured.items()})
     # Requests carry no picture files if the model takes no pictures, or if an experiment sends examples that are stored as tensors.
@@ -148,8 +151,17 @@ def _add_results(info: VariantProfile, manifest: Manifest, model_dir: Path, vari
     """Replace the placeholders by the stored results of the model's examples: which are right at each exit, and where each leaves."""
     results = {split: load_sample_results(model_dir, split, variant) for split in SPLITS}
     thresholds = manifest.variants[variant].exit_thresholds
+    can_begin = list(map(bool, manifest.variants[variant].checks))
+    checks = {
+        split: tuple(
+            tuple(float(f"{check:.4g}") for check in row) if begins else () for begins, row in zip(can_begin, each.checks, strict=True)
+        )
+        for split, each in results.items()
+        if can_begin and each.checks is not None
+    }
     return replace(
         info,
+        checks=checks,
         accuracy={split: tuple(each.correct.mean(axis=1).tolist()) for split, each in results.items()},
         correct={split: write_bits(each.correct) for split, each in results.items()},
         exit_taken={split: "".join(map(str, take_exits(each.entropies, thresholds))) for split, each in results.items() if thresholds},

@@ -15,12 +15,13 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import TIERS, Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
 from drlctl.runtime.messages.common import LARGEST
-from drlctl.runtime.messages.goals import NO_GOALS, Goals
+from drlctl.runtime.messages.goals import DeviceGoals
+from drlctl.runtime.messages.learning import MeasuredOptions
 
 
 class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -32,7 +33,7 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     """The privacy limit. A tenant or a request may have a stricter one."""
     allowance: Allowance = DEFAULT_ALLOWANCE
     """Which lossy choices policies, the fallback and hedging may use."""
-    goals: Goals = NO_GOALS
+    goals: DeviceGoals = DeviceGoals()
     timeout_s: float = 0.0
     """Time after which those requests fail that have `deadline_s` as their SLO."""
     tenant_similarities: dict[str, float] = {}
@@ -43,8 +44,6 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
     """For each tier, the `max_distance` of its cache; -1 for exact hits only. A cache with a laxer setting serves only exact hits."""
     filter_threshold: float = LARGEST
     """The frame filter's `threshold`; -1 without one. A filter with a laxer setting skips no frames."""
-    cascade_below: float = 0.0
-    """A lossy response with a lower confidence is computed again exactly, if there is time."""
 
     def find_max_similarity(self, tenant: str) -> float:
         """The privacy limit for a tenant's requests."""
@@ -54,10 +53,17 @@ class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
 DEFAULT_LIMITS = RequestLimits()
 
 
+class _OldCascade(msgspec.Struct):
+    """The field with which a controller of version 0.3.0 switches cascades on."""
+
+    cascade_below: float = 0.0
+
+
 def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     """The limits in a JSON document. If it is unreadable, fail closed: the `known` ones apply, exactly and with no offloading."""
     try:
-        return msgspec.json.decode(data, type=RequestLimits)
+        limits = msgspec.json.decode(data, type=RequestLimits)
+        has_old_cascade = msgspec.json.decode(data, type=_OldCascade).cascade_below > 0
     except (msgspec.DecodeError, ValueError):
         return replace(
             known,
@@ -67,6 +73,10 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
             max_distances=dict.fromkeys(TIERS, -1),
             filter_threshold=-1,
         )
+    if not has_old_cascade:
+        return limits
+    old = limits.allowance
+    return replace(limits, allowance=Allowance(degrades=bool(old.degrades), targeted=old.techniques, agreement=DEFAULT_AGREEMENT))
 
 
 class Fallback(Protocol):
@@ -99,8 +109,8 @@ class DevicePolicy(Protocol):
     decisions: tuple[Decision, ...]
     """The policy's catalogue of decisions, including lossy ones that are not allowed now."""
 
-    def keep_to(self, manifest: Manifest, allowance: Allowance) -> None:
-        """Restrict the policy to the decisions that the allowance permits. Fast if the allowance has not changed."""
+    def keep_to(self, manifest: Manifest, allowance: Allowance, measured: MeasuredOptions = ()) -> None:
+        """Restrict the policy to the decisions that the allowance permits, and use these measurements. Fast if neither has changed."""
 
     @property
     def failure(self) -> str:

@@ -59,6 +59,7 @@ ONLY_STARTED = (
     "exact_answers",
     "fit_speakers",
     "joining",
+    "learned_exit",
     "libraries",
     "links",
     "live_goals",

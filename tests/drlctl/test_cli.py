@@ -206,11 +206,11 @@ def test_a_wrong_key_is_named_with_what_is_allowed(tmp_path: Path, run_here: Run
 def test_an_evaluation_says_what_is_not_simulated(tmp_path: Path, run_here: RunHere) -> None:
     """An evaluation first prints which techniques the simulator does not model."""
     path = tmp_path / "batches.toml"
-    keys = ('name = "batches"', "[topology.edge.batching]", "max_batch = 4", "[techniques]", 'codecs = ["identity", "int8"]')
+    keys = ('name = "batches"', 'codecs = ["int8"]', "[topology.edge.batching]", "max_batch = 4")
     path.write_text("\n".join(keys))
     output = run_here("evaluate", str(path), "--profile", str(tmp_path / "none.json"), cwd=tmp_path).stderr
     assert "edge.batching" not in output
-    assert "not modelled by the simulator: techniques.codecs" in output
+    assert "not modelled by the simulator: codecs" in output
 
 
 @pytest.mark.parametrize("option", ["--episodes=5", "--ray=auto"])

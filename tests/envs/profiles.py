@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import numpy as np
 
+from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.workload import WorkloadConfig
@@ -37,6 +38,12 @@ INT8_ACCURACY = (0.85, 0.92, 0.96)
 TECHNIQUES = Techniques(codecs=("identity", "int8+zstd", "identity+lz4"), early_exit=True)
 """Techniques that `make_rich_profile` covers."""
 _SPEED = {"device": 1.0, "edge": 6.0, "cloud": 20.0}
+
+
+def with_techniques(scenario: Scenario, techniques: Techniques = TECHNIQUES) -> Scenario:
+    """A built-in model's scenario whose decisions have these options."""
+    lossy = LossyConfig(always=("all", "confident-exits")) if techniques.early_exit else scenario.lossy
+    return msgspec.structs.replace(scenario, codecs=(*techniques.codecs[1:], *techniques.picture_codecs), lossy=lossy)
 
 
 def make_scenario() -> Scenario:
@@ -95,6 +102,13 @@ def make_rich_profile(scenario: Scenario | None = None) -> Profile:
         for name, info in profile.variants.items()
     }
     return msgspec.structs.replace(profile, variants=variants)
+
+
+def with_cascade(profile: Profile) -> Profile:
+    """The profile in which int8 can begin a cascade. It disagrees on every fourth example, and only there is its margin small."""
+    checks = tuple(-0.1 if index % 4 == 0 else 8.0 for index in range(NUM_EXAMPLES))
+    int8 = msgspec.structs.replace(profile.variants["int8"], checks=dict.fromkeys(("validation", "test"), ((), (), checks)))
+    return msgspec.structs.replace(profile, variants=profile.variants | {"int8": int8})
 
 
 def with_files(profile: Profile) -> Profile:

@@ -12,7 +12,7 @@ from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidProfile
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
-from tests.envs.profiles import make_profile
+from tests.envs.profiles import make_profile, with_techniques
 
 SHIPPED = load_shipped_profile("digits-cnn")
 LINK = LinkConfig()
@@ -92,7 +92,7 @@ def test_background_requests_use_a_variant_that_the_other_model_has() -> None:
 
 def with_codec() -> Scenario:
     """A scenario with a codec that the shipped profile does not have."""
-    return msgspec.structs.replace(load_scenario("calm"), techniques=Techniques(codecs=("identity", "int8+zstd")))
+    return with_techniques(load_scenario("calm"), Techniques(codecs=("identity", "int8+zstd")))
 
 
 def with_deadline() -> Scenario:
@@ -113,7 +113,7 @@ def with_background() -> Scenario:
         (
             with_codec(),
             InvalidProfile,
-            r"'int8\+zstd' .*, which was not profiled on 'fp32'; .*drlctl profile calm --model digits-cnn",
+            r"'int8\+zstd', which was not profiled on 'fp32'; .*drlctl profile calm --model digits-cnn",
         ),
         (
             with_deadline(),

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from drlctl.envs.inputs import InputsConfig
+from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.envs.simulation.calibration import make_calibration_scenario
 from drlctl.runtime.config import decode_config
@@ -110,9 +111,9 @@ def test_infinities_and_nan_are_refused(tmp_path: Path, number: str) -> None:
 
 
 def test_scenarios_of_earlier_versions_may_say_that_they_predict_no_difficulty() -> None:
-    assert decode_config({"name": "any", "techniques": {"difficulty": False}}, Scenario, "test") == Scenario(name="any")
-    with pytest.raises(InvalidConfig, match="unknown field `difficulty`"):
-        decode_config({"name": "any", "techniques": {"difficulty": True}}, Scenario, "test")
+    assert translate_renamed_keys({"name": "any", "techniques": {"difficulty": False}}) == {"name": "any"}
+    with pytest.raises(InvalidConfig, match="unknown field `techniques`"):
+        decode_config(translate_renamed_keys({"name": "any", "techniques": {"difficulty": True}}), Scenario, "test")
 
 
 def test_the_default_digest_stays_the_same() -> None:

@@ -12,13 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from drlctl.runtime import accounts
-from drlctl.runtime.messages.goals import Goals, GoalView, summarise_goals
+from drlctl.runtime.messages.goals import DeviceGoals, GoalView, summarise_goals
 from drlctl.runtime.messages.telemetry import Price
 from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
 
 
 def open_accounts(**goals: float) -> accounts.Accounts:
-    return accounts.set_goals(accounts.Accounts(), Goals(period_s=1000, **goals))
+    return accounts.set_goals(accounts.Accounts(), DeviceGoals(period_s=1000, **goals))
 
 
 @given(st.lists(st.tuples(st.floats(0, 700), st.integers(1, 120)), min_size=1, max_size=30))
@@ -58,7 +58,7 @@ def test_a_goal_is_at_risk_then_violated_and_met_again() -> None:
 def test_each_episode_begins_without_a_price() -> None:
     balance = open_accounts(in_time=0.99)
     accounts.count_request(balance, True)
-    assert accounts.compute_prices(accounts.set_goals(balance, Goals(in_time=0.9, period_s=1000)))[0] > 0
+    assert accounts.compute_prices(accounts.set_goals(balance, DeviceGoals(in_time=0.9, period_s=1000)))[0] > 0
     accounts.restart(balance)
     assert accounts.compute_prices(balance) == (0, 0, 0)
 
@@ -78,7 +78,7 @@ def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(joul
 @pytest.mark.parametrize("clock_s", [0.0, 4e9])
 def test_accounts_outlast_restarts_with_any_clock_and_other_limits(tmp_path: Path, clock_s: float) -> None:
     ledger = Ledger()
-    ledger.advance(Goals(traffic_bytes=1e9), 5.0)
+    ledger.advance(DeviceGoals(traffic_bytes=1e9), 5.0)
     ledger.charge_traffic(9e7)
     ledger.correct_traffic(50_000_000)
     save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(ledger))
@@ -86,7 +86,7 @@ def test_accounts_outlast_restarts_with_any_clock_and_other_limits(tmp_path: Pat
         save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(load_ledger(tmp_path / "ledger.json")))
     (tmp_path / "ledger.json").write_text("")
     again = load_ledger(tmp_path / "ledger.json")
-    again.advance(Goals(traffic_bytes=5e8), 0.0)
+    again.advance(DeviceGoals(traffic_bytes=5e8), 0.0)
     again.correct_traffic(1000)
     assert accounts.view_goals(again.balance)[0].value == 50_001_000
     assert accounts.is_used_up(again.balance.traffic)
@@ -110,8 +110,8 @@ def test_a_damaged_ledger_begins_anew(tmp_path: Path, text: str) -> None:
 
 
 def test_a_time_without_a_budget_saves_nothing_up() -> None:
-    ledger, budget = Ledger(), Goals(traffic_bytes=1e9, period_s=100)
-    for goals, at_s in ((budget, 0), (Goals(period_s=100), 200), (budget, 400)):
+    ledger, budget = Ledger(), DeviceGoals(traffic_bytes=1e9, period_s=100)
+    for goals, at_s in ((budget, 0), (DeviceGoals(period_s=100), 200), (budget, 400)):
         ledger.advance(goals, at_s)
     assert accounts.measure_reserve(ledger.balance.traffic) == pytest.approx(0.08)
 

@@ -29,8 +29,8 @@ def set_rate(table: str, rate_per_s: float) -> tuple[str, ...]:
 
 
 RESNET = str(Path(__file__).with_name("resnet50.toml"))
-EXACT = "goals.degrade=false"
-DEGRADE = "goals.degrade=true"
+EXACT = "lossy.under_pressure=[]"
+DEGRADE = 'lossy.under_pressure=["all"]'
 SOFT = "workload.soft_slo=true"
 SHORT = "workload.num_requests=80"
 NO_NEIGHBOURS = set_rate("background", 0)

@@ -142,7 +142,7 @@ def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> Co
     if others := set[Decision]().union(*trained) - set(all_decisions.decisions):
         raise InvalidDecision(
             f"a bundle has decisions that the scenario does not allow, such as {min(each.label() for each in others)}; give the settings"
-            " of its training, such as --set goals.degrade=true"
+            " of its training, such as those of [lossy]"
         )
     if len(trained) == 1:
         return all_decisions.restrict(trained.pop())
@@ -156,5 +156,5 @@ def make_record_sources(scenario: Scenario, profile: Profile, all_decisions: Cos
         exit_ends=load_manifest(directory).exit_ends,
         num_examples=len(load_sample(directory, SPLIT).labels),
         forecast=make_latency_forecast(all_decisions),
-        replayer=None if scenario.techniques.cascade_below else EventSystem(scenario, profile, split=SPLIT),
+        replayer=EventSystem(scenario, profile, split=SPLIT),
     )

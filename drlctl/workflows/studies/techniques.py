@@ -16,9 +16,10 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.selection import Static
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.model import build_cost_model, list_cascades
 from drlctl.envs.live.system import launch_live
-from drlctl.envs.scenario import Scenario, Techniques
+from drlctl.envs.lossy import LossyConfig
+from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.records import Record, RecordWriter
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import (
@@ -33,6 +34,7 @@ from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect, compute_effects
 from drlctl.experiments.studies.techniques.trials import Technique, TechniqueTrial, list_technique_names, make_all_techniques
 from drlctl.policy.fallback import NODE_ENTRY
+from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
@@ -74,7 +76,8 @@ def run_techniques(
     shown = enable_techniques(split_into_blocks(scenario), names)
     evaluated = adapt_for_evaluation(override_evaluation(shown, seeds, num_requests))
     profile, _ = profile_live(evaluated, scale_progress(progress, 0.0, PROFILE_SHARE))
-    known = {technique.name: technique for technique in make_all_techniques(evaluated, build_cost_model(profile, evaluated))}
+    techniques = make_all_techniques(evaluated, build_cost_model(profile, evaluated), list_cascades(profile))
+    known = {technique.name: technique for technique in techniques}
     _check_names(names, known, "technique of this model")
     chosen = [known[name] for name in names or known]
     folder = create_run(root, evaluated, seeds=evaluated.evaluation.seeds, name=run_name)
@@ -121,7 +124,8 @@ def enable_techniques(scenario: Scenario, names: tuple[str, ...]) -> Scenario:
     if names:
         codecs = tuple(codec for codec in codecs if codec == "identity" or f"codec {codec}" in names)
     topology = replace(scenario.topology, decision_budget_s=max(DECISION_BUDGET_S, scenario.topology.decision_budget_s))
-    return replace(scenario, topology=topology, techniques=Techniques(codecs=codecs, picture_codecs=(), early_exit=True))
+    lossy = LossyConfig(always=(ALL_TECHNIQUES, CONFIDENT_EXITS))
+    return replace(scenario, topology=topology, codecs=codecs, lossy=lossy)
 
 
 def _measure(techniques: Sequence[Technique], profile: Profile, folder: RunFolder, progress: Progress) -> tuple[Effect, ...]:

@@ -14,17 +14,17 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import find_right_answers
+from drlctl.envs.cost.exit_paths import find_escalations, find_right_answers
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.training_job import build_training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.demands import build_demands, move_to_servers
 from drlctl.envs.simulation.compiled.state import Constants
 from drlctl.envs.simulation.manifests import build_tier_manifests
-from drlctl.envs.simulation.supported import check_simulated
 from drlctl.envs.simulation.variation import compute_background_job_s
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.node.device.failover import list_backup_decisions
 from drlctl.runtime.node.device.routes import compute_cloud_time_factor
@@ -35,7 +35,6 @@ class Setup:
     """The constants of one scenario, profile, cost model and split."""
 
     def __init__(self, scenario: Scenario, profile: Profile, cost_model: CostModel, split: str, expected_error: bool) -> None:
-        check_simulated(scenario)
         self.scenario = scenario
         self.profile = profile
         self.num_actions = cost_model.num_decisions
@@ -64,7 +63,7 @@ class Setup:
         self.joules = np.array(all_paths.joules)
         """[V] energy from the profile's table; empty if it is modelled."""
         self.memory_bytes = np.array(all_paths.memory_bytes)
-        self.answers = Answers(all_paths, profile, split, expected_error)
+        self.answers = Answers(all_paths, profile, split, expected_error, scenario.lossy.agreement or DEFAULT_AGREEMENT)
         if profile.files is None:
             sizes = None
         else:
@@ -74,6 +73,12 @@ class Setup:
         self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.answers.num_examples)
         first_backup = cost_model.num_exit_paths if runnable else 0
         self.constants = _build_constants(scenario, profile, split, manifest, first_backup)
+
+
+def check_no_cascades(cost_model: CostModel) -> None:
+    """Raise InvalidConfig for decisions that the compiled simulator cannot carry out."""
+    if cost_model.escalations:
+        raise InvalidConfig("the compiled simulator has no cascades; use the event-driven one, or remove lossy.agreement")
 
 
 def _list_moved(actions: Sequence[Decision], scenario: Scenario, profile: Profile) -> list[Decision]:
@@ -123,23 +128,23 @@ def _build_constants(scenario: Scenario, profile: Profile, split: str, manifest:
 class Answers:
     """The exit path of each example under each decision, and whether its answer is wrong.
 
-    `expected`: use the expected error in place of the measured answer.
+    `expected`: use the expected error in place of the measured answer. `agreement`: the target of cascades.
     """
 
-    def __init__(self, cost_model: CostModel, profile: Profile, split: str, expected: bool) -> None:
+    def __init__(self, cost_model: CostModel, profile: Profile, split: str, expected: bool, agreement: float) -> None:
         self.num_examples = _count_examples(profile, split)
         owners = np.array(cost_model.exit_path_decision)
         self._first = np.searchsorted(owners, np.arange(cost_model.num_decisions))
         """[D] the first exit path of each decision."""
         has_early_exits = cost_model.num_exit_paths > cost_model.num_decisions
-        self._path_offsets = _find_path_offsets(cost_model, profile, split, self.num_examples) if has_early_exits else None
+        self._path_offsets = _find_path_offsets(cost_model, profile, split, self.num_examples, agreement) if has_early_exits else None
         self._expected = np.array(cost_model.expected_error) if expected else None
         # Exit paths with the same answers share a row of `_wrong`, which is flat.  `_start` [V] has the offset of each path's row.
         kinds: dict[tuple[object, ...], int] = {}
         rows: list[np.ndarray] = []
         self._start = np.empty(cost_model.num_exit_paths, dtype=np.int64)
         for exit_path, exit in enumerate(cost_model.exit_path_exit):
-            decision = cost_model.decisions[owners[exit_path]]
+            decision = cost_model.exit_path_steps[exit_path]
             # A codec counts as lossless if the profile has no answers of its own for it.
             lossless = split not in getattr(profile.variants[decision.variant].codecs.get(decision.codec), "correct", {})
             if lossless:
@@ -172,10 +177,12 @@ def _count_examples(profile: Profile, split: str) -> int:
     return sizes.pop()
 
 
-def _find_path_offsets(cost_model: CostModel, profile: Profile, split: str, num_examples: int) -> np.ndarray:
+def _find_path_offsets(cost_model: CostModel, profile: Profile, split: str, num_examples: int, agreement: float) -> np.ndarray:
     """uint8 [D, examples]: index of each example's exit path among those of the decision."""
     steps = np.zeros((cost_model.num_decisions, num_examples), dtype=np.uint8)
     for index, decision in enumerate(cost_model.decisions):
-        if decision.early_exit:
+        if decision.first is not None:
+            steps[index] = find_escalations(profile, decision.first, split, agreement)
+        elif decision.early_exit:
             steps[index] = np.minimum(profile.read_exits_taken(decision.variant, split), decision.exit)
     return steps

@@ -22,7 +22,7 @@ from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
 from drlctl.envs.simulation.compiled.episodes import Pool
 from drlctl.envs.simulation.compiled.job import JobRun
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
-from drlctl.envs.simulation.compiled.setup import Setup
+from drlctl.envs.simulation.compiled.setup import Setup, check_no_cascades
 from drlctl.runtime.accounts import Accounts
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, TauSpec
@@ -80,6 +80,7 @@ class VectorSim:
         self.num_requests = scenario.num_requests
         self.num_envs = num_envs
         self._pool_size = pool_size // scenario.topology.num_devices
+        check_no_cascades(self.cost_model)
         self._setup = Setup(scenario, profile, self.cost_model, split, expected_error)
         self._batch = EpisodeBatch(self._setup, num_envs, own_price)
         self._drawn: list[int] = []

@@ -12,7 +12,6 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayloads
 from drlctl.envs.simulation.event_driven.worker import KnownAnswers, Worker
 from drlctl.envs.simulation.manifests import build_tier_manifests
-from drlctl.envs.simulation.supported import check_simulated
 from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.workload import make_background_decision
 from drlctl.runtime.artifacts.examples import Examples, load_sample
@@ -32,7 +31,6 @@ class SimulationConstants:
 
     def __init__(self, scenario: Scenario, profile: Profile, split: str, examples: Examples | None = None) -> None:
         """`examples`: the split's pictures; None loads them if the simulation needs them."""
-        check_simulated(scenario)
         self.scenario = scenario
         self.profile = profile
         self.split = split

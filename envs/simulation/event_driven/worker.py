@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import find_right_answers
+from drlctl.envs.cost.exit_paths import find_escalations, find_right_answers
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload, SimulatedPayloads
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.batching import estimate_batch_s
@@ -92,6 +92,8 @@ class Worker:
         self._answers = answers
         taken = {name: info.exit_taken.get(split, "") for name, info in profile.variants.items()}
         self._exit_by_example = {name: [int(exit) for exit in digits] for name, digits in taken.items()}
+        self._split = split
+        self._escalations: dict[tuple[tuple[str, int], float], list[bool]] = {}
         self._cached: dict[tuple[object, ...], RunCost] = {}
 
     def _find_slowdown(self, run: Run, at_s: float, first_step: int) -> float:
@@ -147,7 +149,15 @@ class Worker:
             codec_s=codec_s,
             batch=batch,
             worker=run.worker,
+            is_risky=bool(run.agreement) and self._is_risky(run, simulated_input.example),
         )
+
+    def _is_risky(self, run: Run, example: int) -> bool:
+        assert run.exit is not None
+        key = (run.variant, run.exit), run.agreement
+        if key not in self._escalations:
+            self._escalations[key] = find_escalations(self._profile, key[0], self._split, run.agreement).tolist()
+        return self._escalations[key][example]
 
     def _get_cost(self, run: Run) -> RunCost:
         """The cost of a run, from the cache if possible.  The request leaves early only if this run has its example's measured exit."""

@@ -9,7 +9,7 @@ In the code, `home` is the decision to compute on the device alone, and `away` t
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, LEARNED
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
@@ -37,7 +38,6 @@ FRAMES_PER_SCENE = 6.0
 FILTER_LEVELS = 12.0
 FILTER_AGE_S = 2.0
 """The filter skips frames that differ by less than `FILTER_LEVELS` grey levels, for at most `FILTER_AGE_S`."""
-CASCADE_BELOW = 0.8
 NEIGHBOUR = "neighbour"
 FLOOD_LOAD = 1.5
 """Load of the edge by another tenant, seconds of work per second; above 1 is overload."""
@@ -76,17 +76,17 @@ def list_technique_names(variants: Iterable[str], codecs: Iterable[str]) -> tupl
     """Names of all techniques for a model with these variants and for these codecs, known before anything is measured."""
     return (
         *("partition", "early exit", "confidence exits", "cascade"),
-        *(f"variant {name}" for name in variants if name != REFERENCE_VARIANT),
+        *(f"variant {name}" for name in variants if name not in (REFERENCE_VARIANT, LEARNED)),
         *(f"codec {name}" for name in codecs if name != "identity"),
         *("edge cache", "device cache", "similar cache", "input filter", "dynamic batching", "multi-tenancy", "routes"),
     )
 
 
-def make_all_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
+def make_all_techniques(scenario: Scenario, cost_model: CostModel, cascades: Collection[Decision]) -> tuple[Technique, ...]:
     """All techniques for this model and its nodes.  Raises InvalidInput for a model without the reference variant."""
     return (
         *make_decision_techniques(scenario, cost_model),
-        *_make_cascade(scenario, cost_model),
+        *_make_cascade(scenario, cost_model, cascades),
         *make_node_techniques(scenario, cost_model),
         *make_sharing_techniques(scenario, cost_model),
     )
@@ -103,7 +103,7 @@ def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple
             name=name, what=what, off=TechniqueTrial(scenario=scenario, decision=off), on=TechniqueTrial(scenario=scenario, decision=on)
         )
 
-    names = dict.fromkeys(decision.variant for decision in decisions if decision.variant != REFERENCE_VARIANT)
+    names = dict.fromkeys(decision.variant for decision in decisions if decision.variant not in (REFERENCE_VARIANT, LEARNED))
     variants = [
         make_technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name)) for name in names
     ]
@@ -126,15 +126,18 @@ def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple
     )
 
 
-def _make_cascade(scenario: Scenario, cost_model: CostModel) -> tuple[Technique, ...]:
-    """The fastest lossy variant on the device, without and with a second attempt; nothing for a model without one."""
+def _make_cascade(scenario: Scenario, cost_model: CostModel, cascades: Collection[Decision]) -> tuple[Technique, ...]:
+    """The fastest lossy variant on the device, alone and as the first step of a cascade; nothing for a model without one."""
     home = _find_on_device(cost_model)
     lossy = [each for each in cost_model.decisions if each != home and replace(each, variant=home.variant) == home]
+    lossy = [each for each in lossy if each.variant != LEARNED and replace(home, first=(each.variant, each.exit)) in cascades]
     if not lossy:
         return ()
-    off = TechniqueTrial(scenario=scenario, decision=min(lossy, key=lambda each: cost_model.mean("device_s")[cost_model.find(each)]))
-    on = replace(off, scenario=replace(scenario, techniques=replace(scenario.techniques, cascade_below=CASCADE_BELOW)))
-    what = f"the full model follows {off.decision.variant} on the device if its confidence is below {CASCADE_BELOW}"
+    cheap = min(lossy, key=lambda each: cost_model.mean("device_s")[cost_model.find(each)])
+    with_target = replace(scenario, lossy=replace(scenario.lossy, agreement=DEFAULT_AGREEMENT))
+    off = TechniqueTrial(scenario=scenario, decision=cheap)
+    on = TechniqueTrial(scenario=with_target, decision=replace(home, first=(cheap.variant, cheap.exit)))
+    what = f"the full model follows {cheap.variant} on the device where {DEFAULT_AGREEMENT:.0%} agreement needs it"
     return (Technique(name="cascade", what=what, off=off, on=on),)
 
 

@@ -4,7 +4,7 @@ The untouched model is the network before any cut or conversion, and its answers
 from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only from_torch.py needs torch.  The steps are:
     1. Cut the graph, and write it as the exact variant.  Cuts that change an answer are dropped (checked_variants.py).
     2. Add early exits, if the user asked for them or if they save enough work (fitted_exits.py).
-    3. Write the lossy variants: int8, lower resolutions, and other models (adapted_variants.py).
+    3. Write the lossy variants, each with its own exits: int8, lower resolutions, the learned exit, and other models.
     4. Measure times, accuracies, and the agreement with the full model (measure.py).
     5. Drop the resolutions that are dominated or blind.
 
@@ -17,12 +17,13 @@ These properties of the specification tell the kinds of models apart:
     is_trained_here   building the model includes a training
     is_shipped        both the network and its data come with drlctl
 
-The examples have three splits.  `train` calibrates the lossy variants and fits exits, `validation` sets the thresholds of exits,
+The examples have three splits.  `train` calibrates the lossy variants and fits exits, `validation` calibrates exits and cascades,
 and `test` calibrates nothing.
 """
 
 from __future__ import annotations
 
+import math
 import platform
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -33,11 +34,13 @@ import onnx
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples
-from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, write_manifest
+from drlctl.runtime.artifacts.losses import LEARNED
+from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInput, write_manifest
 from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.own_inputs import OwnInputs
+from drlctl.runtime.models.building.adapted_variants import lower_resolution
 from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, attach_variants
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
 from drlctl.runtime.models.building.fitted_exits import MAX_FITTED, ExitFitter
@@ -92,6 +95,13 @@ class Original(NamedTuple):
         return list(self.untouched(self.convert(inputs)).values())
 
 
+class FittedExits(NamedTuple):
+    """The exits that are fitted to each variant of a model."""
+
+    fitter: ExitFitter
+    cuts: Sequence[int]
+
+
 def write_model(
     spec: ModelSpec, original: Original, classes: tuple[str, ...], splits: dict[str, Examples], directory: Path, progress: Progress
 ) -> None:
@@ -104,55 +114,53 @@ def write_model(
     progress("cutting, and comparing with the original model", 0.0)
     variants = _prepare_variants(spec, original, manifest, splits[SPLITS[0]], directory)
     graph = _add_exact(spec, original, variants, splits["train"].inputs(0))
+    exits = None
     if graph is not None:  # else the model is offloaded as a whole
-        extended = add_ordered_exits(spec, graph, splits["train"])
-        if extended is not graph:  # the user asked for exits
-            variants.replace_exact(extended, graph)
+        if exits := plan_ordered_exits(spec, graph, splits["train"]):
+            variants.replace_exact(exits.fitter.add_exits(graph, exits.cuts), graph)
         elif spec.is_untouched and spec.dataset is not None and manifest.answer == CLASS and not spec.has_exits:
             progress("fitting early exits", 0.1)
-            if (found := _add_worthwhile_exits(spec, graph, variants)) is not None:
-                extended, splits = found
+            if (found := _add_worthwhile_exit(spec, graph, variants)) is not None:
+                exits, splits = found
                 splits["test"] = splits["test"].select_rows(slice(SIZES["test"]))
-        _add_lossy(spec, original, variants, graph, extended, splits["train"], progress)
+        _add_lossy(spec, original, variants, graph, exits, splits["train"], progress)
     for name, other in spec.other_models.items():
         try:
             variants.add_other_model(name, other, splits["train"])
         except Exception as exc:  # the exceptions of onnx and ONNX Runtime have no common base
             raise InvalidModel(f"{name} cannot be a variant, because {_format_reason(exc)}; add it as a model of its own") from exc
     write_manifest(_record_kept_variants(spec, original, manifest, variants, graph), directory)
-    measured = measure(directory, {name: splits[name] for name in SPLITS}, progress)
+    measured = measure(directory, {name: splits[name] for name in SPLITS}, progress, has_fitted_exits=exits is not None)
     write_manifest(_drop_useless_resolutions(spec, measured, variants), directory)
     progress("done", 1.0)
 
 
-def add_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples, cuts: Sequence[int] = ()) -> StagedGraph:
-    """Fit the exits that the user asked for, unless they were trained with the network.  Raises InvalidConfig and InvalidModel.
+def plan_ordered_exits(spec: ModelSpec, graph: StagedGraph, train: Examples) -> FittedExits | None:
+    """The exits that the user asked for, which divide the FLOPs evenly; None if there are none, or they were trained with the network.
 
-    `cuts`: where the exits branch off; by default they divide the FLOPs evenly.  Returns `graph` itself if no exit is added.
+    Raises InvalidConfig and InvalidModel.
     """
     if not spec.num_exits or len(graph.exit_ends) > 1:
-        return graph
-    fitter = ExitFitter(graph, spec.reading, make_converter(spec))
-    fitter.fit(train, cuts or [list(fitter.places)[index] for index in spread(list(fitter.places.values()), spec.num_exits)])
-    return fitter.extend()
+        return None
+    fitter = ExitFitter(graph, spec.reading, make_converter(spec), train)
+    places = list(fitter.places)
+    return FittedExits(fitter, [places[index] for index in spread(list(fitter.places.values()), spec.num_exits)])
 
 
-def _add_worthwhile_exits(spec: ModelSpec, graph: StagedGraph, variants: CheckedVariants) -> tuple[StagedGraph, dict[str, Examples]] | None:
-    """Add the worthwhile exits to the exact variant.  Returns its graph and the larger sample that was read; None if no exit is added."""
+def _add_worthwhile_exit(spec: ModelSpec, graph: StagedGraph, variants: CheckedVariants) -> tuple[FittedExits, dict[str, Examples]] | None:
+    """Add an exit to the exact variant. Returns it, and the larger sample that was read; None if no exit is worthwhile."""
     _, splits = examples_of(spec, EXIT_SIZES)
     try:
         if sum(len(part.labels) for part in splits.values()) < MIN_FOR_EXITS:
             raise InvalidModel(f"they need at least {MIN_FOR_EXITS} examples")
-        fitter = ExitFitter(graph, spec.reading, make_converter(spec))
-        fitter.fit(splits["train"], list(fitter.places))
-        gain = fitter.keep_paying(splits["validation"])
-        extended = fitter.extend()
-        variants.replace_exact(extended, graph)
+        fitter = ExitFitter(graph, spec.reading, make_converter(spec), splits["train"])
+        cut, gain = fitter.find_paying_cut(splits["validation"])
+        variants.replace_exact(fitter.add_exits(graph, [cut]), graph)
     except Exception as exc:  # noqa: BLE001  # the exceptions of onnx and ONNX Runtime have no common base
         variants.notes.append(f"no early exits, because {_format_reason(exc)}")
         return None
-    variants.notes.append(f"early exits were fitted to its own predictions: {gain}")
-    return extended, splits
+    variants.notes.append(f"an early exit was fitted to its own predictions: {gain}")
+    return FittedExits(fitter, [cut]), splits
 
 
 def _drop_useless_resolutions(spec: ModelSpec, manifest: Manifest, variants: CheckedVariants) -> Manifest:
@@ -175,7 +183,7 @@ def _drop_useless_resolutions(spec: ModelSpec, manifest: Manifest, variants: Che
     return replace(
         manifest,
         variants={name: info for name, info in manifest.variants.items() if name not in reasons},
-        evidence=manifest.evidence and {name: each for name, each in evidence.items() if name not in reasons},
+        evidence=manifest.evidence and {name: each for name, each in evidence.items() if reasons.keys().isdisjoint(each.techniques)},
         notes=(*manifest.notes, *(f"no {name} variant, because {reason}" for name, reason in reasons.items())),
     )
 
@@ -266,33 +274,65 @@ def _add_lossy(
     original: Original,
     variants: CheckedVariants,
     graph: StagedGraph,
-    extended: StagedGraph,
+    exits: FittedExits | None,
     train: Examples,
     progress: Progress,
 ) -> None:
-    """Write the other variants, with the cuts of `graph`, and with the fitted exits of `extended`."""
-    graphs = {EXACT: extended}
-    for number, name in enumerate(name for name in spec.variants if name != EXACT):
+    """Write the other variants, with the cuts of `graph`."""
+    graphs: dict[str, tuple[StagedGraph, VariantInput | None]] = {EXACT: (graph, None)}  # without fitted exits
+
+    def add_exits(name: str) -> StagedGraph:
+        plain, preprocessing = graphs[name]
+        return plain if exits is None else exits.fitter.add_exits(plain, exits.cuts, preprocessing)
+
+    names = sorted((name for name in spec.variants if name != EXACT), key=lambda name: name == LEARNED)
+    for number, name in enumerate(names):
         progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
         parts = parse_variant(name)
+        written = name
         try:
-            if parts.side:
+            if name == LEARNED:
+                fitter = exits.fitter if exits else ExitFitter(graph, spec.reading, make_converter(spec), train)
+                _add_learned(variants, fitter, graphs)
+            elif parts.side:
                 base = parts.graph if parts.graph in graphs else EXACT
-                variants.add_resolution(f"{base}-{parts.side}", base, graphs[base], parts.side, train)
-                continue
-            staged = extended
-            if parts.form != DENSE:  # another network, so it needs its own cuts and fitted exits, at the same places
-                staged = add_ordered_exits(spec, stage_like(original.forms[parts.form].model, graph), train, extended.exit_ends[:-1])
-            converted = VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in take_calibration_inputs(train)])
-            if spec.is_untouched and parts.graph == "int8" and _has_same_operations(converted, staged):
-                raise InvalidModel("no layer gains time from integers")
-            variants.add_lossy(name, converted)
-            graphs[name] = converted
+                written = f"{base}-{parts.side}"
+                manifest = attach_variants(variants.manifest, variants.written)
+                smaller, preprocessing = lower_resolution(graphs[base][0], manifest, parts.side, train)
+                graphs[written] = smaller, preprocessing
+                variants.add_resolution(written, base, add_exits(written), preprocessing)
+            else:
+                graphs[name] = _convert(spec, original, graph, name, train), None
+                variants.add_lossy(name, add_exits(name))
         except Exception as exc:  # the exceptions of onnx, ONNX Runtime and its quantiser have no common base
-            if not spec.is_untouched and not parts.side:
+            if not spec.is_untouched and not parts.side and name != LEARNED:
                 raise
-            variants.remove(name)
+            graphs.pop(written, None)
+            variants.remove(written)
             variants.notes.append(f"no {name} variant, because {_format_reason(exc)}")
+
+
+def _convert(spec: ModelSpec, original: Original, graph: StagedGraph, name: str, train: Examples) -> StagedGraph:
+    """The graph of a variant at the full resolution. Another form of the network gets the cuts of `graph`."""
+    parts = parse_variant(name)
+    staged = graph if parts.form == DENSE else stage_like(original.forms[parts.form].model, graph)
+    converted = VARIANTS[parts.graph](staged, [original.convert(inputs) for inputs in take_calibration_inputs(train)])
+    if spec.is_untouched and parts.graph == "int8" and _has_same_operations(converted, staged):
+        raise InvalidModel("no layer gains time from integers")
+    return converted
+
+
+def _add_learned(variants: CheckedVariants, fitter: ExitFitter, graphs: Mapping[str, tuple[StagedGraph, VariantInput | None]]) -> None:
+    """Write the learned exit, on the variant with the smallest input, in int8 if there is one."""
+    if variants.manifest.answer != CLASS or variants.manifest.evidence is None or not variants.manifest.dataset:
+        raise InvalidModel("it needs your own classifier, and examples")
+
+    def rank(name: str) -> tuple[float, bool]:
+        parts = parse_variant(name)
+        return parts.side or math.inf, parts.graph != "int8"
+
+    graph, preprocessing = graphs[min(graphs, key=rank)]
+    variants.add_learned(fitter.make_learned(graph, variants.written[EXACT].exit_ends, preprocessing), preprocessing)
 
 
 def _has_same_operations(first: StagedGraph, second: StagedGraph) -> bool:
@@ -303,7 +343,7 @@ def _record_kept_variants(
     spec: ModelSpec, original: Original, manifest: Manifest, variants: CheckedVariants, graph: StagedGraph | None
 ) -> Manifest:
     """The manifest with the specification's variants that were written, or else with the exact one.  Other files are removed."""
-    kept = [name for name in spec.variants if name in variants.written and not parse_variant(name).side] or [EXACT]
+    kept = [name for name in spec.variants if name in variants.written and name != LEARNED and not parse_variant(name).side] or [EXACT]
     forms = original.forms
     names = tuple(own.name for own in spec.own_outputs)
     notes = tuple(variants.notes)

@@ -4,7 +4,7 @@ A variant is one version of the model's graph: the exact one, or a lossy one suc
 computation to the next.  The comparison (comparison.py) gives a difference for each cut, and one for the run without a cut (UNCUT).
 
 builder.py calls `add_exact` first, which drops the cuts that change the answer, or `add_whole` for a graph that cannot be cut.
-Then it calls `add_lossy`, `add_resolution` or `add_other_model` for each further variant, and `remove` for one that fails.
+Then it calls `add_lossy`, `add_resolution`, `add_learned` or `add_other_model` for each further variant, and `remove` for one that fails.
 """
 
 from __future__ import annotations
@@ -20,12 +20,13 @@ import onnx
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInput, write_manifest
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.deviation import Deviation, combine_deviations
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.models.building.adapted_variants import adapt_other_model, lower_resolution
+from drlctl.runtime.models.building.adapted_variants import adapt_other_model
 from drlctl.runtime.models.building.comparison import UNCUT, Case, compare
 from drlctl.runtime.models.building.variant_files import WrittenVariant, write_segments, write_whole
 from drlctl.runtime.models.graph.onnx_file import measure_graph
@@ -102,11 +103,14 @@ class CheckedVariants:
         if failed := [cut for cut, difference in differences.items() if difference.relative > limit]:
             raise InvalidModel(f"the partition points {failed} change its output")
 
-    def add_resolution(self, name: str, base: str, graph: StagedGraph, side: int, examples: Examples) -> None:
-        """Write the variant `base`, whose graph has been checked at every cut, at another resolution.  Raises like `lower_resolution`."""
-        smaller, preprocessing = lower_resolution(graph, attach_variants(self.manifest, self.written), side, examples)
-        written = write_segments(smaller, self.inputs, self.directory, name, self.written[base].info)
-        self._add_adapted(name, written, smaller.model, preprocessing)
+    def add_resolution(self, name: str, base: str, graph: StagedGraph, preprocessing: VariantInput) -> None:
+        """Write the variant `base`, whose graph has been checked at every cut, at another resolution."""
+        written = write_segments(graph, self.inputs, self.directory, name, self.written[base].info)
+        self._add_adapted(name, written, graph.model, preprocessing)
+
+    def add_learned(self, graph: StagedGraph, preprocessing: VariantInput | None) -> None:
+        """Write the variant whose exit devices learn. It is never partitioned, so its cuts need no check."""
+        self._add_adapted(LEARNED, write_segments(graph, self.inputs, self.directory, LEARNED), graph.model, preprocessing)
 
     def add_other_model(self, name: str, other: OtherModel, examples: Examples) -> None:
         """Write another model as a variant that is not cut.  Raises like `adapt_other_model`."""

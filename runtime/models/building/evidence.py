@@ -1,7 +1,9 @@
-"""Measures how often each lossy technique agrees with the full model, on the examples that no calibration has seen.
+"""Measures how often each lossy choice agrees with the full model, on the examples that no calibration has seen.
 
-A technique is a variant, or an exit or a codec of the full variant.  A summary is the compact form of a prediction, such as a class or a
-list of objects (runtime/inference/quality.py).
+The choices are each variant with each exit, and with each codec for images. Codecs for tensors are measured on the full variant only.
+No other combination is ever offered.
+
+A summary is the compact form of a prediction, such as a class or a list of objects (runtime/inference/quality.py).
 
 A blind variant, such as a detector that was calibrated on empty roads, is right on every empty frame.  So agreement on the background
 does not count, but disagreement does.  The background is the empty predictions, and one that most of the examples share.
@@ -17,11 +19,12 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, ExitResults, sample_indices
-from drlctl.runtime.artifacts.losses import MIN_EXAMPLES, PICTURE_CODECS, Evidence, find_techniques, name_choice, name_codec
+from drlctl.runtime.artifacts.losses import LEARNED, MIN_EXAMPLES, PICTURE_CODECS, Evidence, find_techniques, name_choice, name_codec
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS, TENSORS
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.threads import map_in_threads
+from drlctl.runtime.inference.calibration import MIN_MARGIN, compute_checks, read_logits
 from drlctl.runtime.inference.deviation import Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import compute_normalised_entropy, take_exits
 from drlctl.runtime.inference.engine import Engine
@@ -54,6 +57,8 @@ class GradedExample(NamedTuple):
     """`Kind.credit` by variant and exit, like `is_right` and `entropies`."""
     is_right: dict[str, list[bool]]
     entropies: dict[str, list[float]]
+    checks: dict[str, list[float]]
+    """Empty unless the model is a classifier."""
 
 
 def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExample:
@@ -82,6 +87,12 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
     def compute_entropy(found: Tensors) -> float:
         return float(compute_normalised_entropy(reading.to_logits(read_scores(found)))) if manifest.answer == CLASS else 0.0
 
+    def check(found: Tensors) -> float:
+        if not (np.isfinite(read_scores(found)).all() and np.isfinite(read_scores(exact)).all()):
+            return -MIN_MARGIN
+        return float(compute_checks(read_logits(reading, read_scores(found)), read_logits(reading, read_scores(exact))))
+
+    is_classifier = manifest.answer == CLASS and reading.expand_scores(read_scores(exact)).size > 1
     return GradedExample(
         examples.select_rows(slice(index, index + 1)),
         summary,
@@ -89,32 +100,35 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
         agrees={variant: list(map(agrees, exits)) for variant, exits in outputs.items()},
         is_right={variant: [kind.is_right(found, label) for found in exits] for variant, exits in outputs.items()},
         entropies={variant: list(map(compute_entropy, exits)) for variant, exits in outputs.items()},
+        checks={variant: list(map(check, exits)) for variant, exits in outputs.items() if is_classifier},
     )
 
 
 def collect_results(graded: Sequence[GradedExample], variant: str) -> ExitResults:
     """The results of one variant."""
     correct = np.array([each.is_right[variant] for each in graded], np.uint8)
-    return ExitResults(correct=correct.T, entropies=np.array([each.entropies[variant] for each in graded]).T)
+    checks = np.array([each.checks[variant] for each in graded], np.float32).T if graded[0].checks else None
+    return ExitResults(correct=correct.T, entropies=np.array([each.entropies[variant] for each in graded]).T, checks=checks)
 
 
 def collect_evidence(engine: Engine, manifest: Manifest, graded: Sequence[GradedExample]) -> dict[str, Evidence]:
-    """The evidence for each technique, by its name.  `manifest`: the engine's, with measured times and thresholds."""
+    """The evidence for each lossy choice, by its name.  `manifest`: the engine's, with measured times and thresholds."""
     is_background = _find_background(manifest, [each.summary for each in graded])
-    entropies = collect_results(graded, manifest.full_variant).entropies
-    first_confident = take_exits(entropies, manifest.variants[manifest.full_variant].exit_thresholds)
     evidence = {}
     for choice in _list_choices(manifest):
         if choice.codec == "identity":
             tested = np.arange(len(graded))
-            exits = np.minimum(first_confident, choice.exit) if choice.early_exit else choice.exit
+            exits = np.full(len(graded), choice.exit)
+            if choice.early_exit:
+                thresholds = manifest.variants[choice.variant].exit_thresholds
+                exits = np.minimum(take_exits(collect_results(graded, choice.variant).entropies, thresholds), exits)
             agrees = np.array([each.agrees[choice.variant] for each in graded])[tested, exits]
             sent_shares = np.ones(1)
         else:
             share = PICTURE_SHARE if is_for_pictures(choice.codec) else TENSOR_SHARE
             tested = np.argsort(is_background, kind="stable")[: max(MIN_FOR_CODECS, round(share * len(graded)))]
             cases = [(graded[index].example, graded[index].summary) for index in tested.tolist()]
-            agrees, sent_shares = np.transpose(map_in_threads(partial(_try_codec, engine, choice.codec), cases))
+            agrees, sent_shares = np.transpose(map_in_threads(partial(_try_codec, engine, choice.variant, choice.codec), cases))
         techniques = find_techniques(manifest, choice)
         evidence[name_choice(techniques)] = Evidence(
             techniques=tuple(techniques),
@@ -139,7 +153,7 @@ def estimate_changed_share(engine: Engine, examples: Examples, codec: str) -> fl
     def measure_change(index: int) -> float:
         example = examples.select_rows(slice(index, index + 1))
         exact = engine.run(manifest.full_variant, *manifest.whole_segment, example.inputs(0))
-        return 1 - _try_codec(engine, codec, (example, make_answer_kind(manifest).summarise(exact)))[0]
+        return 1 - _try_codec(engine, manifest.full_variant, codec, (example, make_answer_kind(manifest).summarise(exact)))[0]
 
     changed = map_in_threads(measure_change, sample_indices(len(examples.labels), NUM_FOR_ESTIMATE).tolist())
     return (sum(changed) + 1) / (len(changed) + 2)
@@ -157,21 +171,23 @@ def _find_background(manifest: Manifest, summaries: Sequence[np.ndarray]) -> np.
 
 
 def _list_choices(manifest: Manifest) -> Iterator[Decision]:
-    """A decision for each single technique."""
+    """A decision for each lossy choice. Only a device can measure the learned exit."""
     exact = manifest.decide_whole(manifest.full_variant)
-    yield from (replace(exact, variant=variant) for variant in manifest.variants if variant != exact.variant)
-    for exit in range(exact.exit):
-        yield replace(exact, exit=exit)
-        if manifest.variants[exact.variant].exit_thresholds:
-            yield replace(exact, exit=exit + 1, early_exit=True)
-    if manifest.pictures is not None:
-        yield from (replace(exact, codec=codec) for codec in PICTURE_CODECS)
+    for whole in (manifest.decide_whole(name) for name in manifest.variants if name != LEARNED):
+        if whole != exact:
+            yield whole
+        for exit in range(exact.exit):
+            yield replace(whole, exit=exit)
+            if manifest.variants[whole.variant].exit_thresholds:
+                yield replace(whole, exit=exit + 1, early_exit=True)
+        if manifest.pictures is not None:
+            yield from (replace(whole, codec=codec) for codec in PICTURE_CODECS)
     if manifest.num_stages > 1:
         yield from (replace(exact, codec=codec) for codec in TENSOR_CODECS)
 
 
-def _try_codec(engine: Engine, codec: str, case: tuple[Examples, np.ndarray]) -> tuple[float, float]:
-    """How far the full model keeps its prediction, and the share of the bytes that is sent.  `case`: one example and its exact summary."""
+def _try_codec(engine: Engine, variant: str, codec: str, case: tuple[Examples, np.ndarray]) -> tuple[float, float]:
+    """How far a variant keeps the exact prediction, and the share of the bytes that is sent.  `case`: one example and its exact summary."""
     manifest = engine.manifest
     example, summary = case
     last_cut = 0 if is_for_pictures(codec) else manifest.num_stages - 1
@@ -179,9 +195,9 @@ def _try_codec(engine: Engine, codec: str, case: tuple[Examples, np.ndarray]) ->
     try:
         payload = pack(example.inputs(0), codec)
         for cut in range(last_cut):
-            plain = engine.run(manifest.full_variant, cut, cut + 1, None, unpack(payload).tensors)
+            plain = engine.run(variant, cut, cut + 1, None, unpack(payload).tensors)
             payload = pack(plain, codec)
-        outputs = engine.run(manifest.full_variant, last_cut, *manifest.whole_segment[1:], unpack(payload).tensors)
+        outputs = engine.run(variant, last_cut, *manifest.whole_segment[1:], unpack(payload).tensors)
     except InvalidInput:
         return 0.0, 1.0
     sent_share = count_frame_bytes(payload.frames) / max(1, sum(tensor.nbytes for tensor in plain))

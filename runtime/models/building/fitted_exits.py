@@ -1,14 +1,14 @@
-"""Early exits for a finished classifier, fitted to its own answers.  That needs neither labels nor torch, and the network does not change.
+"""Early exits for a finished classifier, fitted to its own predictions.
 
-An exit is a logistic regression on the mean and the standard deviation of each channel at a cut.
+That needs neither labels nor torch, and the network does not change. An exit is a logistic regression
+on the mean and the standard deviation of each channel at a partition point. Each variant has other
+features there, so it gets exits of its own, which all imitate the full model.
+
 Source: Alain and Bengio, "Understanding intermediate layers using linear classifier probes", ICLR workshop 2017.
-
-builder.py uses an `ExitFitter` in this order: `fit`, then `keep_paying` unless the user asked for the exits, then `extend`.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Callable, Sequence
 from copy import deepcopy
@@ -16,130 +16,206 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import onnx
+from msgspec.structs import replace
 from onnx import TensorProto, helper
 
 from drlctl.runtime.artifacts.examples import Examples, sample_indices
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
+from drlctl.runtime.artifacts.manifest import VariantInput
 from drlctl.runtime.artifacts.reading import PROBABILITIES, Reading
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.host.threads import map_in_threads
+from drlctl.runtime.inference.calibration import calibrate, compute_checks
 from drlctl.runtime.inference.deviation import Tensors
-from drlctl.runtime.inference.early_exit import calibrate_thresholds, compute_normalised_entropy, take_exits
-from drlctl.runtime.models.building.measure import MAX_EARLY_EXIT_LOSS
+from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.graph.basics import append_node, find_channel_axis
 from drlctl.runtime.models.graph.cut_points import find_cuts
+from drlctl.runtime.models.graph.onnx_file import record_shapes
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
+from drlctl.runtime.pictures import Frame, PictureFiles
 
 MAX_FITTED = 1000
 """Largest number of examples that fit or judge the exits."""
-LEAST_SAVING, EXIT_COST = 0.15, 0.05
-"""Exits are kept if they save LEAST_SAVING of the operations.  A second exit must save EXIT_COST more."""
+LEAST_SAVING = 0.15
+"""An exit is kept if a cascade through it saves this share of the operations."""
+LAST_PLACE = 0.95
+"""No exit branches off after this share of the operations."""
+LEARNED_PLACE = 0.6
+"""The learned exit reads the features after about this share of the operations. In ResNet-50 that is block 10 of 16.
+Earlier features tell products apart less well, and later ones cost more without being better."""
 DECAY, NUM_STEPS = 3e-3, 60
 """The weight of the squared norm in the loss, and the steps of L-BFGS."""
 UNSEEN_LOGIT = -30.0
 """The logit of a class that the network has predicted for no example."""
+FEATURE_TYPES = ("float32", "float16", "uint8")
 
 
 class _Head(NamedTuple):
     weight: np.ndarray
-    """[features, classes]"""
+    """[features, K + 1] for the K classes that occur. The last column stands for all others."""
     bias: np.ndarray
+    columns: np.ndarray
+    """[classes] the column of each class."""
+
+    def predict(self, features: np.ndarray) -> np.ndarray:
+        logits: np.ndarray = (features @ self.weight + self.bias)[:, self.columns]
+        return logits
 
 
 class ExitFitter:
-    """Fits exits to a graph with one output of class scores.  `convert` turns an example into its inputs.  Methods raise InvalidModel."""
+    """Fits exits to the variants of a graph with one output of class scores. Methods raise InvalidModel."""
 
-    def __init__(self, graph: StagedGraph, reading: Reading, convert: Callable[[Tensors], Tensors]) -> None:
-        self._graph = graph
+    def __init__(self, exact: StagedGraph, reading: Reading, convert: Callable[[Tensors], Tensors], train: Examples) -> None:
+        """`convert` turns an example into the inputs of `exact`."""
+        self._exact = exact
         self._reading = reading
         self._convert = convert
-        self._output, *others = graph.get_output_specs()[-1]
+        self._train = train
+        self._output, *others = exact.get_output_specs()[-1]
         if others or self._output.dtype != "float32":
             raise InvalidModel("the network must have one output of float32")
-        flops = {cut.tensors: cut.flops for cut in find_cuts(graph.model.graph)}
-        shares = {cut: flops.get(graph.cuts[cut], 0) / max(1, *flops.values()) for cut in range(1, graph.num_stages)}
-        self.places = {cut: share for cut, share in shares.items() if 0 < share < 1 - EXIT_COST and self._find_features(cut)}
+
+        flops = {cut.tensors: cut.flops for cut in find_cuts(exact.model.graph)}
+        shares = {cut: flops.get(exact.cuts[cut], 0) / max(1, *flops.values()) for cut in range(1, exact.num_stages)}
+        self.places = {cut: share for cut, share in shares.items() if 0 < share < LAST_PLACE and _find_features(exact, cut)}
         """Each cut at which an exit can branch off -> the share of the operations before it."""
-        self._heads: dict[int, _Head] = {}
+        self._logits: np.ndarray | None = None
+        """The full model's, for the training examples."""
+        self._exact_heads: dict[int, _Head] = {}
 
-    def fit(self, examples: Examples, cuts: Sequence[int]) -> None:
-        """Fit an exit at each of these places."""
-        if not cuts:
-            raise InvalidModel("no partition point has suitable features")
-        scores, *features = self._observe(examples, cuts)
-        self._heads = {cut: _fit_head(values, scores) for cut, values in zip(cuts, features, strict=True)}
-
-    def keep_paying(self, examples: Examples) -> str:
-        """Keep the one or two exits that save most on other examples, and describe their gain.  Raises InvalidModel if it is small."""
-        scores, *features = self._observe(examples, list(self._heads))
-        if len(np.unique(scores.argmax(axis=1))) < 2:
+    def find_paying_cut(self, unseen: Examples) -> tuple[int, str]:
+        """The cut whose exit saves most in a cascade, and a description of its gain. Raises InvalidModel if that is small."""
+        cuts = self._require_places()
+        heads = self._fit(self._exact, cuts, None)
+        logits, *features = self._observe(self._exact, cuts, unseen, None)
+        if len(np.unique(logits.argmax(axis=1))) < 2:
             raise InvalidModel("the network gives all examples the same class")
-        logits = {cut: values @ head.weight + head.bias for (cut, head), values in zip(self._heads.items(), features, strict=True)}
-        gains = {}  # cuts with exits -> (saved share of the operations, share of the examples that leave early)
-        for cuts in (*itertools.combinations(logits, 1), *itertools.combinations(logits, 2)):
-            answers = np.stack([*(logits[cut] for cut in cuts), scores])  # [exits, N, classes], with the network's own exit last
-            entropies = compute_normalised_entropy(answers)
-            costs = [*(self.places[cut] for cut in cuts), 1.0]
-            thresholds = calibrate_thresholds(entropies, answers.argmax(axis=2) == scores.argmax(axis=1), costs, MAX_EARLY_EXIT_LOSS)
-            taken = take_exits(entropies, thresholds)  # [N], the exit of each example
-            gains[cuts] = 1 - np.take(costs, taken).mean(), (taken < len(cuts)).mean()
-        best = max(gains, key=lambda cuts: gains[cuts][0] - EXIT_COST * len(cuts))
-        saving, leaving = gains[best]
-        text = f"{leaving:.0%} of {len(scores)} examples can leave early, which saves {saving:.0%} of the operations"
+
+        passed = {
+            cut: 1 - calibrate(compute_checks(head.predict(values), logits), DEFAULT_AGREEMENT).escalation_rate
+            for cut, head, values in zip(cuts, heads, features, strict=True)
+        }
+        best = max(cuts, key=lambda cut: passed[cut] - self.places[cut])
+        saving = max(0.0, passed[best] - self.places[best])
+        text = (
+            f"{passed[best]:.0%} of {len(logits)} examples can leave early at {DEFAULT_AGREEMENT:.0%} agreement,"
+            f" which saves {saving:.0%} of the operations"
+        )
         if saving < LEAST_SAVING:
             raise InvalidModel(f"only {text}")
-        self._heads = {cut: self._heads[cut] for cut in best}
-        return text
+        return best, text
 
-    def extend(self) -> StagedGraph:
-        """The graph with the exits.  Their outputs have the shape and the meaning of the network's."""
-        graph = self._graph
+    def add_exits(self, graph: StagedGraph, cuts: Sequence[int], preprocessing: VariantInput | None = None) -> StagedGraph:
+        """A variant's graph with exits at these cuts. Their outputs have the shape and the meaning of the network's."""
+        self._require_places()
         model = deepcopy(graph.model)
-        names = [self._append_head(model, cut) for cut in self._heads]
+        heads = self._fit(graph, cuts, preprocessing)
+        names = [self._append_head(model, _append_pooling(model, graph, cut), head) for cut, head in zip(cuts, heads, strict=True)]
         for index, name in enumerate(names):
             model.graph.output.insert(index, helper.make_tensor_value_info(name, TensorProto.FLOAT, self._output.shape))
         outputs = [*([name] for name in names), *graph.exit_outputs]
-        return StagedGraph(model, graph.cuts, outputs, [*self._heads, graph.num_stages], graph.declared)
+        return StagedGraph(model, graph.cuts, outputs, [*cuts, graph.num_stages], graph.declared)
 
-    def _find_features(self, cut: int) -> tuple[str, tuple[int, ...]] | None:
-        """The name and the shape of the largest tensor of features at a cut."""
-        tensors = zip(self._graph.cuts[cut], self._graph.get_specs(cut), strict=True)
-        found = [(name, spec.shape) for name, spec in tensors if spec.dtype == "float32" and len(spec.shape) > 1 and spec.shape[0] == 1]
-        return max(found, key=lambda pair: math.prod(pair[1]), default=None)
+    def make_learned(self, graph: StagedGraph, exit_ends: Sequence[int], preprocessing: VariantInput | None) -> StagedGraph:
+        """The variant whose exit devices learn, from the start of another variant's graph.
 
-    def _observe(self, examples: Examples, cuts: Sequence[int]) -> list[np.ndarray]:
-        """The network's logits [N, classes], and then the features [N, F] at each cut."""
-        model = deepcopy(self._graph.model)
-        model.graph.output.extend(onnx.ValueInfoProto(name=self._append_pooling(model, cut)) for cut in cuts)
+        Its first stage computes the features, and the others pass them on. A device replaces the head that is fitted here.
+        """
+        cut = min(self._require_places(), key=lambda each: abs(self.places[each] - LEARNED_PLACE))
+        (head,) = self._fit(graph, [cut], preprocessing)
+
+        model = graph.extract(0, cut, None)
+        features = [_append_pooling(model, graph, cut)]
+        while len(features) < exit_ends[-1]:
+            features.append(append_node(model, "Identity", features[-1]))
+        outputs = [self._append_head(model, features[end - 1], head) for end in exit_ends]
+        del model.graph.output[:]
+        model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in outputs)
+
+        shaped = record_shapes(model, self._make_reader(self._train, preprocessing)(0))
+        cuts = [graph.cuts[0], *([name] for name in features)]
+        return StagedGraph(shaped, cuts, [[name] for name in outputs], exit_ends, graph.declared)
+
+    def _require_places(self) -> list[int]:
+        if not self.places:
+            raise InvalidModel("no partition point has suitable features")
+        return list(self.places)
+
+    def _fit(self, graph: StagedGraph, cuts: Sequence[int], preprocessing: VariantInput | None) -> list[_Head]:
+        if graph is self._exact and self._exact_heads.keys() >= set(cuts):
+            return [self._exact_heads[cut] for cut in cuts]
+        logits, *features = self._observe(graph, cuts, self._train, preprocessing)
+        if self._logits is None:
+            self._logits = logits if graph is self._exact else self._observe(self._exact, (), self._train, None)[0]
+
+        heads = [_fit_head(values, self._logits) for values in features]
+        if graph is self._exact:
+            self._exact_heads.update(zip(cuts, heads, strict=True))
+        return heads
+
+    def _observe(self, graph: StagedGraph, cuts: Sequence[int], examples: Examples, preprocessing: VariantInput | None) -> list[np.ndarray]:
+        """The logits of a graph's last exit [N, classes], and then its features [N, F] at each cut."""
+        model = deepcopy(graph.model)
+        pooled = [_append_pooling(model, graph, cut) for cut in cuts]
+        model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in pooled)
         session = open_trial_session(model)
+        read = self._make_reader(examples, preprocessing)
 
         def run(index: int) -> Any:
-            return session.run(None, dict(zip(self._graph.cuts[0], self._convert(examples.inputs(index)), strict=True)))
+            return session.run([*graph.exit_outputs[-1], *pooled], dict(zip(graph.cuts[0], read(index), strict=True)))
 
         rows = map_in_threads(run, sample_indices(len(examples.labels), MAX_FITTED).tolist())
         scores, *features = (np.stack(column).reshape(len(rows), -1) for column in zip(*rows, strict=True))
         return [self._reading.to_logits(scores), *features]
 
-    def _append_pooling(self, model: onnx.ModelProto, cut: int) -> str:
-        """Append nodes that reduce a cut's features to [N, F], and return the name of their output.  Flat features stay as they are."""
-        tensor, shape = self._find_features(cut) or ("", ())
-        axis = find_channel_axis(shape)
-        if len(shape) == 2:
-            return append_node(model, "Identity", tensor)
-        if axis != 1:
-            tensor = append_node(model, "Transpose", tensor, perm=[0, axis, *range(1, axis)])
-        mean = append_node(model, "GlobalAveragePool", tensor)
-        square = append_node(model, "GlobalAveragePool", append_node(model, "Mul", tensor, tensor))
-        variance = append_node(model, "Relu", append_node(model, "Sub", square, append_node(model, "Mul", mean, mean)))
-        return append_node(model, "Flatten", append_node(model, "Concat", mean, append_node(model, "Sqrt", variance), axis=1))
+    def _make_reader(self, examples: Examples, preprocessing: VariantInput | None) -> Callable[[int], Tensors]:
+        """The function from the index of an example to a graph's inputs. It decodes a file as a node does."""
+        if preprocessing is None:
+            return lambda index: self._convert(examples.inputs(index))
+        own = OwnInputs(preprocessing)
+        if isinstance(examples.images, PictureFiles) and preprocessing.pictures is not None:
+            _, channels, height, width = preprocessing.input.shape
+            files = PictureFiles(examples.images.files, channels, Frame(height, width, preprocessing.pictures))
+            examples = replace(examples, images=files)
+        return lambda index: own.convert([own.resize(examples.inputs(index)[0])])
 
-    def _append_head(self, model: onnx.ModelProto, cut: int) -> str:
-        # A binary classifier has a single logit, which is the difference of the logits of its two classes.
-        weights = [np.diff(array) if self._reading.is_binary else array for array in self._heads[cut]]
-        scores = append_node(model, "Gemm", self._append_pooling(model, cut), *(array.astype(np.float32) for array in weights))
+    def _append_head(self, model: onnx.ModelProto, features: str, head: _Head) -> str:
+        if self._reading.is_binary:  # its single logit is the difference of the logits of its two classes
+            weights = [np.diff(array[..., head.columns]).astype(np.float32) for array in (head.weight, head.bias)]
+            scores = append_node(model, "Gemm", features, *weights)
+        else:
+            scores = append_node(model, "Gemm", features, head.weight.astype(np.float32), head.bias.astype(np.float32))
+            scores = append_node(model, "Gather", scores, head.columns, axis=1)
         if self._reading.scores == PROBABILITIES:
             scores = append_node(model, "Sigmoid" if self._reading.is_binary else "Softmax", scores)
         return append_node(model, "Reshape", scores, np.array([-1, *self._output.shape[1:]], np.int64))
+
+
+def _find_features(graph: StagedGraph, cut: int) -> tuple[str, tuple[int, ...]] | None:
+    """The name and the shape of the largest tensor of features at a cut."""
+    tensors = zip(graph.cuts[cut], graph.get_specs(cut), strict=True)
+    found = [(name, spec.shape) for name, spec in tensors if spec.dtype in FEATURE_TYPES and len(spec.shape) > 1 and spec.shape[0] == 1]
+    return max(found, key=lambda pair: math.prod(pair[1]), default=None)
+
+
+def _append_pooling(model: onnx.ModelProto, graph: StagedGraph, cut: int) -> str:
+    """Append nodes that reduce a cut's features to float32 [N, F], and return the name of their output. Flat features stay as they are."""
+    found = _find_features(graph, cut)
+    if found is None:
+        raise InvalidModel(f"partition point {cut} has no suitable features")
+    name, shape = found
+    tensor = append_node(model, "Cast", name, to=TensorProto.FLOAT)
+    if len(shape) == 2:
+        return tensor
+
+    axis = find_channel_axis(shape)
+    if axis != 1:
+        tensor = append_node(model, "Transpose", tensor, perm=[0, axis, *range(1, axis)])
+    mean = append_node(model, "GlobalAveragePool", tensor)
+    square = append_node(model, "GlobalAveragePool", append_node(model, "Mul", tensor, tensor))
+    variance = append_node(model, "Relu", append_node(model, "Sub", square, append_node(model, "Mul", mean, mean)))
+    return append_node(model, "Flatten", append_node(model, "Concat", mean, append_node(model, "Sqrt", variance), axis=1))
 
 
 def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
@@ -161,8 +237,9 @@ def _fit_head(features: np.ndarray, scores: np.ndarray) -> _Head:
 
     start = np.zeros(scaled.shape[1] * len(seen))
     fitted = minimize(compute_loss, start, jac=True, method="L-BFGS-B", options={"maxiter": NUM_STEPS}).x.reshape(-1, len(seen))
-    head = _Head(np.zeros((len(mean), scores.shape[1])), np.full(scores.shape[1], UNSEEN_LOGIT))
+
     # The head gets raw features, so the standardisation is folded into its weights.
-    head.weight[:, seen] = fitted[:-1] / deviation[:, None]
-    head.bias[seen] = fitted[-1] - mean @ head.weight[:, seen]
-    return head
+    weight = fitted[:-1] / deviation[:, None]
+    columns = np.full(scores.shape[1], len(seen), np.int64)
+    columns[seen] = np.arange(len(seen))
+    return _Head(np.pad(weight, [(0, 0), (0, 1)]), np.append(fitted[-1] - mean @ weight, UNSEEN_LOGIT), columns)

@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.models.building.any_length import check_lengths
-from drlctl.runtime.models.building.builder import Exported, Original, add_ordered_exits, make_converter, stage_as_specified, write_model
+from drlctl.runtime.models.building.builder import Exported, Original, make_converter, plan_ordered_exits, stage_as_specified, write_model
 from drlctl.runtime.models.building.fitted_labels import AGREEMENT, label_by_network, renumber_labels
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.folders import TRAINED_NAME
@@ -128,8 +128,11 @@ def check_buildable(spec: ModelSpec) -> None:
         network = make_untrained_network(spec, len(spec.fitted_classes or classes), inputs)
         model = export_network(spec, network, inputs).model
         check_forms(spec, network, torch.from_numpy(inputs[0]))
-    graph = add_ordered_exits(spec, stage_as_specified(spec, model, inputs), splits["train"])
+    graph = stage_as_specified(spec, model, inputs)
+    exits = plan_ordered_exits(spec, graph, splits["train"])
     for kind in sorted({parse_variant(name).graph for name in spec.variants}):
         staged = VARIANTS[kind](graph, take_calibration_inputs(splits["train"], NUM_TRIAL_IMAGES))
+        if exits is not None:
+            staged = exits.fitter.add_exits(staged, exits.cuts)
         for segment in staged.list_segments():
             staged.extract(*segment)

@@ -18,10 +18,12 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sample_indices, save_examples
+from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.host.threads import map_in_threads
+from drlctl.runtime.inference.calibration import thin_checks
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import stack_summaries
@@ -45,8 +47,11 @@ MAX_EARLY_EXIT_LOSS = 0.005
 """Largest loss of validation accuracy through early exits."""
 
 
-def measure(directory: Path, examples: dict[str, Examples], progress: Progress) -> Manifest:
-    """The directory's manifest with its measurements.  It also saves the examples, and labels unlabelled ones with exact predictions."""
+def measure(directory: Path, examples: dict[str, Examples], progress: Progress, *, has_fitted_exits: bool = False) -> Manifest:
+    """The directory's manifest with its measurements.  It also saves the examples, and labels unlabelled ones with exact predictions.
+
+    Only exits that were trained with the network get thresholds. Fitted ones answer in a cascade.
+    """
     engine = Engine(directory)
     graded = {}
     for number, (split, part) in enumerate(examples.items() if engine.manifest.dataset else ()):
@@ -60,7 +65,7 @@ def measure(directory: Path, examples: dict[str, Examples], progress: Progress) 
     }
     save_examples(directory, examples | labelled, {split: found.get(split, {}) for split in examples})
     progress("timing", 0.8)
-    manifest = _add_measurements(engine, examples, found)
+    manifest = _add_measurements(engine, examples, found, with_thresholds=not has_fitted_exits)
     if graded and manifest.origins and manifest.answer == CLASS:
         labels = None if labelled else examples["test"].labels
         doubts = list_doubts(manifest, np.stack([row.scores for row in graded["test"]]), labels)
@@ -68,12 +73,15 @@ def measure(directory: Path, examples: dict[str, Examples], progress: Progress) 
     if not graded or manifest.evidence is None:
         return manifest
     progress("testing codecs", 0.85)
-    unseen = graded["test"] if len(manifest.exit_ends) > 1 else graded["test"] + graded["validation"]
+    has_thresholds = manifest.variants[manifest.full_variant].exit_thresholds
+    unseen = graded["test"] if has_thresholds or has_fitted_exits else graded["test"] + graded["validation"]
     return replace(manifest, evidence=collect_evidence(engine, manifest, unseen))
 
 
-def _add_measurements(engine: Engine, examples: dict[str, Examples], found: dict[str, dict[str, ExitResults]]) -> Manifest:
-    """The engine's manifest with times, accuracies and exit thresholds.  `found`: the results by split and variant."""
+def _add_measurements(
+    engine: Engine, examples: dict[str, Examples], found: dict[str, dict[str, ExitResults]], *, with_thresholds: bool
+) -> Manifest:
+    """The engine's manifest with times, accuracies, checks and exit thresholds.  `found`: the results by split and variant."""
     references = _measure_reference_times(engine, examples[SPLITS[0]].inputs(0))
     has_entropies = engine.manifest.answer == CLASS and SPLITS[0] in found
     variants = {}
@@ -86,6 +94,8 @@ def _add_measurements(engine: Engine, examples: dict[str, Examples], found: dict
             accuracy={split: tuple(each[name].correct.mean(axis=1).tolist()) for split, each in found.items()},
         )
         if has_entropies:
+            measured = replace(measured, checks=_select_checks(engine.manifest, name, found[SPLITS[0]][name]))
+        if has_entropies and with_thresholds:
             measured = _calibrate_exits(measured, engine.manifest.exit_ends, found[SPLITS[0]][name])
         variants[name] = measured
     pictures = _time_decoding(engine.manifest, examples[SPLITS[0]])
@@ -157,6 +167,15 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | Non
     slope = max(0.0, float(np.polyfit(sizes, seconds, 1)[0])) if sizes.std() > 0 else 0.0
     fixed_s = max(0.0, float(np.median(seconds - slope * sizes)))
     return replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
+
+
+def _select_checks(manifest: Manifest, variant: str, results: ExitResults) -> tuple[tuple[float, ...], ...]:
+    """The checks of each exit that can begin a cascade. The exact one cannot, and all exits of the learned variant are the same."""
+    if results.checks is None:
+        return ()
+    last = len(manifest.exit_ends) - 1
+    exits = {manifest.full_variant: range(last), LEARNED: [last]}.get(variant, range(last + 1))
+    return tuple(thin_checks(checks) if exit in exits else () for exit, checks in enumerate(results.checks)) if exits else ()
 
 
 def _calibrate_exits(info: VariantInfo, exit_ends: tuple[int, ...], results: ExitResults) -> VariantInfo:

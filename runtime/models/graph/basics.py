@@ -10,6 +10,9 @@ import numpy as np
 import onnx
 from onnx import helper, numpy_helper
 
+APPENDED = "drlctl_appended_"
+"""The start of the names of all operators and constants that `append_node` adds."""
+
 
 def collect_values(graph: onnx.GraphProto) -> dict[str, onnx.ValueInfoProto]:
     """Name -> type of the inputs, the outputs, and the inner tensors whose types are noted."""
@@ -55,7 +58,7 @@ def list_reads(node: onnx.NodeProto) -> list[str]:
 
 def append_node(model: onnx.ModelProto, operator: str, *inputs: str | np.ndarray, **attributes: Any) -> str:
     """Append a node whose inputs are names or constants, and return the name of its output."""
-    output = f"drlctl_appended_{len(model.graph.node)}"
+    output = f"{APPENDED}{len(model.graph.node)}"
     names = [one if isinstance(one, str) else f"{output}_{index}" for index, one in enumerate(inputs)]
     model.graph.initializer.extend(
         numpy_helper.from_array(one, name) for one, name in zip(inputs, names, strict=True) if not isinstance(one, str)

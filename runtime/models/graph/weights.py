@@ -12,6 +12,7 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
+from drlctl.runtime.models.graph.basics import APPENDED
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 
 MIN_DETACHED_BYTES = 1024
@@ -22,12 +23,15 @@ _DTYPES = frozenset(("float32", "float16", "int8", "uint8", "int32", "int64"))
 
 
 def detach_weights(graph: StagedGraph) -> tuple[StagedGraph, dict[str, np.ndarray]]:
-    """Replace large weights by external references.  Returns the new graph and the weights by name."""
+    """Replace large weights by external references.  Returns the new graph and the weights by name.
+
+    The heads of fitted exits stay in the graph, because they differ between resolutions that share all other weights.
+    """
     model = deepcopy(graph.model)
     arrays = {}
     for tensor in model.graph.initializer:
         array = numpy_helper.to_array(tensor)
-        if array.nbytes >= MIN_DETACHED_BYTES and array.dtype.name in _DTYPES:
+        if array.nbytes >= MIN_DETACHED_BYTES and array.dtype.name in _DTYPES and not tensor.name.startswith(APPENDED):
             arrays[tensor.name] = array
             tensor.CopyFrom(_make_reference(tensor))
     return graph.replace_model(model, renamed={}), arrays

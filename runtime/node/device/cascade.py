@@ -1,6 +1,7 @@
-"""A cascade: a request whose lossy response has a low confidence is decided again, with only exact decisions allowed.
+"""The escalation of a cascade: a request whose first response is too risky goes on to the full model.
 
-The second round times out just before the deadline. However it fails, the client gets the first response.
+If the owner allows that response as a degraded one, it is kept, and the client gets it when the full model's would be late.
+Otherwise the request goes on like any exact one.
 """
 
 from __future__ import annotations
@@ -12,39 +13,36 @@ from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.pipeline import Pipeline
 from drlctl.runtime.protocol.request import Response
 
-DELIVERY_S = 0.01
-"""Time before the deadline at which a cascade stops waiting. Timers are late, and the response must still reach the client."""
+MIN_DELIVERY_S, DELIVERY_SHARE = 0.01, 0.1
+"""A kept response is delivered this long before the deadline, or this share of it. Timers are late, and it must still reach the client."""
 
 
-def should_escalate(request: DeviceRequest, min_confidence: float, at_s: float) -> bool:
-    """Whether a request that has a response gets a second round. A client's own decision is final."""
-    if not request.losses or request.wants_exact or request.is_late or request.submit.decision is not None:
-        return False
-    confidence = request.answer.confidence if request.answer else None
-    return confidence is not None and confidence < min_confidence and at_s < request.due_at_s - DELIVERY_S
+def find_delivery_at_s(request: DeviceRequest) -> float:
+    """When a request stops waiting for the full model, if it has kept its first response."""
+    return request.due_at_s - max(MIN_DELIVERY_S, DELIVERY_SHARE * request.deadline_s)
 
 
-def escalate(request: DeviceRequest, pipeline: Pipeline, at_s: float) -> None:
-    """Put a request's response aside, and stop its other attempts, which may be lossy too."""
-    for attempt in request.attempts:
-        if attempt in pipeline.ended:
-            pipeline.ended.remove(attempt)
-        pipeline.cancel(attempt, at_s)
+def keep_first_response(request: DeviceRequest, pipeline: Pipeline) -> None:
+    """Put a request's response aside, and let the request time out when that response must be delivered."""
     request.first_round = copy(request)
+    request.expires_at_s = request.due_at_s = find_delivery_at_s(request)
+    pipeline.schedule_timeout(request)
+
+
+def escalate(request: DeviceRequest) -> None:
+    """Forget a request's first step. From now on it accepts only an exact response."""
     request.computed = request.response = request.answer = None
     request.losses = ""
     request.options = []
     request.hedge_at_s = math.inf
     request.wants_exact = True
-    request.expires_at_s = request.due_at_s = request.due_at_s - DELIVERY_S
-    pipeline.schedule_timeout(request)
 
 
 def restore_first_round(request: DeviceRequest, at_s: float) -> Response | None:
-    """Give a failed request the response of its first round; None if it has none, or if its own timeout has passed."""
+    """Give a failed request the response that it has kept; None if it has none, or if its own timeout has passed."""
     kept = request.first_round
     if kept is None or at_s >= kept.expires_at_s:
         return None
-    for name in ("first", "computed", "response", "answer", "losses", "observation", "reason", "decided_by"):
+    for name in ("first", "computed", "response", "answer", "losses"):
         setattr(request, name, getattr(kept, name))
     return request.response

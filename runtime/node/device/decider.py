@@ -31,7 +31,7 @@ class Decider:
         policy = request.policy
         if policy is None:
             return self._fall_back(request, "no_policy")
-        policy.keep_to(request.hosted.manifest, request.hosted.allowance)
+        policy.keep_to(request.hosted.manifest, request.hosted.allowance, request.measured)
         policy.fallback.follow(self._node.speeds)
         decision, reason, request.deciding_s = policy.decide(observation)
         if reason != "policy":
@@ -62,7 +62,7 @@ class Decider:
         manifest = request.hosted.manifest
         fallback = self.fallback if manifest.model == self._node.models.names[0] else None
         if request.policy is not None:
-            request.policy.keep_to(manifest, request.hosted.allowance)
+            request.policy.keep_to(manifest, request.hosted.allowance, request.measured)
             fallback = request.policy.fallback
         if fallback is not None and self._is_valid(request, decision := fallback(request.observation)):
             return decision
@@ -74,7 +74,7 @@ class Decider:
         except InvalidInput:
             self._node.counters["bad_decisions"] += 1
             return False
-        if plan.losses and request.hosted.classify(decision) > self._limiter.find_max_loss(request):
+        if plan.losses and not self._limiter.allows(request, decision):
             self._node.counters["loss_not_allowed"] += 1
             return False
         return True

@@ -7,6 +7,7 @@
 A request is on at most one route at a time, and a backup may run beside that (a hedged request). The first response cancels the other.
 A request that the policy keeps on the device goes to one server if its computation fails, and if
 its privacy limit allows that. One that comes with its client's decision gets no further attempt.
+Neither does the first step of a cascade, which escalates instead, nor an escalation whose first response has been kept.
 A partitioned request that is merely late gets no backup while others pass through the device, because that would make several late.
 """
 
@@ -17,7 +18,7 @@ from collections.abc import Container, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance, estimate_agreement
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, LEARNED, Allowance, estimate_agreement
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.latency import choose_backup
 from drlctl.runtime.messages import TIERS, Decision
@@ -41,7 +42,7 @@ MAX_SENDS = 2
 
 def decide_device_only(manifest: Manifest) -> Decision:
     """The decision for the full variant on the device, with the last exit."""
-    return decide_on_device(manifest, manifest.full_variant, len(manifest.exit_ends) - 1)
+    return manifest.decide_on_device(manifest.full_variant, len(manifest.exit_ends) - 1)
 
 
 def list_backup_decisions(
@@ -49,17 +50,22 @@ def list_backup_decisions(
     allowance: Allowance = DEFAULT_ALLOWANCE,
     max_loss: LossLevel = LossLevel.DEGRADED,
     absent: Container[str] = (),
+    learned_agreement: float | None = None,
 ) -> tuple[Decision, ...]:
     """The allowed variants and exits on the device, from the most accurate to the fastest. Without any: the whole network.
 
-    `absent`: the variants that do not fit the device's memory.
+    `absent`: the variants that do not fit the device's memory. `learned_agreement`: None unless the learned exit may be used.
     """
     accuracies = {}
     for name, info in sorted(manifest.variants.items()):
         for exit, accuracy in enumerate(info.accuracy.get("validation", ())):
-            decision = decide_on_device(manifest, name, exit)
-            if name not in absent and allowance.classify(manifest, decision) <= max_loss:
+            decision = manifest.decide_on_device(name, exit)
+            if name in absent or allowance.classify(manifest, decision) > max_loss:
+                continue
+            if name != LEARNED:
                 accuracies[decision] = estimate_agreement(manifest, decision) or accuracy
+            elif learned_agreement is not None:
+                accuracies[decision] = learned_agreement
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
     degraded = {each for each in times_s if allowance.classify(manifest, each) == LossLevel.DEGRADED}
     ranked = sorted(times_s, key=lambda each: (each in degraded, -accuracies[each], times_s[each]))
@@ -69,12 +75,6 @@ def list_backup_decisions(
         if is_accurate and times_s[each] < times_s[backups[-1]]:
             backups.append(each)
     return tuple(backups) or (decide_device_only(manifest),)
-
-
-def decide_on_device(manifest: Manifest, variant: str, exit: int) -> Decision:
-    """The decision for a variant and an exit on the device."""
-    end = manifest.exit_ends[exit]
-    return Decision(model=manifest.model, variant=variant, cuts=(end, end), exit=exit)
 
 
 def _needs_worker(attempt: Attempt) -> bool:
@@ -91,14 +91,14 @@ class Failover:
         self._hedges = hedges
         self._node = node
         self._limiter = limiter
-        self._backups: dict[tuple[str, Allowance, LossLevel, tuple[str, ...]], list[Plan]] = {}
+        self._backups: dict[tuple[str, Allowance, LossLevel, tuple[str, ...], float | None], list[Plan]] = {}
 
     def list_options(self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float) -> list[Attempt]:
         """The attempts that a request may add to its waiting ones. `tried`: its attempts so far, first the one that was decided."""
         first = tried[0]
         failures = [each.end for each in tried if isinstance(each.end, Failed)]
         is_broken = any(each.status not in REFUSALS for each in failures)
-        if request.submit.decision is not None:
+        if request.submit.decision is not None or first.agreement or request.first_round is not None:
             return []
         if first.plan.top == DEVICE or self._has_failed_on_sick_device(first):
             return self._list_rescues(request, tried)
@@ -130,6 +130,8 @@ class Failover:
     def _list_whole_offloads(self, request: DeviceRequest, decided: Decision, tried: Sequence[Attempt]) -> list[Attempt]:
         """The attempts that leave all stages to a reachable server, if the privacy limit allows that."""
         manifest = request.hosted.manifest
+        if decided.variant == LEARNED:  # servers do not have it
+            decided = manifest.decide_whole(manifest.full_variant)
         decision = replace(decided, cuts=(0, manifest.end(decided)), codec=IDENTITY)
         if manifest.get_similarity(decision) > request.max_similarity:
             return []
@@ -185,18 +187,22 @@ class Failover:
         hosted = request.hosted
         max_loss = self._limiter.find_max_loss(request)
         absent = self._list_absent(request)
-        key = hosted.key, hosted.allowance, max_loss, absent
+        learned_agreement = request.learned_agreement if request.measured else None
+        key = hosted.key, hosted.allowance, max_loss, absent, learned_agreement
         if key not in self._backups:
-            self._backups[key] = list(map(hosted.plan, list_backup_decisions(hosted.manifest, hosted.allowance, max_loss, absent)))
+            decisions = list_backup_decisions(hosted.manifest, hosted.allowance, max_loss, absent, learned_agreement)
+            self._backups[key] = list(map(hosted.plan, decisions))
         return self._backups[key]
 
     # ------------------------------------------------------------ what the device cannot compute
 
     def has_backup(self, request: DeviceRequest) -> bool:
         """Whether the device can compute a variant that may answer a request."""
-        if self._node.is_sick:
-            return False
-        return self._get_backups(request)[0].decision.variant not in self._list_absent(request)
+        return self.can_compute(request, self._get_backups(request)[0].decision.variant)
+
+    def can_compute(self, request: DeviceRequest, variant: str) -> bool:
+        """Whether the device is healthy, and holds this variant of a request's model."""
+        return not self._node.is_sick and variant not in self._list_absent(request)
 
     def fit_to_device(self, request: DeviceRequest, decided: Attempt, at_s: float) -> Attempt | Failed:
         """The decided attempt, or else one that avoids a sick device, and variants that it lacks.

@@ -16,7 +16,7 @@ from drlctl.runtime import accounts
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import encode_json, read_with_spare, write_with_spare
 from drlctl.runtime.inference.audit_log import AuditLog
-from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.messages.goals import DeviceGoals
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ class Ledger:
         """Whether the ledger has changes that should be saved soon."""
         self._at_s: float | None = None
         """The time to which the accounts were last advanced, on the node's clock."""
-        self.goals: Goals | None = None
+        self.goals: DeviceGoals | None = None
         self.has_prices = False
         self.is_needed = False
         """Whether the goals need accounts."""
@@ -46,7 +46,7 @@ class Ledger:
         self._percents: list[float] = []
         """The whole percents of each budget that its newest slot has spent."""
 
-    def advance(self, goals: Goals, at_s: float) -> None:
+    def advance(self, goals: DeviceGoals, at_s: float) -> None:
         """Pay off the debts up to this time, and then take over `goals` if they are new."""
         if self._at_s is not None:
             accounts.advance(self.balance, max(0.0, at_s - self._at_s))

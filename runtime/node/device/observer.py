@@ -112,7 +112,7 @@ class Observer:
             input_scale=request.scale,
             waited_s=request.submit.waited_s + max(0.0, at_s - request.arrived_at_s),
             max_loss=max_loss,
-            pressure=self._find_pressure(request, address) if node.limits.allowance.degrades else 0.0,
+            pressure=self._find_pressure(request, address) if node.limits.allowance.has_degradation else 0.0,
         )
 
     def _find_pressure(self, request: DeviceRequest, route: bytes | None) -> float:

@@ -10,9 +10,12 @@ import math
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec.structs import replace
+
+from drlctl.runtime.artifacts.losses import CASCADE, DEFAULT_AGREEMENT
 from drlctl.runtime.latency import OVERDUE_S
 from drlctl.runtime.messages import Decision, Observation
-from drlctl.runtime.node.device.cascade import escalate, should_escalate
+from drlctl.runtime.node.device.cascade import escalate, find_delivery_at_s, keep_first_response
 from drlctl.runtime.node.device.decider import Decider
 from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.dispatcher import Dispatcher
@@ -69,6 +72,9 @@ class RequestFlow:
             yield from self._measure_link(request)
         while True:
             decided = yield from self._decide(request)
+            cascade = decided.plan if decided.plan.decision.first is not None else None
+            if cascade is not None:
+                decided.plan = request.hosted.plan(replace(cascade.decision, first=None))
             first = self.failover.fit_to_device(request, decided, self.now_s)
             if isinstance(first, Failed):
                 return first
@@ -76,14 +82,13 @@ class RequestFlow:
             self.limiter.reserve(request, first.plan)
             if pipeline.hooks.answering and (reused := pipeline.recall(request, first.plan.decision, self.now_s)) is not None:
                 end = self._read(request, first.plan, reused)
+            elif cascade is not None and not (request.wants_exact or first.plan.losses):
+                end = yield from self._run_cascade(request, cascade, first)
             else:
                 end = yield from self._attempt(request, first)
-            if isinstance(end, Response) and should_escalate(request, self.node.limits.cascade_below, self.now_s):
-                escalate(request, pipeline, self.now_s)
-            elif isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:
+            if isinstance(end, Response) or end.status not in MAY_BE_LATE or request.due_at_s == request.expires_at_s:
                 return end
-            else:
-                self._demote_to_late_work(request)
+            self._demote_to_late_work(request)
             self.dispatcher.forget(request)
             request.first = None
 
@@ -122,7 +127,7 @@ class RequestFlow:
             route, observation = self.observer.observe(request, self.now_s, self.limiter.find_max_loss(request))
             request.observation = observation
             self.observer.trends = observation.trends
-            if request.caller.decides and request.first_round is None:  # an episode has one step for each request
+            if request.caller.decides:
                 decision = self.decider.accept(request, (yield from self._ask_client(request, observation)))
                 request.step_decision = decision
             else:
@@ -141,6 +146,35 @@ class RequestFlow:
         self.dispatcher.forget(request)
         request.deciding_s = self.now_s - asked_at_s
         return signal if isinstance(signal, Decision) else None
+
+    def _run_cascade(self, request: DeviceRequest, cascade: Plan, escalation: Attempt) -> Flow[Response | Failed]:
+        """Try the cheap step on the device. If it fails, or its response is too risky, make the attempt with the full model."""
+        assert cascade.decision.first is not None
+        hosted = request.hosted
+        plan = hosted.plan(hosted.manifest.decide_on_device(*cascade.decision.first))
+        if self.failover.can_compute(request, plan.decision.variant):
+            self.limiter.reserve(request, cascade)
+            request.first = Attempt(request, plan, agreement=hosted.allowance.agreement or DEFAULT_AGREEMENT)
+            end = yield from self._attempt(request, request.first)
+            self.dispatcher.forget(request)
+
+            if isinstance(end, Response) and not end.is_risky:
+                request.cascade = cascade.decision
+                request.losses += f", {CASCADE}"
+                return end
+            if isinstance(end, Response) and self._may_keep(request, plan):
+                self.limiter.reserve(request, plan)
+                if self.now_s >= find_delivery_at_s(request):
+                    return end
+                keep_first_response(request, self.node.pipeline)
+
+        escalate(request)
+        request.first = escalation
+        return (yield from self._attempt(request, escalation))
+
+    def _may_keep(self, request: DeviceRequest, plan: Plan) -> bool:
+        """Whether a risky response is better than a late one."""
+        return request.submit.decision is None and not request.is_late and self.limiter.allows(request, plan.decision)
 
     def _attempt(self, request: DeviceRequest, first: Attempt) -> Flow[Response | Failed]:
         """Carry out the decision, and add attempts while it fails or is at risk. The first valid response wins."""

@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime import accounts
+from drlctl.runtime.artifacts.losses import CASCADE
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
@@ -45,6 +46,7 @@ from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.canary import Policies
+from drlctl.runtime.node.features.lessons import Lessons
 from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import Extension, Notice, RequestHook, RestChanged
@@ -162,6 +164,7 @@ def summarise_outcome(request_id: int, outcome: Outcome, *, is_decided_once: boo
         is_comparable=is_decided_once and not is_special,
         correct=outcome.correct,
         route=outcome.route[:MAX_NAME_CHARS],
+        is_first_step=outcome.losses.endswith(CASCADE),
     )
 
 
@@ -205,7 +208,9 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     handles = (Rollout, ConnectionChanged, RestChanged, Tick)
 
-    def __init__(self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, config: NodeConfig) -> None:
+    def __init__(
+        self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, lessons: Lessons, config: NodeConfig
+    ) -> None:
         self.outbox = Outbox()
         self._node = device.node
         self._device = device
@@ -213,6 +218,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         self._releases = releases
         self._policies = policies
         self._auditor = auditor
+        self._lessons = lessons
         self._controller = config.controller.encode()
         self._is_free = config.has_free_reports
         self._has_reader = bool(config.controller or policies.present)
@@ -333,6 +339,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             routes=self._report_routes(at_s),
             rate_per_s=self._rate_per_s,
             num_in_flight=len(self._device.requests),
+            learned_exits=self._lessons.view_exits(),
             slo_totals=(node.counters["slo_on_time"], node.counters["slo_missed"]),
             infeasible_slo=self._check_slo(at_s),
         )

@@ -44,7 +44,7 @@ class Provision:
         The first model comes first. Without `can_fetch`, a device leaves out the variants that it has never fetched.
         """
         if self._config.tier != "device" or self._config.machine.emulated:
-            return [MemoryPlan(each.list_allowed_variants(allowance)) for each in manifests]
+            return [MemoryPlan(each.list_allowed_variants(allowance, self._config.tier)) for each in manifests]
 
         free_bytes = read_free_memory_bytes()
         plans = []

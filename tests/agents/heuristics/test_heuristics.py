@@ -29,6 +29,7 @@ from tests.envs.profiles import (
     make_observation,
     make_profile,
     with_files,
+    with_techniques,
 )
 
 END = EXIT_ENDS[-1]
@@ -161,7 +162,7 @@ def test_pictures_are_sent_in_the_fastest_format_that_is_accurate() -> None:
         info.codecs["webp30"], cut_bytes=(500, *info.cut_bytes[1:]), correct={"validation": (blurred, *(bits,) * 7)}
     )
     variants = profile.variants | {"fp32": msgspec.structs.replace(info, codecs=info.codecs | {"webp1": tiny})}
-    scenario = msgspec.structs.replace(make_fixed_scenario(), techniques=Techniques(picture_codecs=("webp1", "webp30")))
+    scenario = with_techniques(make_fixed_scenario(), Techniques(picture_codecs=("webp1", "webp30")))
     model = build_cost_model(msgspec.structs.replace(profile, variants=variants), scenario)
     observation = make_observation(file_bytes=20_000, uplink__rate_bytes_per_s=1e5, device__backlog_s=1.0)
     for name in ("edge-only", "neurosurgeon", "edgent"):

@@ -17,7 +17,7 @@ from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.generalist import make_general_policy, pack_generalist
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
-from drlctl.runtime.artifacts.losses import Allowance, Evidence
+from drlctl.runtime.artifacts.losses import Allowance, Evidence, find_techniques, name_choice
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decided, Decision
 from drlctl.runtime.node.config import NodeConfig
@@ -63,9 +63,11 @@ def start_device(allowance: Allowance, **options: Any) -> DeviceMachine:
     ],
 )
 def test_a_choice_needs_all_its_names(lossy: Decision, names: tuple[str, ...]) -> None:
-    assert not Allowance(None, ("int8",)).allows(OWN, lossy)
-    assert Allowance(None, names).allows(OWN, lossy)
-    assert Allowance(None, ("all",)).allows(OWN, lossy)
+    measured = replace(OWN, evidence={name_choice(find_techniques(OWN, lossy)): EVIDENCE})
+    assert not Allowance(None, ("int8",)).allows(measured, lossy)
+    assert Allowance(None, names).allows(measured, lossy)
+    assert Allowance(None, ("all",)).allows(measured, lossy)
+    assert not Allowance(True, ("all",)).allows(OWN, lossy), "nobody has measured it"
 
 
 def test_only_a_shipped_model_is_lossy_by_default() -> None:
@@ -99,7 +101,7 @@ def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
     """The device would also replace its decisions, but it could then no longer offload."""
-    bundle = pack_generalist(build_manifest_profile(OWN), load_scenario("local", settings=['workload.allow_lossy=["all"]']))
+    bundle = pack_generalist(build_manifest_profile(OWN), load_scenario("local", settings=['lossy.always=["all"]']))
     loader = PolicyLoader(NodeConfig(name="device", tier="device"))
     for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0, allowance)):
         device = start_device(allowance, policy=policy, upstream=False)
@@ -110,7 +112,7 @@ def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowanc
 
 @pytest.mark.parametrize(
     "setting",
-    ['workload.allow_lossy=["int9"]', 'workload.allow_lossy=["int8-169"]', "goals.max_degraded=0.5", "goals.changed_answers=0.05"],
+    ['lossy.always=["int9"]', 'lossy.always=["int8-169"]', "lossy.max_share=0.5", "goals.changed_answers=0.05"],
 )
 def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> None:
     with pytest.raises(InvalidConfig):
@@ -119,18 +121,19 @@ def test_a_site_refuses_a_setting_that_could_have_no_effect(setting: str) -> Non
 
 @pytest.mark.parametrize(
     ("settings", "is_allowed"),
-    [([], False), (["techniques.early_exit=true"], True)],
+    [([], False), (['lossy.always=["confident-exits"]'], True)],
 )
 def test_the_switch_for_confident_exits_allows_only_those(settings: list[str], is_allowed: bool) -> None:
     profile = build_manifest_profile(OWN)
     variants = {name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50)) for name, info in profile.variants.items()}
-    decisions = pack_generalist(replace(profile, variants=variants), scenario_of(settings)).manifest.cost_model.decisions
+    evidence = dict.fromkeys(("exit 0", "exits 0-1"), EVIDENCE)
+    decisions = pack_generalist(replace(profile, variants=variants, evidence=evidence), scenario_of(settings)).manifest.cost_model.decisions
     assert any(each.early_exit for each in decisions) == is_allowed
     assert {each.exit for each in decisions} == {1}
 
 
 def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    pack_generalist(build_manifest_profile(OWN), scenario_of(['workload.allow_lossy=["int8", "pruned"]']))
+    pack_generalist(build_manifest_profile(OWN), scenario_of(['lossy.always=["int8", "pruned"]']))
     (warning,) = caplog.messages
     assert "'pruned'" in warning
 
@@ -146,7 +149,7 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
     monkeypatch.setattr("drlctl.operate.services.run_units", lambda prepare, *_: prepare())
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     releases = ReleaseFolder(tmp_path)
-    changes = [("goals.degrade=false", {"fp32"}), ('workload.allow_lossy=["int8"]', {"fp32", "int8"})]
+    changes = [("lossy.under_pressure=[]", {"fp32"}), ('lossy.always=["int8"]', {"fp32", "int8"})]
     for number, (setting, variants) in enumerate(changes, 1):
         done = CliRunner().invoke(app, ["init", "digits-cnn", "--tier", "device", "--site", str(tmp_path), "--set", setting])
         assert done.exit_code == 0, done.exception
@@ -158,7 +161,7 @@ def test_a_changed_allowance_reaches_the_nodes_and_the_policy_of_a_site(tmp_path
 
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, variant: str) -> None:
-    wide = make_general_policy(build_manifest_profile(OWN), load_scenario("local", settings=['workload.allow_lossy=["all"]']), "greedy")
+    wide = make_general_policy(build_manifest_profile(OWN), load_scenario("local", settings=['lossy.always=["all"]']), "greedy")
     policy = PolicyLoader(NodeConfig(name="device", tier="device")).load("greedy", pack_policy(wide)[1], OWN, 2.0, allowance)
     device = start_device(allowance, policy=policy, upstream=False)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))

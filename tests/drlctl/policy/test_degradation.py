@@ -39,7 +39,7 @@ LADDER = replace(
 )
 """By the default weights, both variants would always be cheaper than the full model."""
 CAPACITY_PER_S = 2 / JOB_S
-DEGRADE = "goals.degrade=true"
+DEGRADE = 'lossy.under_pressure=["all"]'
 
 
 class DegradingSite(ExactSite):
@@ -47,7 +47,7 @@ class DegradingSite(ExactSite):
         scenario = scenario_of([DEGRADE, "workload.deadline_s=1", *settings])
         files = pack_policy(make_general_policy(build_manifest_profile(LADDER), scenario, chooser))[1]
         self.policy = PolicyLoader(NodeConfig(name="device", tier="device")).load(chooser, files, LADDER, 2.0, scenario.allowance)
-        self._limits = RequestLimits(allowance=scenario.allowance, goals=scenario.goals)
+        self._limits = RequestLimits(allowance=scenario.allowance, goals=scenario.device_goals)
         super().__init__(ON_EDGE, has_cloud=False, manifest=LADDER)
 
     def make(self, name: str) -> Machine:
@@ -83,7 +83,7 @@ def test_a_busy_site_degrades_only_as_far_as_it_must_and_recovers(load: float, v
 
 @pytest.mark.slow
 def test_the_cap_holds_after_every_response_and_is_used() -> None:
-    site = DegradingSite("goals.max_degraded=0.2")
+    site = DegradingSite("lossy.max_share=0.2")
     site.play(3.0)
     ended = sorted((answers[0] for answers in site.outcomes.values()), key=lambda answer: answer[0])
     counts = itertools.accumulate(bool(outcome.losses) for _, outcome in ended if outcome.status == "ok")
@@ -93,7 +93,7 @@ def test_the_cap_holds_after_every_response_and_is_used() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settings", [(), ('workload.allow_lossy=["all"]',)])
+@pytest.mark.parametrize("settings", [(), ('lossy.always=["all"]',)])
 def test_a_caller_that_demands_exact_responses_gets_them_late_and_still_offloads(settings: tuple[str, ...]) -> None:
     site = DegradingSite(*settings)
     outcomes = site.play(1.5, exact=True, grace_s=30.0)
@@ -103,7 +103,7 @@ def test_a_caller_that_demands_exact_responses_gets_them_late_and_still_offloads
 
 
 def test_a_named_technique_is_used_at_any_time_and_outside_the_cap() -> None:
-    site = DegradingSite('workload.allow_lossy=["int8"]', "goals.max_degraded=0.01")
+    site = DegradingSite('lossy.always=["int8"]', "lossy.max_share=0.01")
     site.request(10.0)
     assert [each.losses for each in site.finish()] == ["int8"]
 
@@ -132,7 +132,7 @@ def test_a_lossy_decision_contradicts_the_demand_for_an_exact_response() -> None
 
 @pytest.mark.parametrize(("cap", "exact", "variant"), [(1.0, False, "int8"), (1.0, True, "fp32"), (0.5, False, "fp32")])
 def test_a_hedge_keeps_the_cap_and_the_demand(cap: float, exact: bool, variant: str) -> None:
-    scenario = scenario_of([DEGRADE, f"goals.max_degraded={cap}"])
+    scenario = scenario_of([DEGRADE, f"lossy.max_share={cap}"])
     device = make_device(manifest=LADDER, limits=scenario.episode_limits, fallback=lambda _: ON_EDGE)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=0.15, exact=exact)))  # the edge has a longer backlog
     assert run.variant == variant

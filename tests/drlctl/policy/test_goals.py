@@ -30,7 +30,7 @@ from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scena
 from tests.runtime.node.device.test_idle import run
 from tests.runtime.protocol_helpers import computed, decision, make_device, make_identity, runs, sent, submit
 
-AUDITED = ("goals.degrade=true", "workload.max_similarity=0")
+AUDITED = ('lossy.under_pressure=["all"]', "workload.max_similarity=0")
 TIGHT_S = 0.02
 """A deadline that only int8 meets."""
 
@@ -40,7 +40,7 @@ class Camera:
 
     def __init__(self, *settings: str, **options: Any) -> None:
         scenario = scenario_of(list(settings))
-        limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.goals)
+        limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.device_goals)
         without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
         policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(OWN), without_privacy)))
         self.device = make_device(manifest=OWN, limits=limits, policy=policy, controller=True, **options)

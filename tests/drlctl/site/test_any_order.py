@@ -41,8 +41,8 @@ DESCRIPTIONS = (
     "",
     "workload.max_similarity = 0.0",
     "workload.max_similarity = 0.5\ngoals.traffic_bytes = 1e9",
-    "goals.degrade = true\ngoals.max_degraded = 0.01\ngoals.traffic_bytes = 5e8",
-    "goals.degrade = false\nfit.data.private = true",
+    "lossy.under_pressure = ['all']\nlossy.max_share = 0.01\ngoals.traffic_bytes = 5e8",
+    "lossy.under_pressure = []\nfit.data.private = true",
 )
 
 

@@ -233,9 +233,9 @@ def test_only_the_nodes_that_read_a_setting_start_again(setting: str, restarted:
 VALUES: dict[str, Any] = {
     "tenants": [{"name": "gold"}, {"name": "rest"}],
     "providers": ["cpu"],
-    "allow_lossy": ["int8"],
-    "codecs": ["identity", "fp16"],
-    "picture_codecs": ["jpeg50"],
+    "always": ["int8"],
+    "under_pressure": ["int8"],
+    "codecs": ["fp16"],
     "traces_url": "http://hub:4318",
     "queue_factors": [2, 2, 2],
     "max_similarity": 0,
@@ -289,7 +289,7 @@ def look_up(config: Any, key: str) -> Any:
 @pytest.mark.long
 def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> None:
     usual = read_site_scenario(site)
-    usual = replace(usual, goals=replace(usual.goals, degrade=True))
+    usual = replace(usual, lossy=replace(usual.lossy, under_pressure=("all",)))
     first, _ = publish(site, description=usual)
     usual_costs = read_policy(site).cost_model
     reference = measure_reference(versions[0], usual)
@@ -312,11 +312,11 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
             assert replace(costs, tier_cores=fresh.tier_cores) == fresh, key  # nodes report their cores
         elif key == "site.max_drift":
             assert LoadedRelease(ReleaseFolder(site).read(release.number), {}).make_ref().max_drift == value
-        elif table in ("workload", "goals") or key in ("techniques.early_exit", "techniques.cascade_below"):
+        elif table in ("workload", "goals", "lossy"):
             assert SiteConfigurator.read_limits(release.description) != SiteConfigurator.read_limits(first.description), key
         elif table == "site" or key == "fit.data.private":
             assert configure("device", release.description) != configure("device", first.description), key
-        elif table == "techniques":
+        elif key == "codecs":
             assert value[-1] in {decision.codec for decision in costs.decisions}, key
         elif table not in READ_BY_COMMANDS:
             assert look_up(costs, key) == value != look_up(usual_costs, key), key
@@ -325,6 +325,7 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
         "topology.uplink.rate.sigma",
         "topology.device.filter.threshold",
         "site.traces_url",
+        "lossy.agreement",
         "fit.rounds",
         "topology.edge.tenancy.tenants",
     }
@@ -354,7 +355,7 @@ def test_the_owner_prints_edits_releases_and_rolls_back_the_description(site: Pa
 
 @pytest.mark.parametrize(
     ("setting", "mode"),
-    [("workload.max_similarity=0", "direct"), ("goals.degrade=false", "direct"), ("queue_factors=[1,1,1]", "trial")],
+    [("workload.max_similarity=0", "direct"), ("lossy.under_pressure=[]", "direct"), ("queue_factors=[1,1,1]", "trial")],
 )
 def test_a_limit_has_no_trial_that_could_withdraw_it(site: Path, setting: str, mode: str) -> None:
     assert publish(site, settings=[setting])[1].mode == mode
@@ -385,8 +386,8 @@ def test_the_privacy_of_a_variant_is_measured_once_when_it_is_first_allowed(
 
     monkeypatch.setattr("drlctl.operate.privacy.measure_privacy", measure_privacy)
     site = found_site(tmp_path / "site", digits_model)
-    for degrades, variants in (("false", ["fp32"]), ("true", ["fp32", "int8"]), ("false", ["fp32", "int8"])):
-        publish(site, settings=["workload.max_similarity=0.5", f"goals.degrade={degrades}"], tell=print)
+    for degrades, variants in (("[]", ["fp32"]), ('["all"]', ["fp32", "int8"]), ("[]", ["fp32", "int8"])):
+        publish(site, settings=["workload.max_similarity=0.5", f"lossy.under_pressure={degrades}"], tell=print)
         carry_out(site)
         assert attacked == variants
 
@@ -403,7 +404,7 @@ def test_each_version_gets_its_own_measurements_of_privacy(site: Path, versions:
 
 def test_a_technique_that_no_model_has_is_refused(site: Path) -> None:
     with pytest.raises(InvalidConfig, match="smal"):
-        publish(site, settings=['workload.allow_lossy=["smal"]'])
+        publish(site, settings=['lossy.always=["smal"]'])
 
 
 CHOICES = {

@@ -27,7 +27,7 @@ from tests.drlctl.site.test_site import LIMIT_S, SEVEN, computes, free_address, 
 
 SETTINGS = (
     "objective.error=7",
-    "goals.degrade=false",
+    "lossy.under_pressure=[]",
     "queue_factors=[1,1,1]",
     "topology.decision_budget_s=1",
     "topology.peer_timeout_s=5",

@@ -27,7 +27,7 @@ from tests.drlctl.processes import ENVIRONMENT, run_cli, until
 
 SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 LIMIT_S = 60.0
-NO_PICTURE_CODECS = "techniques.picture_codecs=[]"
+NO_PICTURE_CODECS = "codecs=[]"
 """A setting that saves seconds, because a release measures each codec on each model."""
 
 

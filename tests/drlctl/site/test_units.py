@@ -17,7 +17,7 @@ def test_values_take_units() -> None:
     settings = [*list_goal_settings("300ms", "99.9%", "1.5 GB", "2Wh", False), "goals.period_s=7d", "name=5g"]
     scenario = parse_description(change_description("", None, settings))
     assert (scenario.workload.deadline_s, scenario.name) == (0.3, "5g")
-    assert scenario.goals == Goals(in_time=0.999, traffic_bytes=1.5e9, energy_joules=7200, degrade=False, period_s=604_800)
+    assert scenario.goals == Goals(in_time=0.999, traffic_bytes=1.5e9, energy_joules=7200, period_s=604_800)
 
 
 def test_files_take_units() -> None:
@@ -37,7 +37,8 @@ def test_files_take_units() -> None:
         ("--energy 100Wh --set topology.radio=lte", "cannot be kept"),
         ("--set workload.rate_per_s=5ms", "Expected `float`"),
         ("--set goals.deadline=1", "did you mean 'workload.deadline_s'"),
-        ("--set degrade=true", "did you mean 'goals.degrade'"),
+        ("--set agreement=0.9", "did you mean 'lossy.agreement'"),
+        ("--set goals.degrade=true", "replaced by lossy.under_pressure"),
     ],
 )
 def test_a_value_that_cannot_work_is_refused(options: str, said: str, tmp_path: Path, run_here: RunHere) -> None:

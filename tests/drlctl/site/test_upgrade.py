@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import threading
+import tomllib
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -38,6 +39,7 @@ TENANTS = '[{name="open"}, {name="secret", max_similarity=0}]'
 SETTINGS = (
     *("--slo", "20s", "--on-time", "90%", "--traffic", "2GB", "--energy", "500Wh"),
     *("--set", f"topology.device.tenancy.tenants={TENANTS}"),
+    *("--degrade", "--set", "goals.max_degraded=0.25", "--set", 'workload.allow_lossy=["int8"]'),
     *("--set", "topology.peer_timeout_s=5"),
     *("--set", "site.max_drift=1e9"),
 )
@@ -228,6 +230,13 @@ def read_spent_budgets(device: Machine) -> dict[str, float]:
     return {name: value for name, _, _, value, *_ in goals if name in ("traffic_bytes", "energy_joules")}
 
 
+def rename_keys(tables: dict[str, Any]) -> dict[str, Any]:
+    """The configuration of 0.3.0 with the present names."""
+    assert tables["goals"].pop("degrade")
+    lossy = {"always": tables["workload"].pop("allow_lossy"), "under_pressure": ["all"], "max_share": tables["goals"].pop("max_degraded")}
+    return tables | {"lossy": lossy}
+
+
 def list_problems(first: Machine) -> list[str]:
     return json.loads(first.run_python("-m", "drlctl", "status", "--json").stdout)["problems"]
 
@@ -262,7 +271,7 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first:
             for device in devices:
                 assert_offloads_within_its_privacy_limit(device)
 
-        assert first.run("release", "--describe") == configuration
+        assert tomllib.loads(first.run("release", "--describe")) == rename_keys(tomllib.loads(configuration))
         assert read_releases(first) == releases
         until(lambda: len(list_problems(first)) == has_other_features, LIMIT_S)
         if has_other_features:

@@ -17,11 +17,10 @@ pytestmark = [pytest.mark.live, pytest.mark.long]
 SCENARIO = """
 name = "small"
 model = "digits-cnn"
+codecs = []
 [topology]
 telemetry_period_s = 0.05
 decision_budget_s = 2.0
-[techniques]
-picture_codecs = []
 [workload]
 deadline_s = 3.0
 rate_per_s = 40.0

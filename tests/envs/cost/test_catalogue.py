@@ -21,6 +21,7 @@ from drlctl.envs.cost.catalogue import (
 )
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
 from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.make import list_shipped_profiles, load_shipped_profile, resolve
 from drlctl.envs.objective import TERMS, Objective, Term
 from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
@@ -209,7 +210,7 @@ def test_thousands_of_decisions_are_few_enough() -> None:
 @pytest.mark.slow
 def test_degradation_keeps_each_variant_and_exact_partitions_although_losses_seem_free() -> None:
     scenario, profile = resolve("congested", None)
-    every = build_cost_model(profile, msgspec.structs.replace(scenario, goals=msgspec.structs.replace(scenario.goals, degrade=True)))
+    every = build_cost_model(profile, msgspec.structs.replace(scenario, lossy=LossyConfig(under_pressure=("all",))))
     chosen = build_general_catalogue(msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths), 10).decisions
     assert {each.variant for each in chosen if each.cuts == (0, profile.num_stages)} == set(profile.variants)
     assert sum(not find_techniques(profile, each) for each in chosen) > 3

@@ -25,12 +25,13 @@ from tests.envs.profiles import (
     make_observation,
     make_profile,
     make_rich_profile,
+    with_techniques,
 )
 
 
 @pytest.fixture(scope="module")
 def scenario() -> Scenario:
-    return msgspec.structs.replace(make_fixed_scenario(), techniques=TECHNIQUES)
+    return with_techniques(make_fixed_scenario())
 
 
 @pytest.fixture(scope="module")

@@ -32,6 +32,7 @@ from tests.envs.profiles import (
     unemulated,
     with_cores,
     with_files,
+    with_techniques,
 )
 
 MODEL = build_cost_model(make_profile(), make_fixed_scenario())
@@ -84,7 +85,7 @@ FILE_TECHNIQUES = Techniques(codecs=("identity", "int8+zstd"), picture_codecs=("
 
 def file_model(profile: Profile) -> CostModel:
     """The cost model of a profile with picture files."""
-    return build_cost_model(profile, msgspec.structs.replace(make_fixed_scenario(), techniques=FILE_TECHNIQUES))
+    return build_cost_model(profile, with_techniques(make_fixed_scenario(), FILE_TECHNIQUES))
 
 
 @pytest.mark.slow

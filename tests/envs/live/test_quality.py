@@ -9,7 +9,8 @@ import pytest
 
 from drlctl.envs.cost.exit_paths import find_right_answers
 from drlctl.envs.live.system import LiveSystem
-from drlctl.envs.scenario import Techniques, load_scenario
+from drlctl.envs.lossy import LossyConfig
+from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import System
 from drlctl.envs.workload import draw_requests
@@ -46,10 +47,8 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     directory = build_spec(add_spec("tests.runtime.models.answering_networks:Segmenter", options), tmp_path / "cache")
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").replace_model(manifest.model)
-    workload = msgspec.structs.replace(
-        scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0, allow_lossy=("all",)
-    )
-    scenario = msgspec.structs.replace(scenario, workload=workload, techniques=Techniques(codecs=("identity", CODEC)))
+    workload = msgspec.structs.replace(scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0)
+    scenario = msgspec.structs.replace(scenario, workload=workload, codecs=(*scenario.codecs, CODEC), lossy=LossyConfig(always=("all",)))
     with launch_nodes(scenario.topology, directory, limits=RequestLimits(allowance=scenario.allowance)) as nodes:
         profile = build_reference_profile(directory, (CODEC,), is_for_experiments=True)
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:

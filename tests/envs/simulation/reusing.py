@@ -12,7 +12,7 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.topology import TierConfig
 from tests.envs.busy import busy_scenario
-from tests.envs.profiles import NUM_EXAMPLES, TECHNIQUES, make_rich_profile
+from tests.envs.profiles import NUM_EXAMPLES, make_rich_profile, with_techniques
 
 LOOKUP_S = 0.0007
 THUMBNAIL_S = 0.0004
@@ -21,7 +21,7 @@ EDGE_LOOKUP_S, EDGE_LOOKUP_S_PER_BYTE = 0.0003, 2e-8
 
 def reusing(inputs: InputsConfig, device: dict[str, object], edge: dict[str, object]) -> tuple[Scenario, Profile]:
     """The busy scenario with these inputs and changed tiers, and its profile."""
-    scenario = msgspec.structs.replace(busy_scenario(), techniques=TECHNIQUES)
+    scenario = with_techniques(busy_scenario())
     topology = scenario.topology
 
     def tier(config: TierConfig, changes: dict[str, object]) -> TierConfig:

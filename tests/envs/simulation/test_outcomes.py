@@ -15,7 +15,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.runtime.messages import Breakdown, Decision, Outcome
 from tests.envs.busy import busy_scenario, without_admission
 from tests.envs.observations import to_observation
-from tests.envs.profiles import TECHNIQUES, make_profile, make_rich_profile
+from tests.envs.profiles import make_profile, make_rich_profile, with_techniques
 
 SEED = 7
 
@@ -115,7 +115,7 @@ def test_observations_have_all_their_numbers(system: EventSystem) -> None:
 @pytest.mark.slow
 def test_a_device_that_only_encodes_is_used() -> None:
     """A device that only encodes has no compute time, but its memory is charged."""
-    scenario = msgspec.structs.replace(priced(), techniques=TECHNIQUES)
+    scenario = with_techniques(priced())
     profile = make_rich_profile(scenario)
     decision = Decision(model=profile.model, variant="fp32", cuts=(0, 7), exit=2, codec="identity+lz4")
     codec = profile.variants["fp32"].codecs[decision.codec]
@@ -150,7 +150,7 @@ def test_rounding_errors_do_not_charge_memory(compute_s: float, used_bytes: int)
 @pytest.mark.slow
 def test_interrupted_encoding_counts_as_compute() -> None:
     """Encoding time counts as compute if the deadline interrupts it, as on a live device."""
-    scenario = without_admission(msgspec.structs.replace(priced(), techniques=TECHNIQUES))
+    scenario = without_admission(with_techniques(priced()))
     profile = make_rich_profile(scenario)
     decision = Decision(model=profile.model, variant="fp32", cuts=(3, 7), exit=2, codec="identity+lz4")
     stages_s = sum(profile.variants["fp32"].stage_s["device"][:3])

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from drlctl.envs.inputs import InputsConfig
-from drlctl.envs.scenario import Scenario, Techniques, list_shipped_scenarios, load_scenario
+from drlctl.envs.lossy import LossyConfig
+from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.envs.simulation.supported import (
     describe_training_gaps,
     describe_unmodelled,
@@ -42,7 +43,7 @@ BY_EVENTS: tuple[tuple[dict[str, Any], str], ...] = (
 
 NOT_MODELLED: tuple[tuple[dict[str, Any], str], ...] = (
     ({"workload": WorkloadConfig(inputs=InputsConfig(perturbation="noise"))}, "workload.inputs.perturbation"),
-    ({"techniques": Techniques(codecs=("identity", "int8"))}, "techniques.codecs"),
+    ({"codecs": ("int8",)}, "codecs"),
 )
 
 KNOWN: tuple[dict[str, Any], ...] = (
@@ -50,8 +51,8 @@ KNOWN: tuple[dict[str, Any], ...] = (
     {"topology": Topology(edge=TierConfig(tenancy=TenancyConfig(tenants=(TenantConfig(name="us", weight=2.0),), credit_s=1.0)))},
     {"topology": Topology(edge=TierConfig(max_waiting=40), max_in_flight=32)},
     {"topology": Topology(edge=TierConfig(batching=BatchingConfig(max_hold_s=0.1)))},
-    {"techniques": Techniques(codecs=("identity", "identity+zstd"))},
-    {"techniques": Techniques(early_exit=True)},
+    {"codecs": ("identity+zstd",)},
+    {"lossy": LossyConfig(always=("all", "confident-exits"))},
 )
 
 

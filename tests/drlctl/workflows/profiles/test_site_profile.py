@@ -87,7 +87,7 @@ def test_the_profile_of_an_emulated_site_says_so() -> None:
 @pytest.mark.long
 def test_the_folder_of_the_site_has_all_that_the_simulators_need(digits_model: Path, tmp_path: Path) -> None:
     folder = ReleaseFolder(tmp_path)
-    description = load_scenario("local", settings=['techniques.codecs=["identity", "int8"]', 'techniques.picture_codecs=["jpeg20"]'])
+    description = load_scenario("local", settings=['codecs=["int8", "jpeg20"]'])
     model_dir = folder.get_model_dir(folder.add_model(digits_model))
     profile = fit_to_requests(complete_reference(measure_reference(model_dir, description), model_dir), description, [record_on_edge()])
     assert list(profile.variants) == ["fp32", "int8"]

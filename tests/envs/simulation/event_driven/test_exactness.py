@@ -30,12 +30,12 @@ from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, Trac
 from tests.envs.busy import busy_scenario
 from tests.envs.jobs import with_job
 from tests.envs.profiles import (
-    TECHNIQUES,
     make_profile,
     make_rich_profile,
     unemulated,
     with_cores,
     with_files,
+    with_techniques,
 )
 from tests.envs.simulation.compiled.test_job import JOB, LONG, SHORT, constant, varying
 from tests.envs.simulation.compiled.test_simulator import BREAKING, NUM_ENVS, SEEDS, changed, random_actions, worlds
@@ -122,16 +122,16 @@ def test_it_is_exact_with_varying_speeds() -> None:
 @pytest.mark.parametrize("deadline_s", [0.3, PATIENT_S])
 def test_it_is_exact_with_codecs_and_early_exits(deadline_s: float) -> None:
     """Both simulators give the same results with codecs and early exits."""
-    scenario = changed(techniques=TECHNIQUES, workload__deadline_s=deadline_s)
+    scenario = with_techniques(changed(workload__deadline_s=deadline_s))
     profile = make_rich_profile(scenario)
-    check(scenario, profile, list_valid_decisions(profile, TECHNIQUES))
+    check(scenario, profile, list_valid_decisions(profile))
 
 
 @pytest.mark.parametrize("deadline_s", [0.3, PATIENT_S])
 def test_it_is_exact_with_picture_files(deadline_s: float) -> None:
     """Both simulators give the same results if inputs are picture files of different sizes, which may be encoded anew."""
     techniques = Techniques(codecs=("identity", "int8+zstd"), picture_codecs=("webp30",))
-    scenario = changed(techniques=techniques, workload__deadline_s=deadline_s)
+    scenario = with_techniques(changed(workload__deadline_s=deadline_s), techniques)
     profile = with_files(make_rich_profile(scenario))
     check(scenario, profile, list_valid_decisions(profile, techniques))
 
@@ -211,11 +211,11 @@ def test_it_is_exact_with_several_devices(name: str) -> None:
 def test_overheads_add_up() -> None:
     """Without queueing, both simulators give the same latencies with runtime overheads."""
     calm = changed(workload=WorkloadConfig(rate_per_s=0.7, burst_rate_per_s=0.7), background=BackgroundConfig())
-    scenario = shortened(msgspec.structs.replace(calm, techniques=TECHNIQUES))
+    scenario = shortened(with_techniques(calm))
     profile = make_rich_profile(scenario)
     uplink = msgspec.structs.replace(scenario.topology.uplink, rate=ConstantRate(bytes_per_s=1e6))
     scenario = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink))
-    decisions = list_valid_decisions(profile, TECHNIQUES)
+    decisions = list_valid_decisions(profile)
     actions = random_actions(len(decisions), NUM_REQUESTS)
     compiled = run_compiled(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
     for env, seed in enumerate(SEEDS):

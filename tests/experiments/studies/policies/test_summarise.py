@@ -217,11 +217,11 @@ def test_repeated_episodes_are_counted_and_said() -> None:
 def test_what_the_simulator_leaves_out_is_said_aloud() -> None:
     """A caveat names techniques that the simulator does not model."""
     scenario, records = toy_scenario(), three_seeds("learned", NOISE)
-    lossy = msgspec.structs.replace(scenario, techniques=msgspec.structs.replace(scenario.techniques, codecs=("identity", "int8")))
+    lossy = msgspec.structs.replace(scenario, codecs=("int8",))
     for used, left_out in ((scenario, 0), (lossy, 1)):
         summary = summarise(INFO, used, tabulate_arms(records))
         assert len(summary.not_modelled) == left_out
-        assert sum("not modelled by the simulator: techniques.codecs" in line for line in list_caveats(summary)) == left_out
+        assert sum("not modelled by the simulator: codecs" in line for line in list_caveats(summary)) == left_out
 
 
 @pytest.mark.parametrize("learned", [None, "learned"])

@@ -7,7 +7,7 @@ import io
 import msgspec
 import pytest
 
-from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.model import CostModel, build_cost_model, list_cascades
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.experiments.output.terminal import print_report
 from drlctl.experiments.results.columns import tabulate_records
@@ -23,13 +23,13 @@ from drlctl.experiments.studies.techniques.trials import (
 )
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown
-from tests.envs.profiles import TECHNIQUES, make_fixed_scenario, make_profile, make_rich_profile
+from tests.envs.profiles import make_fixed_scenario, make_profile, make_rich_profile, with_cascade, with_techniques
 from tests.experiments.results.test_records import make_record
 
 
 @pytest.fixture(scope="module")
 def cost_model() -> CostModel:
-    scenario = msgspec.structs.replace(make_fixed_scenario(), techniques=TECHNIQUES)
+    scenario = with_techniques(make_fixed_scenario())
     return build_cost_model(make_rich_profile(scenario), scenario)
 
 
@@ -54,7 +54,8 @@ def test_a_node_s_technique_changes_one_tier_alone(cost_model: CostModel) -> Non
         changed = [tier for tier in TIERS if off.topology.tier(tier) != on.topology.tier(tier)]
         assert len(changed) == 1
         assert off.topology.strip_reuse() == on.topology.strip_reuse() == off.topology
-    assert len({technique.name for technique in make_all_techniques(make_fixed_scenario(), cost_model)}) == 14
+    cascades = list_cascades(with_cascade(make_rich_profile()))
+    assert len({technique.name for technique in make_all_techniques(make_fixed_scenario(), cost_model, cascades)}) == 14
 
 
 def test_what_a_model_cannot_do_is_not_shown() -> None:

@@ -31,7 +31,7 @@ from tests.runtime.models.onnx_files import EYE, PLAIN, add, answers, arrays, wr
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_small_layers_gain_time")]
 
 BOTH = ("fp32", "int8")
-DEGRADE = "goals.degrade=true"
+DEGRADE = 'lossy.under_pressure=["all"]'
 RED, BLUE = (255, 0, 0), (0, 0, 255)
 TRUNK = "a = Conv(x, excess)  b = Relu(a)  c = Conv(b, same)  d = Relu(c)  e = Conv(d, again)  maps = Relu(e)"
 """Three maps: the excess of red over green, that of blue over green, and green."""
@@ -118,6 +118,15 @@ def test_a_small_sample_is_evidence_and_the_printed_line_allows_it(tmp_path: Pat
     assert not list_choices(tmp_path)
 
 
+def test_only_measured_choices_are_offered(tmp_path: Path) -> None:
+    manifest = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)]).manifest
+    codecs = 'codecs=["jpeg75", "webp30/2", "fp16"]'
+    for setting in (DEGRADE, 'lossy.always=["all"]'):
+        offered = list_choices(tmp_path, setting, codecs)
+        assert {"int8", "jpeg75", "fp16-codec", "int8, jpeg75"} <= offered <= set(manifest.evidence)
+    assert not {"webp30/2", "int8, fp16-codec"} & set(manifest.evidence)
+
+
 def test_a_copied_folder_still_says_that_it_had_no_labels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = add_classifier(tmp_path, [draw(seed, lamp) for seed in range(10) for lamp in (RED, BLUE, None)])
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "other host"))
@@ -140,8 +149,8 @@ def test_absent_classes_are_no_evidence_but_int8_still_finds_them(tmp_path: Path
     engine = add_classifier(tmp_path, [draw(seed) for seed in range(40)])
     assert "only 0 examples" in engine.manifest.evidence["int8"].flaw
     assert not list_choices(tmp_path, DEGRADE)
-    assert list_choices(tmp_path, 'workload.allow_lossy=["int8"]') == {"int8"}
-    assert list_choices(tmp_path, 'workload.allow_lossy=["jpeg90/2"]') == {"jpeg90/2"}
+    assert list_choices(tmp_path, 'lossy.always=["int8"]') == {"int8"}
+    assert list_choices(tmp_path, 'lossy.always=["jpeg90/2"]') == {"jpeg90/2"}
     for number, lamp in enumerate((RED, BLUE)):
         assert {outputs[0].argmax() for outputs in answers(engine, [draw(99, lamp).transpose(2, 0, 1)[None]], "int8")} == {number}
 

@@ -9,19 +9,19 @@ import onnxruntime as ort
 import pytest
 import torch
 from msgspec.structs import replace
+from PIL import Image
 from torch import nn
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.inference.early_exit import run_segment
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.models.building.builder import add_ordered_exits
+from drlctl.runtime.models.building.builder import plan_ordered_exits
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.export import Untraceable, export_graph
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.models.spec.zoo import ZOO
 from tests.runtime.models.building.test_evidence import BLUE, RED, TRUNK, TRUNK_WEIGHTS, add_with_pictures, draw
 from tests.runtime.models.graphs import run_each
-from tests.runtime.models.onnx_files import write
+from tests.runtime.models.onnx_files import add, write
 from tests.runtime.models.small_networks import SIDE, stripes
 from tests.runtime.models.stages import stage
 
@@ -59,12 +59,14 @@ def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
         expected = network(torch.from_numpy(test.images[:, 0])).numpy()
     assert np.bincount(expected.argmax(1)).max() < 40
     plain = stage(export_graph(network, example), examples=train.inputs(0))
-    graph = add_ordered_exits(replace(ZOO["digits-cnn"], num_exits=2), plain, train)
+    exits = plan_ordered_exits(replace(ZOO["digits-cnn"], num_exits=2), plain, train)
+    assert exits is not None
+    graph = exits.fitter.add_exits(plain, exits.cuts)
     *early, last = (run_each(graph.extract(0, end, exit), test.list_inputs()) for exit, end in enumerate(graph.exit_ends))
     np.testing.assert_allclose(last, expected, rtol=0, atol=1e-5)
     assert [(each.argmax(1) == expected.argmax(1)).mean() > 0.75 for each in early] == [True, True]
     with pytest.raises(InvalidConfig, match="has places for 1"):
-        add_ordered_exits(replace(ZOO["digits-cnn"], num_exits=30), plain, train)
+        plan_ordered_exits(replace(ZOO["digits-cnn"], num_exits=30), plain, train)
 
 
 def add_lamps(folder: Path, tail: str, size: int, pictures: list[np.ndarray], **weights: object) -> Engine:
@@ -84,13 +86,14 @@ def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(tmp_path: Path, 
     manifest = engine.manifest
     assert len(manifest.exit_ends) == 2, manifest.notes
     assert set(manifest.variants) == {"fp32", "int8"}, manifest.notes
-    evidence = manifest.evidence["exits 0-1"]
+    evidence = manifest.evidence["exit 0"]
     assert evidence.num_changed == 0
     assert 280 < evidence.num_examples <= 300, "the other 150 have fitted and calibrated the exit"
     batch = np.float32([draw(1000, RED), draw(1001, BLUE)]).transpose(0, 3, 1, 2) / 255
     (expected,) = ort.InferenceSession(tmp_path / "net.onnx").run(None, {"x": batch})
-    whole = run_segment(engine, "fp32", 0, manifest.num_stages, 1, [0], [batch])
-    np.testing.assert_allclose(whole.tensors[0], expected, atol=1e-5)
+    assert not manifest.variants["fp32"].exit_thresholds, "a cascade takes their place"
+    assert [bool(checks) for checks in manifest.variants["fp32"].checks] == [True, False]
+    np.testing.assert_allclose(engine.run("fp32", *manifest.whole_segment, [batch])[0], expected, atol=1e-5)
     (early,) = engine.run("fp32", 0, manifest.exit_ends[0], 0, [batch])
     np.testing.assert_allclose(manifest.reading.to_probabilities(early, "class"), np.eye(2), atol=0.05)
 
@@ -102,3 +105,27 @@ def test_a_task_that_needs_the_whole_network_gets_no_exit_and_says_so(tmp_path: 
     manifest = add_lamps(tmp_path, "flat = Flatten(maps)  y = MatMul(flat, head)", 2, list(map(draw, range(450))), head=head).manifest
     assert len(manifest.exit_ends) == 1
     assert any(note.startswith("no early exits, because only") for note in manifest.notes), manifest.notes
+
+
+@pytest.mark.long
+def test_a_lower_resolution_gets_an_exit_for_its_own_features(tmp_path: Path) -> None:
+    """The class is the brightness. Bright images also have more grain, which only the full resolution shows."""
+    rng = np.random.default_rng(0)
+    first = rng.normal(size=(16, 3, 2, 2)).astype(np.float32)
+    first -= first.mean(axis=(2, 3), keepdims=True)
+    first[:2] = np.float32([1, -1])[:, None, None, None] / 12
+    same = np.eye(16, dtype=np.float32)[:, :, None, None]
+    body = "a = Conv<strides=[2,2]>(x, first)  b = Relu(a)  c = Conv(b, same)  d = Relu(c)  e = Conv(d, again)  f = Relu(e)"
+    tail = "pooled = GlobalAveragePool(f)  flat = Flatten(pooled)  y = MatMul(flat, head)"
+    weights = {"first": first, "same": same, "again": 1.01 * same, "head": 10 * np.eye(16, 2, dtype=np.float32)}
+    file = write(tmp_path, f"(float[1,3,64,64] x) => (float[1,2] y) {{ {body} {tail} }}", **weights)
+    (sample := tmp_path / "sample").mkdir()
+    for number in range(120):
+        level, grain = ((170, 30), (60, 20))[number % 2]
+        pixels = rng.normal(level + rng.uniform(-20, 20), grain, (64, 64, 3))
+        Image.fromarray(pixels.clip(0, 255).astype(np.uint8)).save(sample / f"{number}.png")
+
+    engine = add(file, unlabelled=str(sample), variants=("fp32", "fp32-16"), num_exits=1, mean=(0.45,), std=(0.25,))
+    variants = engine.manifest.variants
+    assert engine.manifest.evidence["fp32-16, exit 0"].agreement > 0.95
+    assert variants["fp32-16"].weights == variants["fp32"].weights

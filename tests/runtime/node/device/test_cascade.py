@@ -1,4 +1,4 @@
-"""A cascade: an unconfident lossy response is computed again exactly, and is delivered only if that fails."""
+"""A cascade on the device: a risky first response escalates, and is delivered only if the owner allows degraded responses."""
 
 from __future__ import annotations
 
@@ -9,69 +9,86 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.scenario import Techniques
-from drlctl.envs.simulation.compiled.setup import Setup
-from drlctl.envs.simulation.event_driven.constants import SimulationConstants
-from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.messages import Decision, Failure, Result, Span
-from drlctl.runtime.node.device.cascade import DELIVERY_S
+from drlctl.runtime.artifacts.losses import Evidence
+from drlctl.runtime.messages import Failure, Result, Span, Work
 from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.protocol.events import ConnectionChanged, Event, Instruction
 from drlctl.site.description import read_limits
-from tests.envs.profiles import make_fixed_scenario, make_profile
 from tests.runtime.node.device.test_failover import outcome_in
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, runs, sent, submit, tiny_manifest
 
-MODEL = replace(tiny_manifest(), variants=dict.fromkeys(("fp32", "small"), tiny_manifest().variants["fp32"]))
+FULL = tiny_manifest().variants["fp32"]
+MODEL = replace(
+    tiny_manifest(),
+    variants={"fp32": FULL, "small": replace(FULL, checks=((), (1.0, -0.1)))},
+    evidence={"small": Evidence(techniques=("small",), num_examples=100, num_changed=10, saved_time=0.5, saved_traffic=0)},
+)
 SMALL = replace(decision((3, 3)), variant="small")
 EXACT = decision((0, 3))
-UNSURE = -LOGITS
-"""Class 0 with a confidence of 0.67.  LOGITS has class 1."""
+CASCADE = replace(EXACT, first=("small", 1))
+TARGET = "lossy.agreement = 0.99"
+DEGRADING = f"{TARGET}\nlossy.always = ['all']\nlossy.under_pressure = ['all']"
+WRONG = -LOGITS
+"""Class 0. LOGITS has class 1."""
+FAULTS = {
+    "silent": None,
+    "refused": received(Failure(request_id=1, status="overload", message=""), at_s=1.1, source="up"),
+    "lost": ConnectionChanged(source="up", change="closed", at_s=1.1),
+    "broken": received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS * math.nan], at_s=1.1, source="up"),
+}
 
 
-def respond(logits: np.ndarray, *decisions: Decision, **fields: Any) -> tuple[DeviceMachine, list[Instruction]]:
-    """A device that has computed the first response to a request whose deadline is at 1.5 s, and what it has done then."""
-    left = iter(decisions or (SMALL, EXACT))
-    device = make_device(manifest=MODEL, limits=read_limits("techniques.cascade_below = 0.8"), fallback=lambda _: next(left))
-    (run,) = runs(device.handle(submit(1, 1.0, deadline_s=0.5, **fields)))
-    return device, device.handle(computed(run.request_id, 1.0, 1.03, [logits]))
+def start(settings: str, **fields: Any) -> tuple[DeviceMachine, list[Instruction]]:
+    """A device that has decided a request whose deadline is at 1.5 s."""
+    device = make_device(manifest=MODEL, limits=read_limits(settings), fallback=lambda _: CASCADE)
+    return device, device.handle(submit(1, 1.0, deadline_s=0.5, **fields))
+
+
+def respond(settings: str, *, is_risky: bool = True, error: str = "", **fields: Any) -> tuple[DeviceMachine, list[Instruction]]:
+    """That device after the first step, and what it has done then."""
+    device, out = start(settings, **fields)
+    (run,) = runs(out)
+    assert (run.variant, run.agreement) == ("small", 0.99)
+    return device, device.handle(replace(computed(run.request_id, 1.0, 1.03, [WRONG]), is_risky=is_risky, error=error))
 
 
 def result(logits: np.ndarray, at_s: float) -> Event:
     return received(Result(request_id=1, exit=1, spans=(Span(),)), [logits], at_s=at_s, source="up")
 
 
-def test_confident_responses_exact_ones_and_those_to_own_decisions_are_final() -> None:
-    for _, out in (respond(9 * UNSURE), respond(UNSURE, decision((3, 3))), respond(UNSURE, given=SMALL)):
-        assert outcome_in(out).prediction == 0
+def test_a_safe_response_is_final_and_says_what_produced_it() -> None:
+    outcome = outcome_in(respond(TARGET, is_risky=False)[1])
+    assert (outcome.decision, outcome.prediction, outcome.losses) == (SMALL, 0, "small, cascade")
 
 
-def test_the_exact_response_replaces_an_unconfident_one() -> None:
-    device, out = respond(UNSURE)
+@pytest.mark.parametrize("settings", [TARGET, DEGRADING])
+@pytest.mark.parametrize("error", ["", "the step has failed"])
+def test_the_exact_response_replaces_a_risky_or_failed_one(settings: str, error: str) -> None:
+    device, out = respond(settings, error=error)
     assert not sent(out, "down")
+    assert [work.decision for work in sent(out, "up") if isinstance(work, Work)] == [EXACT]
     outcome = outcome_in(device.handle(result(LOGITS, 1.2)))
     assert (outcome.status, outcome.decision, outcome.prediction, outcome.losses) == ("ok", EXACT, 1, "")
 
 
-def test_the_second_round_cannot_be_lossy() -> None:
-    _, out = respond(UNSURE, SMALL, SMALL)
-    assert [run.variant for run in runs(out)] == ["fp32"]
+@pytest.mark.parametrize(("settings", "fields"), [("lossy.always = ['all']", {}), (TARGET, {"exact": True})])
+def test_no_cascade_runs_without_a_target_or_for_a_caller_who_wants_exact_responses(settings: str, fields: dict[str, Any]) -> None:
+    assert [run.variant for run in runs(start(settings, **fields)[1])] == ["fp32"]
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_risky_response_is_never_delivered_without_degradation(fault: str) -> None:
+    device, _ = respond(TARGET)
+    out = (device.handle(event) if (event := FAULTS[fault]) else []) + pass_time(device, 1.1, 1.6)
+    assert {run.variant for run in runs(out)} <= {"fp32"}
+    assert outcome_in(out).prediction is None
 
 
 @pytest.mark.parametrize("grace_s", [0.0, 30.0])
-@pytest.mark.parametrize(
-    "event",
-    [
-        None,
-        received(Failure(request_id=1, status="overload", message=""), at_s=1.1, source="up"),
-        ConnectionChanged(source="up", change="closed", at_s=1.1),
-        result(LOGITS * math.nan, 1.1),
-    ],
-    ids=["silent", "refused", "lost", "broken"],
-)
-def test_the_first_response_is_on_time_if_no_exact_one_comes(event: Event | None, grace_s: float) -> None:
-    device, _ = respond(UNSURE, grace_s=grace_s)
-    outcome = outcome_in((device.handle(event) if event else []) + pass_time(device, 1.1, 1.501 - DELIVERY_S))
+@pytest.mark.parametrize("fault", FAULTS)
+def test_with_degradation_the_first_response_is_on_time_if_no_exact_one_comes(fault: str, grace_s: float) -> None:
+    device, _ = respond(DEGRADING, grace_s=grace_s)
+    outcome = outcome_in((device.handle(event) if (event := FAULTS[fault]) else []) + pass_time(device, 1.1, 1.46))
     assert (outcome.status, outcome.decision, outcome.prediction, outcome.losses) == ("ok", SMALL, 0, "small")
     assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
     assert not sent(device.handle(result(LOGITS, 1.495)), "down")
@@ -80,13 +97,5 @@ def test_the_first_response_is_on_time_if_no_exact_one_comes(event: Event | None
 
 @pytest.mark.parametrize(("grace_s", "status", "prediction"), [(0.0, "deadline", None), (30.0, "late", 0)])
 def test_a_device_that_has_stalled_does_not_call_the_response_on_time(grace_s: float, status: str, prediction: int | None) -> None:
-    outcome = outcome_in(respond(UNSURE, grace_s=grace_s)[0].handle(result(LOGITS, 1.6)))
+    outcome = outcome_in(respond(DEGRADING, grace_s=grace_s)[0].handle(result(LOGITS, 1.6)))
     assert (outcome.status, outcome.prediction) == (status, prediction)
-
-
-def test_both_simulators_refuse_the_setting() -> None:
-    scenario = replace(make_fixed_scenario(), techniques=Techniques(cascade_below=0.8))
-    with pytest.raises(InvalidConfig, match="cascade_below"):
-        SimulationConstants(scenario, make_profile(), "test")
-    with pytest.raises(InvalidConfig, match="cascade_below"):
-        Setup(scenario, make_profile(), None, "test", expected_error=False)

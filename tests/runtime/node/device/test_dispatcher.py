@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, NodeTelemetry, Observation, Pong, Result, StartEpisode, Work
-from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.node.device.dispatcher import LONG_OUTAGE_S
 from drlctl.runtime.protocol.events import ConnectionChanged
 from drlctl.runtime.protocol.policy import RequestLimits
@@ -339,7 +339,7 @@ def test_large_tensors_wait_for_one_large_probe_of_an_unclear_link(
 ) -> None:
     site = ExactSite(ON_DEVICE)
     node = site.device.node
-    node.limits = RequestLimits(goals=Goals(traffic_bytes=traffic_bytes))
+    node.limits = RequestLimits(goals=DeviceGoals(traffic_bytes=traffic_bytes))
     node.pipeline.estimator.sizes.estimate_answer_bytes = lambda _: 2_000_000
     for number in range(2):
         node.peers.up.estimate.rate_bytes_per_s = rate_bytes_per_s

@@ -63,7 +63,7 @@ class FixedPolicy:
         self.seen = observation
         return OwnDecision(self.decision, self.reason, 0.001)
 
-    def keep_to(self, manifest: object, allowance: object) -> None:
+    def keep_to(self, manifest: object, allowance: object, measured: object = ()) -> None:
         """It has only one decision."""
 
     def read(self, report: DeviceReport, at_s: float) -> None:

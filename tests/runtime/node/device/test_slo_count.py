@@ -11,7 +11,7 @@ import pytest
 from drlctl.operate.status import build_status
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.messages import Cancel, Rollout
-from drlctl.runtime.messages.goals import Goals, summarise_goals
+from drlctl.runtime.messages.goals import DeviceGoals, summarise_goals
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.device.ledger import load_ledger, save_ledger
 from drlctl.runtime.node.device.machine import DeviceMachine
@@ -28,7 +28,7 @@ def device() -> DeviceMachine:
 
 
 def release_slo(device: DeviceMachine, slo_s: float, at_s: float) -> None:
-    limits = msgspec.json.encode(RequestLimits(deadline_s=slo_s, goals=Goals(in_time=0.99)))
+    limits = msgspec.json.encode(RequestLimits(deadline_s=slo_s, goals=DeviceGoals(in_time=0.99)))
     device.handle(received(Rollout(limits=limits), at_s=at_s, source="controller"))
     device.handle(Tick(at_s=at_s, condition=Condition()))
 

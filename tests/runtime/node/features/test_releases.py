@@ -20,7 +20,7 @@ from drlctl.runtime.messages import (
     TrialTurn,
     Work,
 )
-from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.features.releases import HANDOVER_S, LINGER_S, Releases
@@ -205,7 +205,7 @@ def test_limits_apply_before_their_release_is_loaded(limits: bytes, is_sent: boo
 
 @pytest.mark.parametrize(("deadline_s", "num_misses"), [(0.001, 0), (0.99, 1), (2.0, 1)])
 def test_an_impossible_deadline_does_not_count_against_the_slo(deadline_s: float, num_misses: int) -> None:
-    device = make_device(limits=RequestLimits(deadline_s=1.0, goals=Goals(in_time=0.99)))
+    device = make_device(limits=RequestLimits(deadline_s=1.0, goals=DeviceGoals(in_time=0.99)))
     out = device.handle(received(Submit(request_id=1, model="tiny", deadline_s=deadline_s), [image()], at_s=1.0))
     (outcome,) = sent(out + second(device, 5.0), "down")
     assert outcome.status in ("deadline", "overload")

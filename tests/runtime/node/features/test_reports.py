@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from drlctl.runtime.messages import Decided, DeviceReport, Rollout
-from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.node.features.reports import DeviceReports
 from drlctl.runtime.protocol.events import ConnectionChanged
 from drlctl.runtime.protocol.policy import RequestLimits
@@ -74,7 +74,7 @@ def test_an_idle_device_does_not_keep_held_requests_until_its_next_minute() -> N
 
 
 def test_the_load_is_reported_although_a_traffic_budget_leaves_out_the_requests() -> None:
-    device = make_device(controller=True, upstream=False, limits=RequestLimits(goals=Goals(traffic_bytes=2e9)))
+    device = make_device(controller=True, upstream=False, limits=RequestLimits(goals=DeviceGoals(traffic_bytes=2e9)))
     reports = []
     for number in range(4, 800):
         at_s = number / 4

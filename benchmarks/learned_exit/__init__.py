@@ -1,0 +1,1 @@
+"""The exit that a device learns, on live nodes with photographs of products."""

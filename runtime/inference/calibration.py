@@ -1,0 +1,140 @@
+"""Calibration of a cascade: which of a cheap classifier's predictions are safe enough to deliver.
+
+The margin of a prediction is the difference between its two largest logits. A check is the margin of
+a prediction that has been compared with the full model's, and is negative if the two disagree.
+A logistic curve through the checks turns any margin into a risk of disagreement.
+
+Requests are checked because of their margin or by chance, so the checks need no weights.
+Source: Platt, "Probabilistic outputs for support vector machines", 1999.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from drlctl.runtime.artifacts.examples import sample_indices
+from drlctl.runtime.artifacts.reading import Reading, sigmoid
+
+WINDOW = 400
+"""The number of recent margins and checks that count. A longer window would follow new classes too slowly."""
+MIN_CHECKS = 20
+"""With fewer checks, every request escalates."""
+REFRESH_AFTER = 25
+"""The number of new margins and checks after which a gate is calibrated again."""
+PRIOR_WEIGHT = 0.3
+"""Pulls the curve towards a risk of one half, so that a few lucky checks prove little."""
+NEWTON_STEPS = 12
+LOGIT_RANGE = 30.0
+"""Logits are raised to this distance from the largest. Probabilities of 0 would otherwise give huge ones."""
+MIN_MARGIN = 1e-6
+"""Keeps the sign of a check for a tie."""
+
+
+class Gate(NamedTuple):
+    """The test that a cheap prediction must pass, and its expected effect on recent requests."""
+
+    min_margin: float = math.inf
+    escalation_rate: float = 1.0
+    agreement_alone: float = 0.0
+    """The agreement with the full model if no request escalated."""
+    curve: tuple[float, float] = (0.0, 0.0)
+    """Offset and slope of the risk's logit, as a function of the margin."""
+
+    def estimate_risk(self, margin: float) -> float:
+        """The probability that a prediction with this margin disagrees with the full model."""
+        offset, slope = self.curve
+        return float(sigmoid(np.array(offset + slope * margin)))
+
+
+def read_logits(reading: Reading, scores: np.ndarray) -> np.ndarray:
+    """A classifier's scores [..., C] -> its logits within LOGIT_RANGE of the largest, float64 [..., C]."""
+    logits = reading.to_logits(scores)
+    return np.maximum(logits, logits.max(axis=-1, keepdims=True) - LOGIT_RANGE)
+
+
+def compute_margins(logits: np.ndarray) -> np.ndarray:
+    """Logits [..., C] with C >= 2 -> positive margins [...]."""
+    ranked = np.partition(logits, -2, axis=-1)
+    return np.maximum(ranked[..., -1] - ranked[..., -2], MIN_MARGIN)
+
+
+def compute_checks(logits: np.ndarray, exact_logits: np.ndarray) -> np.ndarray:
+    """Logits of a cheap classifier and of the full model, [..., C] each -> checks [...]."""
+    agrees = logits.argmax(axis=-1) == exact_logits.argmax(axis=-1)
+    return np.where(agrees, 1.0, -1.0) * compute_margins(logits)
+
+
+def calibrate(checks: Sequence[float] | np.ndarray, target: float, margins: Sequence[float] | None = None) -> Gate:
+    """The most lenient gate with which the share `target` of all responses is expected to agree with the full model.
+
+    `margins`: those of a random sample of the requests. By default, the checks are such a sample.
+    """
+    if len(checks) < MIN_CHECKS:
+        return Gate()
+    offset, slope = _fit_curve(np.asarray(checks, np.float64))
+
+    descending = np.sort(np.abs(checks if margins is None else margins))[::-1]
+    risks = sigmoid(offset + slope * descending)
+    num_passed = int(np.searchsorted(np.cumsum(risks), (1 - target) * len(risks), side="right"))
+    if 0 < num_passed < len(risks):  # equal margins pass together, or not at all
+        num_passed = int(np.count_nonzero(descending > descending[num_passed]))
+
+    alone = Gate(agreement_alone=float(1 - risks.mean()), curve=(offset, slope))
+    if not num_passed:
+        return alone
+    return alone._replace(min_margin=float(descending[num_passed - 1]), escalation_rate=1 - num_passed / len(risks))
+
+
+def thin_checks(checks: Sequence[float] | np.ndarray) -> tuple[float, ...]:
+    """The checks of a build that a calibration starts from: evenly spread, and with four digits."""
+    return tuple(float(f"{checks[index]:.4g}") for index in sample_indices(len(checks), WINDOW))
+
+
+def _fit_curve(checks: np.ndarray) -> tuple[float, float]:
+    """Logistic regression of the disagreements on the margins, by Newton's method."""
+    margins = np.abs(checks)
+    scale = max(float(margins.std()), 0.1 * float(margins.mean()), MIN_MARGIN)
+    inputs = np.column_stack([np.ones(len(checks)), margins / scale])
+
+    weights = np.zeros(2)
+    for _ in range(NEWTON_STEPS):
+        risks = sigmoid(inputs @ weights)
+        gradient = inputs.T @ (risks - (checks < 0)) + PRIOR_WEIGHT * weights
+        curvature = (inputs.T * risks * (1 - risks)) @ inputs + PRIOR_WEIGHT * np.eye(2)
+        weights -= np.linalg.solve(curvature, gradient)
+    return float(weights[0]), float(weights[1] / scale)
+
+
+class Calibration:
+    """The recent margins and checks of one cheap classifier. Not thread-safe."""
+
+    def __init__(self, checks: Iterable[float] = (), margins: Iterable[float] | None = None) -> None:
+        """`margins`: as for `calibrate`."""
+        self.checks = deque(checks, maxlen=WINDOW)
+        self.margins = deque(map(abs, self.checks) if margins is None else margins, maxlen=WINDOW)
+        self._num_new = 0
+        self._target = math.nan
+        self._gate = Gate()
+
+    def add_margin(self, margin: float) -> None:
+        """Record the margin of a request. Whether it is recorded must not depend on the request."""
+        self.margins.append(margin)
+        self._num_new += 1
+
+    def add_check(self, check: float) -> None:
+        """Record a comparison with the full model."""
+        self.checks.append(check)
+        self._num_new += 1
+
+    def find_gate(self, target: float) -> Gate:
+        """The gate for this target agreement."""
+        if self.margins and (target != self._target or self._num_new >= REFRESH_AFTER):
+            self._gate = calibrate(list(self.checks), target, list(self.margins))
+            self._target = target
+            self._num_new = 0
+        return self._gate
