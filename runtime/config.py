@@ -78,7 +78,7 @@ def _is_retired(key: str, value: object) -> bool:
         return value.get("emulated") is False
     if key == "changed_answers" and value is not None:
         raise msgspec.ValidationError("goals.changed_answers is gone; give --degrade, or name techniques in lossy.always")
-    return key in ("changed_answers", "handover", "distribute", "model_memory_bytes") and (value is False or value is None)
+    return key in ("changed_answers", "difficulty", "handover", "distribute", "model_memory_bytes") and (value is False or value is None)
 
 
 COMPARISONS: dict[str, Callable[[float, float], bool]] = {">=": operator.ge, ">": operator.gt, "<=": operator.le, "<": operator.lt}

@@ -87,9 +87,8 @@ class TrainingFolder:
     def check_same(self, request: RunRequest) -> None:
         """Raise InvalidInput if the folder's run began with other arguments."""
         before = read_json(self.path / RUN_NAME, dict[str, Any], "the arguments of a training")
-        before["scenario"] = decode_scenario(
-            translate_renamed_keys(before.get("scenario", {})), str(self.path / RUN_NAME)
-        )  # absent keys are defaults
+        tables = translate_renamed_keys(before.get("scenario", {}))
+        before["scenario"] = decode_scenario(tables, str(self.path / RUN_NAME))  # absent keys are defaults
         given = msgspec.json.decode(msgspec.json.encode(request)) | {"scenario": request.scenario}
         changed = [name for name, value in given.items() if before.get(name) != value]
         if changed:

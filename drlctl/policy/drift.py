@@ -184,7 +184,8 @@ class DriftWatch:
         if measured == self._measured:
             return
         self._measured = measured
-        self.cost_model = self._adjusted.pop(measured, None) or follow_measurements(self._fitted, measured)
+        known = self._adjusted.pop(measured, None)
+        self.cost_model = known or follow_measurements(self._fitted, measured)
         self._adjusted[measured] = self.cost_model
         if len(self._adjusted) > MAX_ADJUSTED:
             del self._adjusted[next(iter(self._adjusted))]

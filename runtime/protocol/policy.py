@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, DEFAULT_ALLOWANCE, Allowance
+from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, DEFAULT_AGREEMENT, DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import TIERS, Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
@@ -76,7 +76,8 @@ def decode_limits(data: bytes, known: RequestLimits) -> RequestLimits:
     if not has_old_cascade:
         return limits
     old = limits.allowance
-    return replace(limits, allowance=Allowance(degrades=bool(old.degrades), targeted=old.techniques, agreement=DEFAULT_AGREEMENT))
+    targeted = (*old.techniques, CONFIDENT_EXITS) if old.confident_exits else old.techniques
+    return replace(limits, allowance=Allowance(degrades=bool(old.degrades), targeted=targeted, agreement=DEFAULT_AGREEMENT))
 
 
 class Fallback(Protocol):

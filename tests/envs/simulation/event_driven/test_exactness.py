@@ -124,7 +124,7 @@ def test_it_is_exact_with_codecs_and_early_exits(deadline_s: float) -> None:
     """Both simulators give the same results with codecs and early exits."""
     scenario = with_techniques(changed(workload__deadline_s=deadline_s))
     profile = make_rich_profile(scenario)
-    check(scenario, profile, list_valid_decisions(profile))
+    check(scenario, profile, list_valid_decisions(profile, scenario.techniques))
 
 
 @pytest.mark.parametrize("deadline_s", [0.3, PATIENT_S])
@@ -215,7 +215,7 @@ def test_overheads_add_up() -> None:
     profile = make_rich_profile(scenario)
     uplink = msgspec.structs.replace(scenario.topology.uplink, rate=ConstantRate(bytes_per_s=1e6))
     scenario = msgspec.structs.replace(scenario, topology=msgspec.structs.replace(scenario.topology, uplink=uplink))
-    decisions = list_valid_decisions(profile)
+    decisions = list_valid_decisions(profile, scenario.techniques)
     actions = random_actions(len(decisions), NUM_REQUESTS)
     compiled = run_compiled(VectorSim(scenario, profile, NUM_ENVS, decisions=decisions, pool_size=1), actions)
     for env, seed in enumerate(SEEDS):
