@@ -1,6 +1,6 @@
 """The exit that a device learns from its own traffic: kernel ridge regression from cheap features to the full model's logits.
 
-The features are the mean and the deviation of each channel, part of the way through the cheapest variant.
+The features are the mean and the deviation of each channel, at two depths of the cheapest variant.
 All logits teach more than the best class alone (Hinton et al., "Distilling the knowledge in a neural network", 2015).
 The constants were chosen on photographs of the Grocery Store data set; `python -m benchmarks.learned_exit` shows their effect.
 """
