@@ -28,6 +28,9 @@ REFRESH_AFTER = 25
 """The number of new margins and checks after which a gate is calibrated again."""
 PRIOR_WEIGHT = 0.3
 """Pulls the curve towards a risk of one half, so that a few lucky checks prove little."""
+MARGIN_POWER = 0.75
+"""The curve is logistic in this power of the margin, because the full model can disagree even with a very confident prediction.
+For a target of 99 % on the Grocery Store data set, a power of 1 reached 98.7 to 99.0 %, and this one 99.0 to 99.2 %."""
 NEWTON_STEPS = 12
 LOGIT_RANGE = 30.0
 """Logits are raised to this distance from the largest. Probabilities of 0 would otherwise give huge ones."""
@@ -43,12 +46,11 @@ class Gate(NamedTuple):
     agreement_alone: float = 0.0
     """The agreement with the full model if no request escalated."""
     curve: tuple[float, float] = (0.0, 0.0)
-    """Offset and slope of the risk's logit, as a function of the margin."""
+    """Offset and slope of the risk's logit, as a function of the margin's MARGIN_POWER."""
 
     def estimate_risk(self, margin: float) -> float:
         """The probability that a prediction with this margin disagrees with the full model."""
-        offset, slope = self.curve
-        return float(sigmoid(np.array(offset + slope * margin)))
+        return float(_compute_risks(self.curve, np.array(margin)))
 
 
 def read_logits(reading: Reading, scores: np.ndarray) -> np.ndarray:
@@ -76,15 +78,15 @@ def calibrate(checks: Sequence[float] | np.ndarray, target: float, margins: Sequ
     """
     if len(checks) < MIN_CHECKS:
         return Gate()
-    offset, slope = _fit_curve(np.asarray(checks, np.float64))
+    curve = _fit_curve(np.asarray(checks, np.float64))
 
     descending = np.sort(np.abs(checks if margins is None else margins))[::-1]
-    risks = sigmoid(offset + slope * descending)
+    risks = _compute_risks(curve, descending)
     num_passed = int(np.searchsorted(np.cumsum(risks), (1 - target) * len(risks), side="right"))
     if 0 < num_passed < len(risks):  # equal margins pass together, or not at all
         num_passed = int(np.count_nonzero(descending > descending[num_passed]))
 
-    alone = Gate(agreement_alone=float(1 - risks.mean()), curve=(offset, slope))
+    alone = Gate(agreement_alone=float(1 - risks.mean()), curve=curve)
     if not num_passed:
         return alone
     return alone._replace(min_margin=float(descending[num_passed - 1]), escalation_rate=1 - num_passed / len(risks))
@@ -95,9 +97,14 @@ def thin_checks(checks: Sequence[float] | np.ndarray) -> tuple[float, ...]:
     return tuple(float(f"{checks[index]:.4g}") for index in sample_indices(len(checks), WINDOW))
 
 
+def _compute_risks(curve: tuple[float, float], margins: np.ndarray) -> np.ndarray:
+    offset, slope = curve
+    return sigmoid(offset + slope * margins**MARGIN_POWER)
+
+
 def _fit_curve(checks: np.ndarray) -> tuple[float, float]:
     """Logistic regression of the disagreements on the margins, by Newton's method."""
-    margins = np.abs(checks)
+    margins = np.abs(checks) ** MARGIN_POWER
     scale = max(float(margins.std()), 0.1 * float(margins.mean()), MIN_MARGIN)
     inputs = np.column_stack([np.ones(len(checks)), margins / scale])
 

@@ -7,13 +7,13 @@ import math
 import numpy as np
 import pytest
 
-from drlctl.runtime.inference.calibration import MIN_CHECKS, WINDOW, Calibration, calibrate, compute_checks
+from drlctl.runtime.inference.calibration import MARGIN_POWER, MIN_CHECKS, WINDOW, Calibration, calibrate, compute_checks
 
 
-def draw_checks(rng: np.random.Generator, count: int, offset: float = 0.5) -> np.ndarray:
-    """The risk of a margin m is 1 / (1 + exp(1.2 m - offset))."""
+def draw_checks(rng: np.random.Generator, count: int, offset: float = 0.5, power: float = MARGIN_POWER) -> np.ndarray:
+    """The risk of a margin m is 1 / (1 + exp(1.2 m^power - offset))."""
     margins = rng.exponential(4.0, count)
-    return np.where(rng.random(count) < 1 / (1 + np.exp(1.2 * margins - offset)), -margins, margins)
+    return np.where(rng.random(count) < 1 / (1 + np.exp(1.2 * margins**power - offset)), -margins, margins)
 
 
 def measure_agreement(checks: np.ndarray, min_margin: float) -> float:
@@ -26,10 +26,11 @@ def test_a_check_is_the_margin_with_the_sign_of_the_agreement() -> None:
 
 
 @pytest.mark.parametrize("target", [0.95, 0.99])
-def test_gates_reach_their_target_on_other_requests(target: float) -> None:
+@pytest.mark.parametrize("power", [MARGIN_POWER, 1.0], ids=["the assumed curve", "a steeper curve"])
+def test_gates_reach_their_target_on_other_requests(target: float, power: float) -> None:
     rng = np.random.default_rng(0)
-    unseen = draw_checks(rng, 100_000)
-    gates = [calibrate(draw_checks(rng, WINDOW), target) for _ in range(50)]
+    unseen = draw_checks(rng, 100_000, power=power)
+    gates = [calibrate(draw_checks(rng, WINDOW, power=power), target) for _ in range(50)]
     agreement = np.mean([measure_agreement(unseen, gate.min_margin) for gate in gates])
     assert target <= agreement <= target + 0.01, "the prior makes a gate a little careful"
     for gate in gates:

@@ -114,18 +114,19 @@ def test_a_lower_resolution_gets_an_exit_for_its_own_features(tmp_path: Path) ->
     first = rng.normal(size=(16, 3, 2, 2)).astype(np.float32)
     first -= first.mean(axis=(2, 3), keepdims=True)
     first[:2] = np.float32([1, -1])[:, None, None, None] / 12
-    same = np.eye(16, dtype=np.float32)[:, :, None, None]
+    # Large kernels make the lower resolution clearly faster, so that it is kept.
+    same = np.pad(np.eye(16, dtype=np.float32)[:, :, None, None], [(0, 0), (0, 0), (3, 3), (3, 3)])
     body = "a = Conv<strides=[2,2]>(x, first)  b = Relu(a)  c = Conv(b, same)  d = Relu(c)  e = Conv(d, again)  f = Relu(e)"
     tail = "pooled = GlobalAveragePool(f)  flat = Flatten(pooled)  y = MatMul(flat, head)"
     weights = {"first": first, "same": same, "again": 1.01 * same, "head": 10 * np.eye(16, 2, dtype=np.float32)}
     file = write(tmp_path, f"(float[1,3,64,64] x) => (float[1,2] y) {{ {body} {tail} }}", **weights)
     (sample := tmp_path / "sample").mkdir()
-    for number in range(120):
+    for number in range(450):
         level, grain = ((170, 30), (60, 20))[number % 2]
         pixels = rng.normal(level + rng.uniform(-20, 20), grain, (64, 64, 3))
         Image.fromarray(pixels.clip(0, 255).astype(np.uint8)).save(sample / f"{number}.png")
 
-    engine = add(file, unlabelled=str(sample), variants=("fp32", "fp32-16"), num_exits=1, mean=(0.45,), std=(0.25,))
+    engine = add(file, unlabelled=str(sample), variants=("fp32", "fp32-32"), mean=(0.45,), std=(0.25,))
     variants = engine.manifest.variants
-    assert engine.manifest.evidence["fp32-16, exit 0"].agreement > 0.95
-    assert variants["fp32-16"].weights == variants["fp32"].weights
+    assert engine.manifest.evidence["fp32-32, exit 0"].agreement > 0.95
+    assert variants["fp32-32"].weights == variants["fp32"].weights

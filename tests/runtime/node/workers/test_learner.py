@@ -118,7 +118,7 @@ def test_it_survives_a_restart_but_a_damaged_file_is_dropped(engine: Engine, tmp
     (file,) = tmp_path.iterdir()
     assert file.name.startswith(engine.manifest.version)
     content = file.read_bytes()
-    assert len(content) < 220 * 200, "it has 64 features and 6 logits for each example, and no image"
+    assert len(content) < 220 * 320, "it has 128 features and 6 logits for each example, and no image"
     for damaged in (b"", content[:-1], content[:-1] + bytes([content[-1] ^ 1])):
         file.write_bytes(damaged)
         caplog.clear()
