@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import gzip
 import importlib
+import inspect
 import json
 import re
 import signal
@@ -12,7 +13,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -77,6 +78,12 @@ OTHER_PROGRAMS = ("--data-binary", "--file", "--fixed-strings", "--null", "--onl
 Run = Callable[..., str]
 
 
+def import_benchmark(name: str) -> ModuleType:
+    """The module that `python -m benchmarks.NAME` runs."""
+    is_package = (ROOT / "benchmarks" / name).is_dir()
+    return importlib.import_module(f"benchmarks.{name}.__main__" if is_package else f"benchmarks.{name}")
+
+
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
     """Runs a benchmark's `main` with a command line and with other values of its constants, and returns what it prints."""
@@ -85,7 +92,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     Path("tiny.toml").write_text(TINY, encoding="utf-8")
 
     def run_main(line: str, *arguments: object, **constants: object) -> str:
-        module = importlib.import_module(f"benchmarks.{line.split(maxsplit=1)[0]}")
+        module = import_benchmark(line.split(maxsplit=1)[0])
         for name, value in constants.items():
             monkeypatch.setattr(module, name, value)
         monkeypatch.setattr(sys, "argv", line.split())
@@ -117,7 +124,7 @@ def test_a_large_benchmark_starts_and_names_options_that_exist(name: str, run: R
         pytest.skip(f"needs {exc.name}")
     option = re.compile(r"(?<![\w-])--[a-z][\w-]+")
     own = option.findall(capsys.readouterr().out)
-    tree = ast.parse((ROOT / "benchmarks" / f"{name}.py").read_bytes())
+    tree = ast.parse(inspect.getsource(import_benchmark(name)))
     texts = " ".join(str(node.value) for node in ast.walk(tree) if isinstance(node, ast.Constant))
     assert not set(option.findall(texts)) - {*own, *list_options(typer.main.get_command(app)), *OTHER_PROGRAMS}
 

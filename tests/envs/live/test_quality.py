@@ -15,6 +15,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.system import System
 from drlctl.envs.workload import draw_requests
 from drlctl.runtime.artifacts.examples import load_sample
+from drlctl.runtime.artifacts.losses import name_codec
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.models.added.spec import add_spec
@@ -48,7 +49,8 @@ def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").replace_model(manifest.model)
     workload = msgspec.structs.replace(scenario.workload, num_requests=12, rate_per_s=5.0, burst_rate_per_s=5.0, deadline_s=30.0)
-    scenario = msgspec.structs.replace(scenario, workload=workload, codecs=(*scenario.codecs, CODEC), lossy=LossyConfig(always=("all",)))
+    lossy = LossyConfig(always=(name_codec(CODEC),))  # `all` leaves out the codecs that the build has not measured
+    scenario = msgspec.structs.replace(scenario, workload=workload, codecs=(*scenario.codecs, CODEC), lossy=lossy)
     with launch_nodes(scenario.topology, directory, limits=RequestLimits(allowance=scenario.allowance)) as nodes:
         profile = build_reference_profile(directory, (CODEC,), is_for_experiments=True)
         with LiveSystem(scenario, nodes.device_address, nodes.edge_address, manifest, examples, profile=profile) as live:
