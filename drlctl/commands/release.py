@@ -82,7 +82,7 @@ def command(
     from drlctl.policy.model_policy import ModelPolicy
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
     from drlctl.runtime.models.build import ensure_trained_model
-    from drlctl.site.description import read_description
+    from drlctl.site.description import read_description, rename_old_keys
     from drlctl.site.folder import find_site_dir
     from drlctl.site.releases import read_site_key
     from drlctl.workflows.modelling.building import resolve_models
@@ -99,7 +99,7 @@ def command(
     site = site or find_site_dir()
     read_site_key(site)
     if describe:
-        typer.echo(read_description(site), nl=False)
+        typer.echo(rename_old_keys(read_description(site)), nl=False)
         return
     if not has_change:
         print_releases(site, as_json)

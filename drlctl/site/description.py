@@ -136,6 +136,11 @@ def format_description(scenario: Scenario) -> str:
     return tomli_w.dumps(_shorten(scenario))
 
 
+def rename_old_keys(text: str) -> str:
+    """A description with the keys that `--set` takes now, even if an older version has written it. Raises InvalidConfig."""
+    return tomli_w.dumps(_parse_tables(text)) if text else text
+
+
 def apply_settings(text: str, settings: Sequence[str]) -> str:
     """A description after these changes.  `KEY=VALUE` sets a key, `KEY=` resets a key or a table, and all others stay.
 
