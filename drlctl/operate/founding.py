@@ -33,6 +33,7 @@ from drlctl.site.description import (
     LABORATORY_KEYS,
     check_no_files,
     format_description,
+    list_changes,
     list_fit_settings,
     list_values,
     name_models,
@@ -93,7 +94,7 @@ def plan_release(
                 raise InvalidInput(
                     f"the site in {folder} exists, with another {min(differing)[0]}; `drlctl release SCENARIO` changes its configuration"
                 )
-        elif change_description(before, None, change.settings) != before:
+        elif list_changes(before, change_description(before, None, change.settings)):
             return partial(publish, folder, mode="direct", settings=change.settings, tell=tell)
         return None
     if keys := select_keys(list_values(change_description("", change.scenario, change.settings)), LABORATORY_KEYS):

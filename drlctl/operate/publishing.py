@@ -109,10 +109,7 @@ def publish(
         if before and description is not None:
             _check_models(description, [one.model for one in models])
         models = tuple(_ensure_privacy(folder, model, base, parse_description(text), tell) for model in models)
-        text = name_models(text, [one.model for one in models])
-        if base.description and not list_changes(base.description, text):
-            text = base.description  # an older version has other names for the same settings, which is no reason for a new release
-        draft = replace(base, models=models, description=text, moves=_merge_moves(base, move))
+        draft = replace(base, models=models, description=name_models(text, [one.model for one in models]), moves=_merge_moves(base, move))
         _check_speeds(parse_description(text).topology, folder.manifest(models[0]).full_reference_s)
         chosen = _choose_policies(folder, base, draft, policies, choosers or {}, tell)
         release = folder.add(replace(draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}), key).release
