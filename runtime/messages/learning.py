@@ -68,8 +68,7 @@ class LearnedExitView(msgspec.Struct, frozen=True, array_like=True):
         if any(each.num_learned for each in periods):
             shares = " ".join(f"{100 * each.num_learned / each.num_responses:4.0f}" for each in periods)
             agreements = " ".join(f"{min(99.9, 100 - 100 * each.disagreements / each.num_responses):4.1f}" for each in periods)
-            heading = f"for every {PERIOD_RESPONSES} responses, the newest last; agreement is an estimated average:"
-            lines += [heading, f"  answered %  {shares}", f"  agreement % {agreements}"]
+            lines += [f"for every {PERIOD_RESPONSES} responses, the newest last:", f"  answered %  {shares}", f"  agreement % {agreements}"]
         return lines
 
 
