@@ -1,4 +1,4 @@
-"""How the learned exit develops: its share of the responses, the agreement with the untouched model, and the CPU time."""
+"""Learning curves of the learned exit: its share of the responses, the agreement with the untouched model, and the CPU time."""
 
 from __future__ import annotations
 

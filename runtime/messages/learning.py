@@ -1,4 +1,4 @@
-"""What a device has measured of its cheap classifiers, on its own traffic."""
+"""Messages with the escalation rates and agreements that a device measures for its cascades and learned exits."""
 
 from __future__ import annotations
 
