@@ -4,6 +4,7 @@
 
 It fine-tunes a pretrained network twice, as `drlctl models build --exits 2` does.  WEIGHTS are those of timm/efficientnet_lite0.ra_in1k.
 PICTURES has a folder for each class.  The thresholds come from the validation pictures, and all figures from the test pictures.
+Both kinds get entropy thresholds here, so that they can be compared. On a site, fitted exits answer in cascades.
 With the 81 classes of the Grocery Store data set, it takes about 25 minutes.
 """
 

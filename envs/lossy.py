@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, DEFAULT_AGREEMENT, EXITS, LEARNED, Allowance, name_codec
+from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, DEFAULT_AGREEMENT, EXITS, Allowance, name_codec
 from drlctl.runtime.config import Config
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
@@ -32,7 +32,7 @@ class LossyConfig(Config, kw_only=True):
     """By default, your own model is exact, and the built-in models use their techniques at any time."""
 
     always: tuple[str, ...] = ()
-    """Techniques that the policy may use at any time: variants such as `int8-160` or `learned`, `exits`, `confident-exits`,
+    """Techniques that the policy may use at any time: variants such as `int8-160`, `exits`, `confident-exits`,
     codecs such as `webp30` or `fp16-codec`, or `all`."""
     under_pressure: tuple[str, ...] | None = None
     """Techniques for graceful degradation, when nothing better meets the SLO or the budgets. `--degrade` sets it to `["all"]`."""
@@ -73,7 +73,7 @@ class LossyConfig(Config, kw_only=True):
 
     def check_techniques(self, variants: Iterable[str]) -> None:
         """Raise InvalidConfig for a name that is neither a technique of drlctl nor one of these variants."""
-        known = {ALL_TECHNIQUES, EXITS, CONFIDENT_EXITS, LEARNED, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS), *variants}
+        known = {ALL_TECHNIQUES, EXITS, CONFIDENT_EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS), *variants}
         for name in self.named:
             is_known = name in known or known.issuperset(name.split("+")) or is_for_pictures(name)
             require(is_known, describe_unknown_name("technique in [lossy]", name, sorted(known)))

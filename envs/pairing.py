@@ -21,7 +21,6 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.profiling.profile import Machine, Profile
@@ -179,7 +178,7 @@ def _check_measured(scenario: Scenario, profile: Profile) -> None:
     for variant, info in profile.variants.items():
         wanted = scenario.techniques.codecs + (scenario.techniques.picture_codecs if profile.takes_pictures else ())
         missing = [codec for codec in wanted if codec not in ("identity", *info.codecs)]
-        if missing and variant != LEARNED:
+        if missing:
             raise InvalidProfile(
                 f"scenario {scenario.name!r} allows the codec {missing[0]!r}, which was not profiled on {variant!r};"
                 f" {_suggest_remedy(scenario, profile)}, or remove the codec"

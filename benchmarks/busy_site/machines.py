@@ -46,7 +46,6 @@ class Machines:
         self._keepers: list[multiprocessing.process.BaseProcess] = []
         self.cores = sorted(os.sched_getaffinity(0))
         os.sched_setaffinity(0, self.cores[:1])
-        stack.callback(os.sched_setaffinity, 0, self.cores)
         self._groups: dict[str, Path] = {}
         self._processes: dict[str, list[subprocess.Popen[bytes]]] = defaultdict(list)
         for name in SPEEDS if self.has_quotas else ():
@@ -96,17 +95,17 @@ class Machines:
         self._processes[name].append(process)
         return process
 
-    def list_processes(self, name: str) -> list[psutil.Process]:
+    def _list_processes(self, name: str) -> list[psutil.Process]:
         parents = [psutil.Process(process.pid) for process in self._processes[name] if process.poll() is None]
         return parents + [child for parent in parents for child in parent.children(recursive=True)]
 
     def read_cpu_s(self, *names: str) -> float:
         """The CPU time that the processes of these machines have used so far, with their ended children."""
-        return float(sum(sum(process.cpu_times()[:4]) for name in names for process in self.list_processes(name)))
+        return float(sum(sum(process.cpu_times()[:4]) for name in names for process in self._list_processes(name)))
 
     def signal(self, name: str, number: int) -> list[psutil.Process]:
         """Send a signal to all processes of a machine, and return them."""
-        processes = self.list_processes(name)
+        processes = self._list_processes(name)
         for process in processes:
             with suppress(psutil.NoSuchProcess):
                 process.send_signal(number)

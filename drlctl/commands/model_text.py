@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import describe_saving
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.extras import is_installed
@@ -109,8 +108,6 @@ def _print_lossy_choices(built: Built, wide: bool) -> None:
     print_text("examples: empty predictions, and one that most examples share, count only if the technique changes them")
     if num_combined := len(built.lossy_choices) - len(shown):
         print_text(f"{num_combined} combinations of these were measured too, and --wide shows them; no other combination is used")
-    if LEARNED in built.variants:
-        print_text(f"{LEARNED}: an exit that each device fits to its own traffic, and measures there")
     for name, each in shown.items():
         if each.flaw:
             print_text(f"note: graceful degradation does not use {name}, because {each.flaw}")

@@ -30,7 +30,7 @@ VariantsOption = Annotated[
     str,
     typer.Option(
         help="Variants, such as fp32,int8,int8-160,pruned+int8; an unknown name lists all [default: fp32; with examples, `add` also makes"
-        " int8, lower resolutions, and for a deep classifier `learned`]."
+        " int8 and lower resolutions]."
     ),
 ]
 

@@ -34,14 +34,12 @@ def add_devices(report: ControllerReport, supervisor: Supervisor, at_s: float) -
     routes = map_routes(supervisor, supervisor.history.list_recent()[0])
     own = ((device.name, node) for device in supervisor.devices.values() for node in device.report.nodes[:1])
     gaps = [(name, "; ".join(found)[:MAX_ERROR_CHARS]) for name, node in own if (found := node.list_gaps())]
-    learners = [(device.name, device.report.learned_exits) for device in supervisor.devices.values() if device.report.learned_exits]
     return replace(
         report,
         problems=shorten_problems(supervisor.find_problems(at_s)),
         device_software=dict([(name, version) for name, version in software if version != SOFTWARE_VERSION][:REPORTED_DEVICES]),
         device_gaps=dict(gaps[:REPORTED_DEVICES]),
         num_with_gaps=len(gaps),
-        learned_exits=dict(learners[:REPORTED_DEVICES]),
         rollout=supervisor.view,
         goals=supervisor.goals,
         num_devices=len(supervisor.devices),

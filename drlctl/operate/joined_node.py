@@ -103,7 +103,6 @@ def make_node_config(folder: Path, machine: Machine, description: str = "") -> N
         edges_in_keyring=reaches_all,
         has_free_reports=bool(options.controls),
         ledger=str(folder / "ledger.json"),
-        learned_dir=str(folder / "learned"),
         # A device measures its power only if the description has the default one, and does not emulate the device.
         measures_power=scenario.topology.compute_power == Topology().compute_power and not scenario.topology.device.emulated,
         discover=scenario.site.discovery,

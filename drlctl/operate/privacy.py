@@ -13,7 +13,6 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import load_manifest, write_manifest
 from drlctl.runtime.errors import MissingExtra, UnknownModel
 from drlctl.runtime.extras import needs_extra
@@ -45,7 +44,7 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
     def fill_in(self, profile: Profile) -> Profile:
         """The profile with `reconstruction_nmse` of every variant."""
         variants = {
-            name: replace(info, reconstruction_nmse=tuple(cut.nmse for cut in self.privacy.get(name, ())))
+            name: replace(info, reconstruction_nmse=tuple(cut.nmse for cut in self.privacy[name]))
             for name, info in profile.variants.items()
         }
         return replace(profile, variants=variants)
@@ -104,6 +103,6 @@ def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = 
     own = splits["train"].array
     unseen = splits["test"].array
     privacy: Privacy = {}
-    for variant, part in divide_progress(progress, variants or [name for name in manifest.variants if name != LEARNED]):
+    for variant, part in divide_progress(progress, variants or manifest.variants):
         privacy[variant] = measure_privacy(engine, variant, own, unseen, spec, part)
     return Attacked(unseen=unseen, privacy=privacy)

@@ -46,7 +46,6 @@ def print_status(status: SystemStatus, file: TextIO, since: str = "since the sta
         [*_describe_models(status), *_describe_autonomy(status), *_describe_software(status)],
         _describe_answers(devices, since) if devices else [],
         _tabulate_decisions([one for device in devices for one in device.decisions]),
-        _describe_learned_exits(status),
         *(_tabulate_releases(report.rollout) for report in status.controllers.values()),
         _describe_controllers(status),
     ]
@@ -140,16 +139,6 @@ def _describe_autonomy(status: SystemStatus) -> list[str]:
         lines.append(f"{num_with_gaps - len(lines)} more devices lack memory; run `drlctl status` on them")
     if num_devices > num_with_gaps:
         lines.append(f"alone, every {'other ' if lines else ''}device can run all models")
-    return lines
-
-
-def _describe_learned_exits(status: SystemStatus) -> list[str]:
-    """The exits that devices have learned. A device's own word is newer than the controller's."""
-    told = {name: views for report in status.controllers.values() for name, views in report.learned_exits.items()}
-    devices = told | {name: node.learned_exits for name, node in status.nodes.items()}
-    lines = [line for name, views in devices.items() for view in views for line in view.describe(name)]
-    if any(view.is_used for views in devices.values() for view in views):
-        lines.append("agreement is an estimated average; it dips when new classes appear, by more than the estimate shows")
     return lines
 
 

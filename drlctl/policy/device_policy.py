@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_rule
-from drlctl.envs.cost.model import CostModel, follow_measurements
+from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RawState
 from drlctl.policy.choosers import Chooser, ChooserProcess, find_allowed
 from drlctl.policy.drift import MAX_ADJUSTED, MAX_DRIFT, DriftWatch
@@ -37,10 +37,10 @@ from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision, InvalidInput
+from drlctl.runtime.inference.calibration import EscalationRates
 from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome, Reason
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
-from drlctl.runtime.messages.learning import MeasuredOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.protocol.policy import OwnDecision
 
@@ -77,14 +77,14 @@ class RunningPolicy:
             return errors[-1]
         return ""
 
-    def keep_to(self, manifest: Manifest, allowance: Allowance, measured: MeasuredOptions = ()) -> None:
+    def keep_to(self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()) -> None:
         """Choose only what `allowance` permits.  A class or agent keeps its catalogue; the fallback replaces forbidden choices.
 
-        The network and the fallback also use `measured`. A chooser does not, so it never takes the learned exit.
+        The network and the fallback also assume `rates`. A chooser keeps those of the build.
         """
         if allowance != self._allowance:
             self._follow_allowance(manifest, allowance)
-        self.fallback.adjust(measured)
+        self.fallback.adjust(rates)
 
     def _follow_allowance(self, manifest: Manifest, allowance: Allowance) -> None:
         self._allowance = allowance
@@ -140,7 +140,7 @@ class RunningPolicy:
         # `beyond` has the tiers, links and other parts whose drift is beyond the limit.
         if watch.beyond and not (observation.job is not None and observation.job.tau_due):  # the fallback decides no tau
             return watch(observation), "drift"
-        if self._network.bundle.manifest.cost_model is not watch.cost_model:  # the speeds, measurements or allowed decisions have changed
+        if self._network.bundle.manifest.cost_model is not watch.cost_model:  # the speeds, rates or allowed decisions have changed
             self._refit_network()
         return self._network.decide(observation), "policy"
 
@@ -216,10 +216,7 @@ class PolicyLoader:
 
 def _list_for_chooser(policy: ModelPolicy, manifest: Manifest, allowance: Allowance) -> tuple[CostModel, CostModel]:
     """The cost models of all allowed decisions, and of those in the catalogue."""
-    all_decisions, catalogue = (
-        follow_measurements(_keep_allowed(each, manifest, allowance), ()) for each in (policy.cost_model, policy.bundle.manifest.cost_model)
-    )
-    return all_decisions, catalogue
+    return _keep_allowed(policy.cost_model, manifest, allowance), _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
 
 
 def _keep_allowed(cost_model: CostModel, manifest: Manifest, allowance: Allowance) -> CostModel:

@@ -31,12 +31,13 @@ import numpy as np
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.comparison import RequestComparer, Times
-from drlctl.envs.cost.model import CostModel, follow_measurements, remove_tuning
+from drlctl.envs.cost.model import CostModel, apply_escalation_rates, remove_tuning
 from drlctl.envs.cost.ranges import LinkRange
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.host.logs import log_state
+from drlctl.runtime.inference.calibration import EscalationRates
 from drlctl.runtime.messages import (
     PARTS,
     PATH,
@@ -52,7 +53,6 @@ from drlctl.runtime.messages import (
     Tier,
 )
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
-from drlctl.runtime.messages.learning import MeasuredOptions
 from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES
 
 MAX_DRIFT = 2.0
@@ -136,12 +136,12 @@ class DriftWatch:
             raise InvalidProfile("the cost model has no decision that runs everything on the device, which it needs if the edge is down")
         self._comparison = RequestComparer(cost_model)
         self.given = cost_model
-        self.cost_model = follow_measurements(cost_model, ())
-        """`given` never changes.  `cost_model` has the reported `speeds` and the measurements, and `rule` also applies `_factors` to it."""
-        self._measured: MeasuredOptions = ()
+        self.cost_model = cost_model
+        """`given` never changes.  `cost_model` has the reported `speeds` and escalation rates, and `rule` also applies `_factors` to it."""
+        self._rates: EscalationRates = ()
         self._fitted = cost_model
-        self._adjusted: dict[MeasuredOptions, CostModel] = {(): self.cost_model}
-        """`_fitted`, which has only the speeds, with each of the latest measurements. Tenants have different ones, and take turns."""
+        self._adjusted: dict[EscalationRates, CostModel] = {(): self.cost_model}
+        """`_fitted`, which has only the speeds, with each of the latest rates. Tenants have different ones, and take turns."""
         self._followed: dict[Tier, object] = {}
         """The speeds and cores in each tier's last telemetry."""
         self._batch: dict[Hashable, tuple[Observation, Ended]] = {}
@@ -179,14 +179,14 @@ class DriftWatch:
                 self._followed[node.tier] = node.speeds, node.cores
                 self._refit(nodes)
 
-    def adjust(self, measured: MeasuredOptions) -> None:
+    def adjust(self, rates: EscalationRates) -> None:
         """Update the cost model to what the device has measured on the traffic of the next request's tenant."""
-        if measured == self._measured:
+        if rates == self._rates:
             return
-        self._measured = measured
-        known = self._adjusted.pop(measured, None)
-        self.cost_model = known or follow_measurements(self._fitted, measured)
-        self._adjusted[measured] = self.cost_model
+        self._rates = rates
+        known = self._adjusted.pop(rates, None)
+        self.cost_model = known or apply_escalation_rates(self._fitted, rates)
+        self._adjusted[rates] = self.cost_model
         if len(self._adjusted) > MAX_ADJUSTED:
             del self._adjusted[next(iter(self._adjusted))]
         self._rule = None
@@ -199,8 +199,8 @@ class DriftWatch:
             return
         self.speeds = self.speeds | reported
         self._fitted = fit_to_speeds(self.given, self.speeds)
-        self.cost_model = follow_measurements(self._fitted, self._measured)
-        self._adjusted = {self._measured: self.cost_model}
+        self.cost_model = apply_escalation_rates(self._fitted, self._rates)
+        self._adjusted = {self._rates: self.cost_model}
         self._comparison = RequestComparer(self.cost_model)
         for tier in changed:
             self._samples[tier] = _Samples()

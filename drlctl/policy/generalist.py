@@ -26,7 +26,7 @@ from drlctl.envs.cost.catalogue import build_general_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, EXITS, PICTURE_CODECS, find_techniques, uses_learned_exit
+from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, EXITS, PICTURE_CODECS, find_techniques
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
@@ -120,9 +120,9 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     """The cost model of a reference profile, with all decisions that the scenario allows."""
     built = build_cost_model(profile, restrict_to_profile(scenario, profile))
     every = replace(built, link_ranges=(), shortest_gap_s=0.0)  # without ranges of a training, no link or load counts as drift
-    # A decision is useful unless its answers are always wrong. The learned exit gets better on a device.
+    # A decision is useful unless its answers are always wrong.
     errors = zip(every.decisions, every.mean("expected_error"), strict=True)
-    useful = [decision for decision, error in errors if error < 1 or uses_learned_exit(decision)]
+    useful = [decision for decision, error in errors if error < 1]
     _warn_of_unused_settings(profile, scenario, useful)
     if useful:
         return every.restrict(useful)

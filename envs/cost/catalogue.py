@@ -33,7 +33,6 @@ from drlctl.envs.objective import TERMS, price_terms
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.accounts import BYTE_PRICE, BYTE_RANGE, MISS_RANGE
-from drlctl.runtime.artifacts.losses import uses_learned_exit
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.messages.common import LossLevel
@@ -128,7 +127,7 @@ def list_always_included(cost_model: CostModel) -> list[int]:
     """Rising indices of the decisions that every catalogue contains, without codec and early exit.
 
     These are the full reference model on each tier, and each of its early exits on the device.
-    Graceful degradation adds each of its variants on each tier. The learned exit is added too, because only a device can judge it.
+    Graceful degradation adds each of its variants on each tier.
     """
     variants = {decision.variant for decision in cost_model.decisions}
     if REFERENCE_VARIANT in variants:
@@ -142,13 +141,10 @@ def list_always_included(cost_model: CostModel) -> list[int]:
     degraded = {index for index, level in enumerate(cost_model.loss_levels) if level == LossLevel.DEGRADED}
 
     def is_included(index: int, decision: Decision) -> bool:
-        if decision.codec != "identity" or decision.early_exit:
+        if decision.codec != "identity" or decision.early_exit or decision.first is not None:
             return False
         place = decision.exit, decision.cuts
-        if decision.first is not None:
-            return uses_learned_exit(decision) and place in whole
-        is_added = index in degraded or uses_learned_exit(decision)
-        return (decision.variant == reference and place in wanted) or (is_added and place in whole)
+        return (decision.variant == reference and place in wanted) or (index in degraded and place in whole)
 
     return [index for index, decision in enumerate(cost_model.decisions) if is_included(index, decision)]
 

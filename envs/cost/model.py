@@ -32,13 +32,13 @@ from drlctl.envs.cost.ranges import LinkRange, compute_link_range, compute_short
 from drlctl.envs.cost.training_job import JobTraits, build_training_job
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario, Techniques
-from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, LEARNED, estimate_agreement, uses_learned_exit
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, estimate_agreement
 from drlctl.runtime.artifacts.manifest import look_up_similarity
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
+from drlctl.runtime.inference.calibration import EscalationRates
 from drlctl.runtime.messages import TIERS, Decision, Speed, Tier
 from drlctl.runtime.messages.common import LossLevel
-from drlctl.runtime.messages.learning import MeasuredOptions
 from drlctl.runtime.profiling.profile import Cores, LinkProfile, Overheads, Profile
 
 PER_EXIT_PATH = ("exit_path_decision", "exit_path_exit", "exit_path_share", *FACTS)
@@ -362,30 +362,16 @@ def remove_tuning(cost_model: CostModel) -> CostModel:
     return replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)
 
 
-def follow_measurements(cost_model: CostModel, measured: MeasuredOptions) -> CostModel:
-    """The cost model with what a device has measured on its own traffic. The learned exit is forbidden unless it is among that."""
-    decisions = cost_model.decisions
-    options = {each.option: each for each in measured}
-    if not options and not any(map(uses_learned_exit, decisions)):
+def apply_escalation_rates(cost_model: CostModel, rates: EscalationRates) -> CostModel:
+    """The cost model with the rates that a device has measured on its own traffic."""
+    if not rates:
         return cost_model
-
     shares = list(cost_model.exit_path_share)
-    for path in cost_model.escalations:
-        if option := options.get(decisions[cost_model.exit_path_decision[path]].first or ("", 0)):
-            shares[path - 1 : path + 1] = 1 - option.escalation_rate, option.escalation_rate
-
-    errors = list(cost_model.expected_error)
-    levels = list(cost_model.loss_levels or [LossLevel.EXACT] * len(decisions))
-    learned = options.get((LEARNED, len(cost_model.exit_ends) - 1))
-    exact_error = min(
-        (error for error, step in zip(errors, cost_model.exit_path_steps, strict=True) if step.variant != LEARNED), default=0.0
-    )
-    for path, owner in enumerate(cost_model.exit_path_decision):
-        if learned is None and uses_learned_exit(decisions[owner]):
-            levels[owner] = LossLevel.FORBIDDEN
-        elif learned is not None and decisions[owner].variant == LEARNED:
-            errors[path] = 1 - (1 - exact_error) * learned.agreement_alone
-    return replace(cost_model, exit_path_share=tuple(shares), expected_error=tuple(errors), loss_levels=tuple(levels))
+    for step, rate in rates:
+        for path in cost_model.escalations:
+            if cost_model.decisions[cost_model.exit_path_decision[path]].first == step:
+                shares[path - 1 : path + 1] = 1 - rate, rate
+    return replace(cost_model, exit_path_share=tuple(shares))
 
 
 def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decision, ...]:
@@ -405,13 +391,11 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
 
     `techniques` adds codecs for decisions that use a link, and early exit for decisions with an earlier exit.  Codecs for pictures are for
     decisions that send the input, if the profile has them.  Codecs for tensors do not apply to picture files.  A model that is only a
-    table has the decisions whose stages were measured on their tiers. The learned exit has one decision, on the device.
+    table has the decisions whose stages were measured on their tiers.
     """
-    learned = profile.list_tier_decisions(LEARNED)[:1] if LEARNED in profile.variants else ()
-    others = tuple(
+    return tuple(
         Decision(model=profile.model, variant=variant, cuts=(p, q), exit=exit, early_exit=early, codec=codec)
         for variant in profile.variants
-        if variant != LEARNED
         for exit, end in enumerate(profile.exit_ends)
         for early in ((False, True) if techniques.early_exit and exit > 0 and not _has_fitted_exits(profile, variant) else (False,))
         for p in range(end + 1)
@@ -420,7 +404,6 @@ def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUE
         # Only a decision that sends something has a choice of codecs.  Its last sent cut is q if it uses the cloud, else p.
         for codec in (_list_codecs(profile, variant, techniques, p, q if q < end else p) if p < end else ("identity",))
     )
-    return (*others, *learned)
 
 
 def _has_fitted_exits(profile: Profile, variant: str) -> bool:
@@ -484,7 +467,7 @@ def build_cost_model(
         per_exit_path["expected_error"] = tuple(error if agreement is None else 1 - accuracy * agreement for error, agreement in errors)
     topology = scenario.topology
     job = build_training_job(scenario, profile)
-    cost_model = CostModel(
+    return CostModel(
         model=profile.model,
         model_version=profile.model_version,
         tier_cores=_find_tier_cores(profile, scenario),
@@ -514,7 +497,6 @@ def build_cost_model(
         joules=_list_joules(profile, chosen, per_exit_path["exit_path_decision"], per_exit_path["exit_path_exit"]),
         has_prices=scenario.goals.has_prices,
     )
-    return follow_measurements(cost_model, ())
 
 
 def list_slowdowns(speed: Speed, variant: str, exit_ends: Sequence[int]) -> np.ndarray:

@@ -208,7 +208,6 @@ class Predictor:
         """[D, 1] what a miss adds to the cost: its own weight, and that of the right answer which is lost."""
         self.price_of_miss = price_miss(objective, cost_model.deadline_s)
         self._loss_levels = np.array(cost_model.loss_levels or [LossLevel.EXACT])[:, None]
-        self._has_forbidden = LossLevel.FORBIDDEN in cost_model.loss_levels
         self._degradation = DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
         self._occupancy = Occupancy(cost_model)
         self._fleet = FleetPrice(cost_model, dtype)
@@ -358,8 +357,6 @@ class Predictor:
             allowed &= self.cost_model.known_similarity[:, None] <= raw.max_similarity
         if raw.max_loss is not None:
             allowed &= self._loss_levels <= raw.max_loss
-        if self._has_forbidden:
-            allowed &= self._loss_levels < LossLevel.FORBIDDEN
         if self._degradation is not None:
             timeline = timeline or self.run(raw)
             risk = timeline.miss if raw.prices is None else timeline.miss + self._price_budgets(self._exit_paths[len(raw)])

@@ -51,7 +51,7 @@ def list_unmodelled(scenario: Scenario) -> tuple[str, ...]:
     """The scenario's features that no simulator models."""
     features = []
     if scenario.lossy.under_pressure:
-        features.append("lossy.under_pressure (a site's audits and learned exits)")
+        features.append("lossy.under_pressure (the load of a site's audits)")
     if scenario.lossy.agreement:
         features.append("lossy.agreement (what a site's cascades learn from its traffic)")
     inputs = scenario.workload.inputs

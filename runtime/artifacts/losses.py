@@ -19,8 +19,6 @@ EXITS = "exits"
 """The name of the technique that answers before the last exit."""
 CONFIDENT_EXITS = "confident-exits"
 """The part of EXITS in which a request leaves only at an exit that is confident."""
-LEARNED = "learned"
-"""The variant whose exit a device fits to its own traffic. The device measures it, so the build does not."""
 CASCADE = "cascade"
 """Marks the response of a cascade's first step, which has passed the test of its risk."""
 ALL_TECHNIQUES = "all"
@@ -122,7 +120,7 @@ class Allowance(msgspec.Struct, frozen=True):
             return ALL_TECHNIQUES in names or all(name in names or (name == EXITS and may_exit) for name in used)
 
         evidence = (model.evidence or {}).get(name_choice(used))
-        is_measured = model.evidence is None or evidence is not None or list(used) == [LEARNED]
+        is_measured = model.evidence is None or evidence is not None
         # A release measures a codec that the owner has named, on the full model.
         is_named_codec = list(used) == [name_codec(decision.codec)] and name_codec(decision.codec) in self.techniques
         if (is_measured or is_named_codec) and permits(self.techniques):
@@ -182,11 +180,6 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
         name = name_codec(decision.codec)
         used[name] = name
     return used
-
-
-def uses_learned_exit(decision: Decision) -> bool:
-    """Whether the learned exit answers a decision's request, or gets the first try."""
-    return decision.variant == LEARNED or (decision.first is not None and decision.first[0] == LEARNED)
 
 
 def name_codec(codec: str) -> str:

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import LEARNED, Allowance, Evidence
+from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
@@ -238,10 +238,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if decision.early_exit and not self.variants[decision.variant].exit_thresholds:
             raise InvalidDecision(f"early_exit needs calibrated thresholds, which {self.model}/{decision.variant} does not have")
         find_codec(decision.codec)
-        if decision.variant == LEARNED and decision.cuts[0] < end:
-            raise InvalidDecision(
-                f"only the device has the learned exit; expected the partition points ({end}, {end}), got {decision.cuts}"
-            )
         if decision.first is not None:
             self._check_cascade(decision, *decision.first)
 
@@ -387,8 +383,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         exact = self.decide_whole(self.full_variant)
 
         def is_allowed(name: str) -> bool:
-            if tier != "device" and name == LEARNED:
-                return False
             decisions = [self.decide_on_device(name, exit) for exit in range(len(self.exit_ends))]
             if tier == "device":
                 decisions += [replace(exact, first=(name, exit)) for exit, checks in enumerate(self.variants[name].checks) if checks]

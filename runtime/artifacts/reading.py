@@ -57,14 +57,6 @@ class Reading(msgspec.Struct, frozen=True, kw_only=True):
             return np.maximum(values, -1e300)
         return np.log(np.maximum(values, 1e-300))
 
-    def from_logits(self, logits: np.ndarray) -> np.ndarray:
-        """Logits [..., C] of classes that exclude each other -> the scores that the model would return for them."""
-        if self.is_binary:
-            logits = np.diff(logits, axis=-1)
-        if self.scores == LOGITS:
-            return logits
-        return sigmoid(logits) if self.is_binary else softmax(logits)
-
     def to_probabilities(self, scores: np.ndarray, kind: str) -> np.ndarray:
         """Scores [..., C] of an answer of the kind CLASS or LABELS -> probabilities, float64 [..., C]."""
         values = self.expand_scores(scores) if self.is_binary else scores.astype(np.float64)

@@ -36,6 +36,13 @@ LOGIT_RANGE = 30.0
 """Logits are raised to this distance from the largest. Probabilities of 0 would otherwise give huge ones."""
 MIN_MARGIN = 1e-6
 """Keeps the sign of a check for a tie."""
+TOLERANCE = 1e-6
+"""A gate is lower by this share, so that rounding to float32 does not stop the margin that has set it."""
+
+FirstStep = tuple[str, int]
+"""The variant and the exit with which a cascade begins."""
+EscalationRates = tuple[tuple[FirstStep, float], ...]
+"""The share of a device's recent requests that escalate after each first step."""
 
 
 class Gate(NamedTuple):
@@ -43,14 +50,6 @@ class Gate(NamedTuple):
 
     min_margin: float = math.inf
     escalation_rate: float = 1.0
-    agreement_alone: float = 0.0
-    """The agreement with the full model if no request escalated."""
-    curve: tuple[float, float] = (0.0, 0.0)
-    """Offset and slope of the risk's logit, as a function of the margin's MARGIN_POWER."""
-
-    def estimate_risk(self, margin: float) -> float:
-        """The probability that a prediction with this margin disagrees with the full model."""
-        return float(_compute_risks(self.curve, np.array(margin)))
 
 
 def read_logits(reading: Reading, scores: np.ndarray) -> np.ndarray:
@@ -86,10 +85,10 @@ def calibrate(checks: Sequence[float] | np.ndarray, target: float, margins: Sequ
     if 0 < num_passed < len(risks):  # equal margins pass together, or not at all
         num_passed = int(np.count_nonzero(descending > descending[num_passed]))
 
-    alone = Gate(agreement_alone=float(1 - risks.mean()), curve=curve)
     if not num_passed:
-        return alone
-    return alone._replace(min_margin=float(descending[num_passed - 1]), escalation_rate=1 - num_passed / len(risks))
+        return Gate()
+    min_margin = (1 - TOLERANCE) * float(descending[num_passed - 1])
+    return Gate(min_margin, escalation_rate=1 - num_passed / len(risks))
 
 
 def thin_checks(checks: Sequence[float] | np.ndarray) -> tuple[float, ...]:
@@ -118,12 +117,12 @@ def _fit_curve(checks: np.ndarray) -> tuple[float, float]:
 
 
 class Calibration:
-    """The recent margins and checks of one cheap classifier. Not thread-safe."""
+    """The recent margins and checks of one cheap classifier."""
 
-    def __init__(self, checks: Iterable[float] = (), margins: Iterable[float] | None = None) -> None:
-        """`margins`: as for `calibrate`."""
+    def __init__(self, checks: Iterable[float]) -> None:
+        """`checks`: those of a random sample of inputs."""
         self.checks = deque(checks, maxlen=WINDOW)
-        self.margins = deque(map(abs, self.checks) if margins is None else margins, maxlen=WINDOW)
+        self.margins = deque(map(abs, self.checks), maxlen=WINDOW)
         self._num_new = 0
         self._target = math.nan
         self._gate = Gate()

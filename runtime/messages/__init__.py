@@ -12,7 +12,6 @@ Only durations are compared across hosts.
     telemetry.py            reports of nodes and links; the observation that a policy decides on
     feedback.py             ended requests for the controller, and drift
     goals.py                the owner's goals, and how well a device meets each
-    learning.py             what a device has measured of its cascades and learned exits
     health.py               the problems of a site, and the condition of a node
     route_map.py            which devices use which edges
     releases.py             the models and policies that a controller gives to its nodes

@@ -15,7 +15,6 @@ from drlctl.runtime.messages.common import Count, DecidedBy, Fraction, Name, Not
 from drlctl.runtime.messages.feedback import Drift
 from drlctl.runtime.messages.goals import GoalSummary, GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.health import Condition, Problem
-from drlctl.runtime.messages.learning import LearnedExitViews
 from drlctl.runtime.messages.releases import PolicyView, ReleaseView, RolloutView
 from drlctl.runtime.messages.requests import Receipt
 from drlctl.runtime.messages.route_map import RouteMap, RouteReports
@@ -182,7 +181,6 @@ class StatusReport(Tagged, kw_only=True):
     timeout_s: NotNegative = 0.0
     """Of a device: the timeout that goes with `deadline_s`."""
     infeasible_slo: InfeasibleSlo | None = None
-    learned_exits: LearnedExitViews = ()
 
 
 class ControllerReport(Tagged, kw_only=True):
@@ -211,5 +209,3 @@ class ControllerReport(Tagged, kw_only=True):
     routes: RouteMap = RouteMap()
     """The routes of all the controller's devices, with their recent requests."""
     goals: tuple[GoalSummary, ...] = ()
-    learned_exits: dict[str, LearnedExitViews] = {}
-    """By the name of the device, for the first few that have any."""

@@ -14,7 +14,6 @@ import msgspec
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, Count, DecidedBy, Name, Reason, Software, Status, Tagged
 from drlctl.runtime.messages.goals import GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.health import Condition
-from drlctl.runtime.messages.learning import LearnedExitViews
 from drlctl.runtime.messages.releases import Digest, PolicyView, ReleaseView
 from drlctl.runtime.messages.requests import Decision
 from drlctl.runtime.messages.route_map import RouteReports
@@ -140,7 +139,6 @@ class DeviceReport(Tagged, kw_only=True):
     slo_totals: tuple[Count, Count] | None = None
     """The requests on time and the misses since the device's start, also those in no report."""
     infeasible_slo: InfeasibleSlo | None = None
-    learned_exits: LearnedExitViews = ()
 
     @property
     def origins_by_id(self) -> dict[int, DecisionOrigin]:

@@ -355,6 +355,6 @@ class Outcome(Tagged, kw_only=True):
     next_timeout_s: NotNegative = 0.0
     """The site's timeout for those requests."""
     losses: str = ""
-    """The lossy techniques that produced the response, such as "int8, exit 0", "learned, cascade" or "cache-similar"; empty if it is exact.
+    """The lossy techniques that produced the response, such as "int8, exit 0", "int8, cascade" or "cache-similar"; empty if it is exact.
 
     In a cascade, `decision` is the step that has answered."""

@@ -21,7 +21,6 @@ from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.cache import RequestCache
 from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.frame_filter import FrameFilter, Streams
-from drlctl.runtime.node.features.lessons import Lessons
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.features.reports import DeviceReports, ServerReports
 from drlctl.runtime.node.features.service import Service
@@ -99,8 +98,7 @@ def assemble(node: NodeMachine, config: NodeConfig, equipment: Equipment) -> Mac
     device = DeviceMachine(node, topology, policies, edges=edges, fallback=equipment.fallback, read=equipment.read, ledger=equipment.ledger)
     device.observer.job = participant
     auditor = Auditor(device)
-    lessons = Lessons(device)
-    node.plug(auditor, lessons, DeviceReports(device, releases, policies, auditor, lessons, config))
+    node.plug(auditor, DeviceReports(device, releases, policies, auditor, config))
     if tier.filter is not None:
         node.plug(FrameFilter(Streams(tier.filter), node))
     return device

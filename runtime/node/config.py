@@ -63,8 +63,6 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Only for a device without a site. Other devices get theirs with each release."""
     ledger: FilePath = ""
     """Device only: the file that keeps the accounts of its goals."""
-    learned_dir: FilePath = ""
-    """Device only: the folder that keeps its learned exits."""
     allowed_policies: tuple[str, ...] = ()
     """Device only: the classes and agents that a release may name (drlctl/policy/choosers.py)."""
     topology: Topology = Topology()

@@ -18,7 +18,6 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from drlctl.runtime import messages
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.messages import NOBODY, Receipt, StartEpisode, StatusReport, extract_client
@@ -272,7 +271,7 @@ class NodeMachine:
             return ""
         for name, hosted in self.models.in_use.items():
             absent = self.scheduler.capacities.find(hosted).speed.absent
-            if set(hosted.manifest.list_allowed_variants(self.limits.allowance)) - {LEARNED} <= set(absent):
+            if set(hosted.manifest.list_allowed_variants(self.limits.allowance)) <= set(absent):
                 return (
                     f"refuses requests for {name}, which does not fit its memory, and the privacy limit forbids sending inputs;"
                     " give it more memory, or allow a smaller variant with --degrade"

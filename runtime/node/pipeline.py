@@ -215,7 +215,7 @@ class Pipeline:
             if row.error:
                 self.end(attempt, Failed(row.status, row.error), at_s)
             elif row.exit is not None:
-                self.end(attempt, Response(row.payload, row.exit, risk=row.risk, is_risky=row.is_risky), at_s)
+                self.end(attempt, Response(row.payload, row.exit), at_s)
             else:
                 self._release(attempt)  # its route may have another server by now
                 self._send(attempt, self._peers.find(attempt.route), row.payload, at_s)

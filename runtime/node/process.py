@@ -536,8 +536,6 @@ class NodeLoop:
                 self._delays.drop(client)
             case events.Run() | events.RunBatch() | events.Inspect():
                 self._workers.submit(instruction)
-            case events.Lesson():
-                self._workers.teach(instruction)
             case events.CancelRun(worker=worker):
                 if job := self.machine.node.scheduler.pool.busy.get(worker):
                     waiting_s = job.capacity.serial_fraction * job.competing_s

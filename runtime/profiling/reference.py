@@ -15,7 +15,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, has_labels, load_sample, load_sample_results
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.inference.early_exit import take_exits
@@ -129,8 +128,6 @@ def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_f
         to_reference = _compare_with_builder(engine, examples[SPLITS[0]].inputs(0))
     of_input: dict[str, tuple[int, np.ndarray]] = {}
     for name, info in variants.items():
-        if name == LEARNED:  # it sends nothing
-            continue
         measured = profile_codecs(engine, examples, name, info, codecs, spoiled_shares, of_input)
         variants[name] = replace(info, codecs={codec: one.scale_times(to_reference) for codec, one in measured.items()})
     # Requests carry no picture files if the model takes no pictures, or if an experiment sends examples that are stored as tensors.

@@ -22,7 +22,6 @@ from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
 from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.messages.health import Condition
-from drlctl.runtime.messages.learning import MeasuredOptions
 from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import Frame
@@ -99,10 +98,6 @@ class Computed(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     batch: int = 1
     """Size of the batch that it was computed in; 0 if there was nothing to compute."""
     worker: int = 0
-    risk: float | None = None
-    """The probability that the prediction disagrees with the full model's. Only cascades and the learned exit have one."""
-    is_risky: bool = False
-    """Whether a cascade must escalate."""
 
 
 class ComputedBatch(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -127,32 +122,6 @@ class Inspected(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Why the input cannot be inspected. Its sender caused the error."""
     is_skipped: bool = False
     """Whether the machine has failed to inspect it, so that nothing is known about the input."""
-
-
-class Learning(msgspec.Struct, frozen=True, kw_only=True):
-    """What a device's worker has learned for one model and tenant."""
-
-    model: str
-    """`HostedModel.key`."""
-    tenant: str
-    options: MeasuredOptions
-    lesson_share: float = 1.0
-    """The share of the other requests that the learned exit wants to try in the background."""
-    audit_share: float = 0.0
-    """The share of the other lossy responses for which it wants an audit, because it learns only from exact ones."""
-    num_examples: int = 0
-    agreement_alone: float = 0.0
-    rival_agreement: float = 0.0
-    """As in LearnedExitView."""
-
-
-class Learned(msgspec.Struct, frozen=True, kw_only=True):
-    """The state of a device's learner has changed."""
-
-    models: tuple[Learning, ...]
-    busy_s: float
-    """The CPU time of all lessons in the present worker process."""
-    at_s: float
 
 
 class TrainingTask(msgspec.Struct, frozen=True, kw_only=True):
@@ -262,7 +231,6 @@ Event = (
     | Computed
     | ComputedBatch
     | Inspected
-    | Learned
     | TrainerDone
     | ReleaseLoaded
     | Undelivered
@@ -325,34 +293,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """Whether it was queued while all workers were busy."""
     scale: float = 1.0
     """Size of the input relative to the typical one (`Manifest.measure_scale`). It multiplies the reference time."""
-    agreement: float = 0.0
-    """For the first step of a cascade, its target; otherwise 0."""
-    tenant: str | None = None
-    """The tenant whose calibration and learned exit apply; None for those of the build."""
 
     @property
     def rows(self) -> tuple[Run]:
         """The job as a batch of one."""
         return (self,)
-
-
-class Lesson(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Let a device's worker learn from a request that has ended. It may drop a lesson, and does not reply."""
-
-    model: str
-    """`HostedModel.key`."""
-    tenant: str
-    agreement: float
-    """The owner's target; 0 for none."""
-    may_learn: bool
-    """Whether the owner allows the learned exit."""
-    request_id: int = -1
-    payload: Payload = NO_PAYLOAD
-    """The input, if the learned exit should try it in the background."""
-    is_sampled: bool = True
-    """Whether that try belongs to a random sample of all requests. One after an audit does not."""
-    outputs: Payload = NO_PAYLOAD
-    """The response, if it is exact."""
 
 
 class CancelRun(msgspec.Struct, frozen=True):
@@ -469,7 +414,6 @@ Instruction = (
     | RunBatch
     | CancelRun
     | Inspect
-    | Lesson
     | LoadRelease
     | CancelLoad
     | KeepLimits

@@ -92,13 +92,6 @@ class HostedModel:
 
     _plans: dict[Decision, Plan] = field(default_factory=dict)
     _levels: dict[tuple[Allowance, Decision], LossLevel] = field(default_factory=dict)
-    _variants: dict[Allowance, tuple[str, ...]] = field(default_factory=dict)
-
-    def list_allowed_variants(self) -> tuple[str, ...]:
-        """The variants that a device may compute under the present allowance."""
-        if self.allowance not in self._variants:
-            self._variants = {self.allowance: self.manifest.list_allowed_variants(self.allowance)}
-        return self._variants[self.allowance]
 
     def classify(self, decision: Decision) -> LossLevel:
         """The level of a valid decision under the present allowance."""

@@ -18,10 +18,10 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, DEFAULT_AGREEMENT, DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
+from drlctl.runtime.inference.calibration import EscalationRates
 from drlctl.runtime.messages import TIERS, Decision, DeviceReport, Drift, NodeTelemetry, Observation, Outcome, Reason
 from drlctl.runtime.messages.common import LARGEST
 from drlctl.runtime.messages.goals import DeviceGoals
-from drlctl.runtime.messages.learning import MeasuredOptions
 
 
 class RequestLimits(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -110,8 +110,8 @@ class DevicePolicy(Protocol):
     decisions: tuple[Decision, ...]
     """The policy's catalogue of decisions, including lossy ones that are not allowed now."""
 
-    def keep_to(self, manifest: Manifest, allowance: Allowance, measured: MeasuredOptions = ()) -> None:
-        """Restrict the policy to the decisions that the allowance permits, and use these measurements. Fast if neither has changed."""
+    def keep_to(self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()) -> None:
+        """Restrict the policy to the decisions that the allowance permits, and assume these rates. Fast if neither has changed."""
 
     @property
     def failure(self) -> str:

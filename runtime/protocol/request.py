@@ -27,9 +27,6 @@ class Response(msgspec.Struct, frozen=True):
     exit: int
     reused: Reused = "no"
     reused_at: Tier | None = None
-    risk: float | None = None
-    is_risky: bool = False
-    """As in Computed."""
 
 
 class Failed(msgspec.Struct, frozen=True):
@@ -61,8 +58,6 @@ class Request(msgspec.Struct, eq=False, kw_only=True):
     wants_objects: WantsObjects = False
     """Whether it wants a detector's objects in place of the output tensors."""
     omitted: OmittedOutputs = ()
-    learns_for: str | None = None
-    """On a device: the tenant whose calibrations and learned exit it uses and improves; None for none."""
 
     sender: bytes
     """The client or node that gets the response; empty if the node itself has made the request."""
@@ -115,8 +110,8 @@ class Attempt(msgspec.Struct, eq=False):
     end: Response | Failed | None = None
     """None until it has ended, and if it was cancelled."""
     estimate: Estimate = msgspec.field(default_factory=Estimate)
-    agreement: float = 0.0
-    """For the first step of a cascade, its target; otherwise 0."""
+    is_first_step: bool = False
+    """Whether it is the cheap step of a cascade."""
 
     queued_at_s: float = 0.0
     started_at_s: float = 0.0

@@ -57,10 +57,10 @@ RUN_ELSEWHERE = {
 }
 ONLY_STARTED = (
     "backends",
+    "cascades",
     "exact_answers",
     "fit_speakers",
     "joining",
-    "learned_exit",
     "libraries",
     "links",
     "live_goals",

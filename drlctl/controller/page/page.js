@@ -184,12 +184,6 @@ const linear = (least) => (values) => {
   return { ticks: [0, top / 2, top], height: (value) => value / top };
 };
 
-// For shares that are close to 1.
-const nearOne = (values) => {
-  const range = roundedUp(Math.max(0.02, ...values.map((value) => 1 - value)));
-  return { ticks: [1 - range, 1 - range / 2, 1], height: (value) => 1 - (1 - value) / range };
-};
-
 // Its grid lines are `unit` times powers of ten.
 const logarithmic = (unit) => (values) => {
   const powers = values.length ? values.map((value) => Math.log10(value / unit)) : [0];
@@ -318,27 +312,6 @@ function drawTimeline({ points: all, recent, devices }) {
   chart("attainment", [onTime], percent, linear(1), { ...axis, labels: [`${span / 60} min ago`, "now"] });
 }
 
-// The chosen device's exit with the most examples, or else that of any device. Its fields are those of LearnedExitView.
-function drawLearned({ devices }) {
-  const learners = devices.filter(({ learned_exits }) => learned_exits?.length);
-  const device = learners.find(({ name }) => name === find("#device").value) ?? learners[0];
-  find("#learned").hidden = !device;
-  if (!device) return;
-  const [model, tenant, numExamples, isUsed, alone, needed, numAudited, numAgreed, periods = []] = device.learned_exits[0];
-  const state = isUsed ? "in use" : `off, because it agrees on ${percent(alone)} alone and needs over ${percent(needed)}`;
-  fill("#learner", `${model}${tenant ? ` for ${tenant}` : ""} on ${device.name}, after ${numExamples} examples: ${state}`);
-
-  let end = 0;
-  const points = periods.filter(([count]) => count).map(([count, learned, risks]) =>
-    ({ at: (end += count), share: learned / count, agreement: 1 - risks / count }));
-  const axis = { points, place: ({ at }) => at, gap: Infinity, left: 54, span: end || 1, end, labels: [`${end} responses ago`, "now"] };
-  const last = points.at(-1);
-  figure("answered", last && percent(last.share), "of the latest responses");
-  figure("agreement", last && percent(last.agreement), numAudited ? `estimated; ${numAgreed} of ${numAudited} audits agreed` : "estimated");
-  chart("answered", [({ share }) => share], percent, linear(1), axis);
-  chart("agreement", [({ agreement }) => agreement], percent, nearOne, axis);
-}
-
 function drawTraining({ training }) {
   const last = training?.rounds.at(-1);
   find("#training").hidden = !last;
@@ -459,7 +432,7 @@ function draw() {
   fill("#subject", Object.entries(snapshot.recent.policies).map(([model, policy]) => `Model ${model}, policy ${policy}`).join(" · "));
   const trained = Object.entries(snapshot.trained_for).filter(([, parts]) => parts.length);
   fill("#trained", trained.map(([model, parts]) => `The policy of ${model} was trained for ${parts.join(" · ")}.`).join(" "));
-  for (const drawPart of [drawState, drawRoutes, drawTopology, drawTimeline, drawLearned, drawTraining, drawRelease, drawEvents]) drawPart(snapshot);
+  for (const drawPart of [drawState, drawRoutes, drawTopology, drawTimeline, drawTraining, drawRelease, drawEvents]) drawPart(snapshot);
   // The list stands still while somebody chooses from it.
   const isPointedAt = matchMedia("(hover: hover)").matches && find("#requests button:hover");
   if (!isPointedAt && !find("#requests :focus-visible")) drawRequests();
@@ -476,7 +449,7 @@ stream.onmessage = ({ data }) => {
   draw();
   dispatchEvent(new CustomEvent("snapshot", { detail: snapshot }));
 };
-find("#device").onchange = () => [drawTopology, drawLearned].forEach((drawPart) => drawPart(snapshot));
+find("#device").onchange = () => drawTopology(snapshot);
 find("#span").onchange = () => snapshot && drawTimeline(snapshot);
 find("#filter").onchange = () => snapshot && drawRequests();
-addEventListener("resize", () => snapshot && [drawTimeline, drawLearned, drawTraining].forEach((drawPart) => drawPart(snapshot)));
+addEventListener("resize", () => snapshot && [drawTimeline, drawTraining].forEach((drawPart) => drawPart(snapshot)));

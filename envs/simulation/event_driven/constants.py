@@ -39,7 +39,8 @@ class SimulationConstants:
         spec = make_tensor_spec(self.examples.images[0]) if self.examples is not None else None
         self.manifests = build_tier_manifests(profile, split, spec)
         self.payloads = SimulatedPayloads(profile, self.manifests["device"], split)
-        self.answers = KnownAnswers(profile, split, self.examples.labels if self.examples is not None else None)
+        labels = self.examples.labels if self.examples is not None else None
+        self.answers = KnownAnswers(profile, split, labels, has_margins=scenario.lossy.agreement is not None)
         self.cores = {tier: profile.find_cores(scenario.topology, tier) for tier in TIERS}
         self._workers: dict[tuple[Tier, float], Worker] = {}
         self._set_nodes(draw_episode_scenario(scenario, profile, 0))

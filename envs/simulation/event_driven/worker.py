@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.envs.cost.exit_paths import find_escalations, find_right_answers
+from drlctl.envs.cost.exit_paths import find_right_answers
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload, SimulatedPayloads
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.inference.batching import estimate_batch_s
@@ -41,8 +41,12 @@ class KnownAnswers:
     example, and one more if it is wrong.
     """
 
-    def __init__(self, profile: Profile, split: str, labels: np.ndarray | None) -> None:
-        """`labels`: labels of the split's examples; None if no answer is reused for another example.  Then every label is 0."""
+    def __init__(self, profile: Profile, split: str, labels: np.ndarray | None, *, has_margins: bool = False) -> None:
+        """`labels`: labels of the split's examples; None if no answer is reused for another example.  Then every label is 0.
+
+        `has_margins`: whether the logits of a cascade's possible first steps have their measured margins.
+        """
+        self._has_margins = has_margins
         self._profile = profile
         self._split = split
         self._labels = labels
@@ -67,7 +71,14 @@ class KnownAnswers:
         if key not in self._right:
             self._right[key] = find_right_answers(self._profile, decision, exit, self._split).astype(bool).tolist()
         wrong = not self._right[key][example]
-        return self._answers[(self.label(example) + wrong) % len(self._answers)]
+        answer = (self.label(example) + wrong) % len(self._answers)
+
+        checks = self._profile.variants[decision.variant].checks.get(self._split) if self._has_margins else None
+        if not checks or not checks[exit]:
+            return self._answers[answer]
+        logits = np.zeros((1, len(self._answers)), np.float32)
+        logits[0, answer] = abs(checks[exit][example])
+        return pack([logits])
 
     def read(self, manifest: Manifest, variant: str, exit: int, logits: Payload) -> ExitAnswer | None:
         """`read_answer`, cached by the id of `logits`. The cache keeps the logits alive, so that no other object gets their id."""
@@ -92,8 +103,6 @@ class Worker:
         self._answers = answers
         taken = {name: info.exit_taken.get(split, "") for name, info in profile.variants.items()}
         self._exit_by_example = {name: [int(exit) for exit in digits] for name, digits in taken.items()}
-        self._split = split
-        self._escalations: dict[tuple[tuple[str, int], float], list[bool]] = {}
         self._cached: dict[tuple[object, ...], RunCost] = {}
 
     def _find_slowdown(self, run: Run, at_s: float, first_step: int) -> float:
@@ -149,15 +158,7 @@ class Worker:
             codec_s=codec_s,
             batch=batch,
             worker=run.worker,
-            is_risky=bool(run.agreement) and self._is_risky(run, simulated_input.example),
         )
-
-    def _is_risky(self, run: Run, example: int) -> bool:
-        assert run.exit is not None
-        key = (run.variant, run.exit), run.agreement
-        if key not in self._escalations:
-            self._escalations[key] = find_escalations(self._profile, key[0], self._split, run.agreement).tolist()
-        return self._escalations[key][example]
 
     def _get_cost(self, run: Run) -> RunCost:
         """The cost of a run, from the cache if possible.  The request leaves early only if this run has its example's measured exit."""

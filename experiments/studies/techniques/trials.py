@@ -18,7 +18,7 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig
-from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, LEARNED
+from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
@@ -76,7 +76,7 @@ def list_technique_names(variants: Iterable[str], codecs: Iterable[str]) -> tupl
     """Names of all techniques for a model with these variants and for these codecs, known before anything is measured."""
     return (
         *("partition", "early exit", "confidence exits", "cascade"),
-        *(f"variant {name}" for name in variants if name not in (REFERENCE_VARIANT, LEARNED)),
+        *(f"variant {name}" for name in variants if name != REFERENCE_VARIANT),
         *(f"codec {name}" for name in codecs if name != "identity"),
         *("edge cache", "device cache", "similar cache", "input filter", "dynamic batching", "multi-tenancy", "routes"),
     )
@@ -103,7 +103,7 @@ def make_decision_techniques(scenario: Scenario, cost_model: CostModel) -> tuple
             name=name, what=what, off=TechniqueTrial(scenario=scenario, decision=off), on=TechniqueTrial(scenario=scenario, decision=on)
         )
 
-    names = dict.fromkeys(decision.variant for decision in decisions if decision.variant not in (REFERENCE_VARIANT, LEARNED))
+    names = dict.fromkeys(decision.variant for decision in decisions if decision.variant != REFERENCE_VARIANT)
     variants = [
         make_technique(f"variant {name}", f"variant {name} of the model on the device", home, replace(home, variant=name)) for name in names
     ]
@@ -130,7 +130,7 @@ def _make_cascade(scenario: Scenario, cost_model: CostModel, cascades: Collectio
     """The fastest lossy variant on the device, alone and as the first step of a cascade; nothing for a model without one."""
     home = _find_on_device(cost_model)
     lossy = [each for each in cost_model.decisions if each != home and replace(each, variant=home.variant) == home]
-    lossy = [each for each in lossy if each.variant != LEARNED and replace(home, first=(each.variant, each.exit)) in cascades]
+    lossy = [each for each in lossy if replace(home, first=(each.variant, each.exit)) in cascades]
     if not lossy:
         return ()
     cheap = min(lossy, key=lambda each: cost_model.mean("device_s")[cost_model.find(each)])

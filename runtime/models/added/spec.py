@@ -25,7 +25,6 @@ import onnx
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import draw_examples
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS, Reading
 from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.artifacts.tensor_types import TensorType
@@ -77,8 +76,6 @@ RESOLUTIONS, SIDE_STEP = (5 / 7, 4 / 7, 3 / 7), 32
 HUB_FACTORY = f"{hub.__name__}:network"
 MIN_INT8_LAYERS, LARGE_MATRIX = 2, 1 << 16
 """int8 is built for so many convolutions, or matrix products with so many weights.  Smaller ones gain less than the conversions cost."""
-MIN_LEARNED_LAYERS = 10
-"""A classifier with so many such layers gets a learned exit. A smaller one takes little more time than that exit would."""
 _MEANING = ("answer", "output", "scores", "classes", "boxes", "min_confidence", "max_overlap")
 """The settings that say what the outputs mean."""
 
@@ -534,10 +531,6 @@ def _add_variants(spec: ModelSpec, network: _Network) -> ModelSpec:
         reason = f"it has fewer than {MIN_INT8_LAYERS} convolutions or large matrix products; --variants fp32,int8 tries all the same"
     spec = replace(spec, notes=(f"no int8 variant, because {reason}",)) if reason else replace(spec, variants=("fp32", "int8"))
 
-    if is_convolutional or not has_large_products:  # a vision transformer has learned the positions of one resolution
-        spec = _add_resolutions(spec)
-
-    is_deep = num_convolutions + sum(size >= LARGE_MATRIX for size in matrix_sizes) >= MIN_LEARNED_LAYERS
-    if is_deep and spec.answer == CLASS and spec.dataset is not None and spec.is_untouched:
-        return replace(spec, variants=(*spec.variants, LEARNED))
-    return spec
+    if has_large_products and not is_convolutional:  # a vision transformer has learned the positions of one resolution
+        return spec
+    return _add_resolutions(spec)

@@ -4,7 +4,7 @@ The untouched model is the network before any cut or conversion, and its answers
 from_onnx.py and from_torch.py make the graphs, and call `write_model`.  Only from_torch.py needs torch.  The steps are:
     1. Cut the graph, and write it as the exact variant.  Cuts that change an answer are dropped (checked_variants.py).
     2. Add early exits, if the user asked for them or if they save enough work (fitted_exits.py).
-    3. Write the lossy variants, each with its own exits: int8, lower resolutions, the learned exit, and other models.
+    3. Write the lossy variants, each with its own exits: int8, lower resolutions, and other models.
     4. Measure times, accuracies, and the agreement with the full model (measure.py).
     5. Drop the resolutions that are dominated or blind.
 
@@ -23,7 +23,6 @@ and `test` calibrates nothing.
 
 from __future__ import annotations
 
-import math
 import platform
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -34,7 +33,6 @@ import onnx
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInput, write_manifest
 from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
@@ -285,16 +283,12 @@ def _add_lossy(
         plain, preprocessing = graphs[name]
         return plain if exits is None else exits.fitter.add_exits(plain, exits.cuts, preprocessing)
 
-    names = sorted((name for name in spec.variants if name != EXACT), key=lambda name: name == LEARNED)
-    for number, name in enumerate(names):
+    for number, name in enumerate(name for name in spec.variants if name != EXACT):
         progress(f"making and comparing {name}", 0.5 * (1 + number) / (1 + len(spec.variants)))
         parts = parse_variant(name)
         written = name
         try:
-            if name == LEARNED:
-                fitter = exits.fitter if exits else ExitFitter(graph, spec.reading, make_converter(spec), train)
-                _add_learned(variants, fitter, graphs)
-            elif parts.side:
+            if parts.side:
                 base = parts.graph if parts.graph in graphs else EXACT
                 written = f"{base}-{parts.side}"
                 manifest = attach_variants(variants.manifest, variants.written)
@@ -305,7 +299,7 @@ def _add_lossy(
                 graphs[name] = _convert(spec, original, graph, name, train), None
                 variants.add_lossy(name, add_exits(name))
         except Exception as exc:  # the exceptions of onnx, ONNX Runtime and its quantiser have no common base
-            if not spec.is_untouched and not parts.side and name != LEARNED:
+            if not spec.is_untouched and not parts.side:
                 raise
             graphs.pop(written, None)
             variants.remove(written)
@@ -322,19 +316,6 @@ def _convert(spec: ModelSpec, original: Original, graph: StagedGraph, name: str,
     return converted
 
 
-def _add_learned(variants: CheckedVariants, fitter: ExitFitter, graphs: Mapping[str, tuple[StagedGraph, VariantInput | None]]) -> None:
-    """Write the learned exit, on the variant with the smallest input, in int8 if there is one."""
-    if variants.manifest.answer != CLASS or variants.manifest.evidence is None or not variants.manifest.dataset:
-        raise InvalidModel("it needs your own classifier, and examples")
-
-    def rank(name: str) -> tuple[float, bool]:
-        parts = parse_variant(name)
-        return parts.side or math.inf, parts.graph != "int8"
-
-    graph, preprocessing = graphs[min(graphs, key=rank)]
-    variants.add_learned(fitter.make_learned(graph, variants.written[EXACT].exit_ends, preprocessing), preprocessing)
-
-
 def _has_same_operations(first: StagedGraph, second: StagedGraph) -> bool:
     return first.model.graph.node == second.model.graph.node and first.model.graph.initializer == second.model.graph.initializer
 
@@ -343,7 +324,7 @@ def _record_kept_variants(
     spec: ModelSpec, original: Original, manifest: Manifest, variants: CheckedVariants, graph: StagedGraph | None
 ) -> Manifest:
     """The manifest with the specification's variants that were written, or else with the exact one.  Other files are removed."""
-    kept = [name for name in spec.variants if name in variants.written and name != LEARNED and not parse_variant(name).side] or [EXACT]
+    kept = [name for name in spec.variants if name in variants.written and not parse_variant(name).side] or [EXACT]
     forms = original.forms
     names = tuple(own.name for own in spec.own_outputs)
     notes = tuple(variants.notes)

@@ -4,7 +4,7 @@ A variant is one version of the model's graph: the exact one, or a lossy one suc
 computation to the next.  The comparison (comparison.py) gives a difference for each cut, and one for the run without a cut (UNCUT).
 
 builder.py calls `add_exact` first, which drops the cuts that change the answer, or `add_whole` for a graph that cannot be cut.
-Then it calls `add_lossy`, `add_resolution`, `add_learned` or `add_other_model` for each further variant, and `remove` for one that fails.
+Then it calls `add_lossy`, `add_resolution` or `add_other_model` for each further variant, and `remove` for one that fails.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ import onnx
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInput, write_manifest
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.inference.deviation import Deviation, combine_deviations
@@ -107,10 +106,6 @@ class CheckedVariants:
         """Write the variant `base`, whose graph has been checked at every cut, at another resolution."""
         written = write_segments(graph, self.inputs, self.directory, name, self.written[base].info)
         self._add_adapted(name, written, graph.model, preprocessing)
-
-    def add_learned(self, graph: StagedGraph, preprocessing: VariantInput | None) -> None:
-        """Write the variant whose exit devices learn. It is never partitioned, so its cuts need no check."""
-        self._add_adapted(LEARNED, write_segments(graph, self.inputs, self.directory, LEARNED), graph.model, preprocessing)
 
     def add_other_model(self, name: str, other: OtherModel, examples: Examples) -> None:
         """Write another model as a variant that is not cut.  Raises like `adapt_other_model`."""

@@ -19,7 +19,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, ExitResults, sample_indices
-from drlctl.runtime.artifacts.losses import LEARNED, MIN_EXAMPLES, PICTURE_CODECS, Evidence, find_techniques, name_choice, name_codec
+from drlctl.runtime.artifacts.losses import MIN_EXAMPLES, PICTURE_CODECS, Evidence, find_techniques, name_choice, name_codec
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS, TENSORS
 from drlctl.runtime.errors import InvalidInput
@@ -171,9 +171,9 @@ def _find_background(manifest: Manifest, summaries: Sequence[np.ndarray]) -> np.
 
 
 def _list_choices(manifest: Manifest) -> Iterator[Decision]:
-    """A decision for each lossy choice. Only a device can measure the learned exit."""
+    """A decision for each lossy choice."""
     exact = manifest.decide_whole(manifest.full_variant)
-    for whole in (manifest.decide_whole(name) for name in manifest.variants if name != LEARNED):
+    for whole in map(manifest.decide_whole, manifest.variants):
         if whole != exact:
             yield whole
         for exit in range(exact.exit):

@@ -30,7 +30,6 @@ from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.inference.own_inputs import OwnInputs
 from drlctl.runtime.models.graph.basics import append_node, find_channel_axis
 from drlctl.runtime.models.graph.cut_points import find_cuts
-from drlctl.runtime.models.graph.onnx_file import record_shapes
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
 from drlctl.runtime.pictures import Frame, PictureFiles
@@ -41,9 +40,6 @@ LEAST_SAVING = 0.15
 """An exit is kept if a cascade through it saves this share of the operations."""
 LAST_PLACE = 0.95
 """No exit branches off after this share of the operations."""
-LEARNED_PLACES = (0.4, 0.6)
-"""The learned exit reads the features at the cuts that are nearest to these shares of the operations.
-On the Grocery Store data set, the earlier cut lets 3 % more of the requests leave early, and later cuts cost more without being better."""
 DECAY, NUM_STEPS = 3e-3, 60
 """The weight of the squared norm in the loss, and the steps of L-BFGS."""
 UNSEEN_LOGIT = -30.0
@@ -117,53 +113,22 @@ class ExitFitter:
         outputs = [*([name] for name in names), *graph.exit_outputs]
         return StagedGraph(model, graph.cuts, outputs, [*cuts, graph.num_stages], graph.declared)
 
-    def make_learned(self, graph: StagedGraph, exit_ends: Sequence[int], preprocessing: VariantInput | None) -> StagedGraph:
-        """The variant whose exit devices learn, from the start of another variant's graph.
-
-        Its first stage computes the features, and the others pass them on. A device replaces the head that is fitted here.
-        """
-        tapped = sorted({self._find_nearest_cut(place) for place in LEARNED_PLACES})
-        logits, at_cuts = self._observe_training(graph, tapped, preprocessing)
-        head = _fit_head(np.concatenate(at_cuts, axis=1), logits)
-
-        model = graph.extract(0, tapped[-1], None)
-        pooled = [_append_pooling(model, graph, cut) for cut in tapped]
-        features = [append_node(model, "Concat", *pooled, axis=1)]
-        while len(features) < exit_ends[-1]:
-            features.append(append_node(model, "Identity", features[-1]))
-        outputs = [self._append_head(model, features[end - 1], head) for end in exit_ends]
-        del model.graph.output[:]
-        model.graph.output.extend(onnx.ValueInfoProto(name=name) for name in outputs)
-
-        shaped = record_shapes(model, self._make_reader(self._train, preprocessing)(0))
-        cuts = [graph.cuts[0], *([name] for name in features)]
-        return StagedGraph(shaped, cuts, [[name] for name in outputs], exit_ends, graph.declared)
-
     def _require_places(self) -> list[int]:
         if not self.places:
             raise InvalidModel("no partition point has suitable features")
         return list(self.places)
 
-    def _find_nearest_cut(self, place: float) -> int:
-        return min(self._require_places(), key=lambda cut: abs(self.places[cut] - place))
-
     def _fit(self, graph: StagedGraph, cuts: Sequence[int], preprocessing: VariantInput | None) -> list[_Head]:
         if graph is self._exact and self._exact_heads.keys() >= set(cuts):
             return [self._exact_heads[cut] for cut in cuts]
-        logits, features = self._observe_training(graph, cuts, preprocessing)
-        heads = [_fit_head(values, logits) for values in features]
-        if graph is self._exact:
-            self._exact_heads.update(zip(cuts, heads, strict=True))
-        return heads
-
-    def _observe_training(
-        self, graph: StagedGraph, cuts: Sequence[int], preprocessing: VariantInput | None
-    ) -> tuple[np.ndarray, list[np.ndarray]]:
-        """The full model's logits for the training examples, and a graph's features at each cut."""
         logits, *features = self._observe(graph, cuts, self._train, preprocessing)
         if self._logits is None:
             self._logits = logits if graph is self._exact else self._observe(self._exact, (), self._train, None)[0]
-        return self._logits, features
+
+        heads = [_fit_head(values, self._logits) for values in features]
+        if graph is self._exact:
+            self._exact_heads.update(zip(cuts, heads, strict=True))
+        return heads
 
     def _observe(self, graph: StagedGraph, cuts: Sequence[int], examples: Examples, preprocessing: VariantInput | None) -> list[np.ndarray]:
         """The logits of a graph's last exit [N, classes], and then its features [N, F] at each cut."""

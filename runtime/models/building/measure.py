@@ -18,7 +18,6 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sample_indices, save_examples
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
@@ -170,11 +169,11 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | Non
 
 
 def _select_checks(manifest: Manifest, variant: str, results: ExitResults) -> tuple[tuple[float, ...], ...]:
-    """The checks of each exit that can begin a cascade. The exact one cannot, and all exits of the learned variant are the same."""
+    """The checks of each exit that can begin a cascade. The exact one cannot."""
     if results.checks is None:
         return ()
     last = len(manifest.exit_ends) - 1
-    exits = {manifest.full_variant: range(last), LEARNED: [last]}.get(variant, range(last + 1))
+    exits = range(last if variant == manifest.full_variant else last + 1)
     return tuple(thin_checks(checks) if exit in exits else () for exit, checks in enumerate(results.checks)) if exits else ()
 
 

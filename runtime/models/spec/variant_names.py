@@ -1,5 +1,5 @@
 """Names of variants, such as `fp32`, `pruned` and `pruned+int8`: a form of the network, "+", and a form of its graph.
-`int8-160` is the variant `int8` for images whose longer side has 160 pixels. `learned` is the exit that devices fit to their traffic.
+`int8-160` is the variant `int8` for images whose longer side has 160 pixels.
 
 To add a variant, add its name here, and a function to `compression.FORMS` or `graph_variants.VARIANTS`.  This module does not import torch
 or onnx, because the command line checks names without them.
@@ -11,7 +11,6 @@ import re
 
 import msgspec
 
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 
 FORM_NAMES = (
@@ -47,8 +46,6 @@ class VariantName(msgspec.Struct, frozen=True):
 
 def parse_variant(name: str) -> VariantName:
     """Split a variant's name into the forms of network and graph.  Raises InvalidConfig for an invalid name."""
-    if name == LEARNED:
-        return VariantName(DENSE, GRAPH_NAMES[0])
     if (match := re.fullmatch(r"(\w+)-([1-9]\d{0,3})", name)) and match[1] in GRAPH_NAMES:
         return VariantName(DENSE, match[1], int(match[2]))
     first, _, second = name.partition("+")
@@ -58,5 +55,6 @@ def parse_variant(name: str) -> VariantName:
         return VariantName(first, GRAPH_NAMES[0])
     if first in FORM_NAMES[1:] and second in GRAPH_NAMES[1:]:
         return VariantName(first, second)
-    unknown = describe_unknown_name("variant", name, (*GRAPH_NAMES, *FORM_NAMES[1:], LEARNED))
-    raise InvalidConfig(f"{unknown}, pairs like pruned+int8, and resolutions like int8-160")
+    raise InvalidConfig(
+        f"{describe_unknown_name('variant', name, (*GRAPH_NAMES, *FORM_NAMES[1:]))}, pairs like pruned+int8, and resolutions like int8-160"
+    )

@@ -13,7 +13,6 @@ from typing import Any, Literal
 
 import msgspec
 
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.artifacts.manifest import VariantInput
 from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
@@ -186,8 +185,6 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
         for index, parts in enumerate(map(parse_variant, self.variants)):
             if parts.side and not {"fp32", parts.graph} <= set(self.variants[:index]):
                 raise InvalidConfig(f"{self.name}: {self.variants[index]} is made from {parts.graph}; list that and fp32 before it")
-        if LEARNED in self.variants and "fp32" not in self.variants:
-            raise InvalidConfig(f"{self.name}: the variant {LEARNED} learns from fp32; list that too")
         if self.other_models and not (self.dataset and "fp32" in self.variants):
             raise InvalidConfig("--variant needs the variant fp32, and examples to compare them on; give --unlabelled or --data")
         if set(forms) != {DENSE} and (not self.dataset or self.graph or self.labels == "network"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Decision, Observation, Reason
+from drlctl.runtime.node.device.cascade import CascadeGates
 from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.failover import decide_device_only
 from drlctl.runtime.node.device.request import DeviceRequest, check_decision
@@ -20,18 +21,19 @@ class Decider:
     `fallback`: the fallback for the first model of a device without releases. `budget_s`: the longest wait for a client's decision.
     """
 
-    def __init__(self, node: NodeMachine, limiter: LossLimiter, fallback: Fallback | None, budget_s: float) -> None:
+    def __init__(self, node: NodeMachine, limiter: LossLimiter, gates: CascadeGates, fallback: Fallback | None, budget_s: float) -> None:
         self.fallback = fallback
         self.budget_s = budget_s
         self._node = node
         self._limiter = limiter
+        self._gates = gates
 
     def decide(self, request: DeviceRequest, observation: Observation) -> Decision:
         """The decision of the request's policy, or else of the fallback."""
         policy = request.policy
         if policy is None:
             return self._fall_back(request, "no_policy")
-        policy.keep_to(request.hosted.manifest, request.hosted.allowance, request.measured)
+        policy.keep_to(request.hosted.manifest, request.hosted.allowance, self._gates.read_rates(request))
         policy.fallback.follow(self._node.speeds)
         decision, reason, request.deciding_s = policy.decide(observation)
         if reason != "policy":
@@ -62,7 +64,7 @@ class Decider:
         manifest = request.hosted.manifest
         fallback = self.fallback if manifest.model == self._node.models.names[0] else None
         if request.policy is not None:
-            request.policy.keep_to(manifest, request.hosted.allowance, request.measured)
+            request.policy.keep_to(manifest, request.hosted.allowance, self._gates.read_rates(request))
             fallback = request.policy.fallback
         if fallback is not None and self._is_valid(request, decision := fallback(request.observation)):
             return decision
@@ -74,7 +76,7 @@ class Decider:
         except InvalidInput:
             self._node.counters["bad_decisions"] += 1
             return False
-        if plan.losses and not self._limiter.allows(request, decision):
+        if plan.losses and request.hosted.classify(decision) > self._limiter.find_max_loss(request):
             self._node.counters["loss_not_allowed"] += 1
             return False
         return True

@@ -7,8 +7,6 @@ Whether a request needs a degraded response is part of the action mask (envs/cos
 from __future__ import annotations
 
 from drlctl.runtime import accounts
-from drlctl.runtime.artifacts.losses import uses_learned_exit
-from drlctl.runtime.messages import Decision
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.node.device.ledger import Ledger
 from drlctl.runtime.node.device.request import DeviceRequest
@@ -34,12 +32,6 @@ class LossLimiter:
         if cap == 1 or request in self._holders or balance.degraded.total + len(self._holders) + 1 <= cap * (balance.responses.total + 1):
             return LossLevel.DEGRADED
         return LossLevel.NAMED
-
-    def allows(self, request: DeviceRequest, decision: Decision) -> bool:
-        """Whether a request accepts a valid decision now."""
-        if uses_learned_exit(decision) and request.learned_agreement is None:
-            return False
-        return request.hosted.classify(decision) <= self.find_max_loss(request)
 
     def reserve(self, request: DeviceRequest, plan: Plan) -> None:
         """Hold a place under the cap, if the plan is degraded."""

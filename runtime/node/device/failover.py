@@ -18,7 +18,7 @@ from collections.abc import Container, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, LEARNED, Allowance, estimate_agreement
+from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance, estimate_agreement
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.latency import choose_backup
 from drlctl.runtime.messages import TIERS, Decision
@@ -50,22 +50,17 @@ def list_backup_decisions(
     allowance: Allowance = DEFAULT_ALLOWANCE,
     max_loss: LossLevel = LossLevel.DEGRADED,
     absent: Container[str] = (),
-    learned_agreement: float | None = None,
 ) -> tuple[Decision, ...]:
     """The allowed variants and exits on the device, from the most accurate to the fastest. Without any: the whole network.
 
-    `absent`: the variants that do not fit the device's memory. `learned_agreement`: None unless the learned exit may be used.
+    `absent`: the variants that do not fit the device's memory.
     """
     accuracies = {}
     for name, info in sorted(manifest.variants.items()):
         for exit, accuracy in enumerate(info.accuracy.get("validation", ())):
             decision = manifest.decide_on_device(name, exit)
-            if name in absent or allowance.classify(manifest, decision) > max_loss:
-                continue
-            if name != LEARNED:
+            if name not in absent and allowance.classify(manifest, decision) <= max_loss:
                 accuracies[decision] = estimate_agreement(manifest, decision) or accuracy
-            elif learned_agreement is not None:
-                accuracies[decision] = learned_agreement
     times_s = {decision: time_s for decision in accuracies if (time_s := manifest.expected_s(decision, "device")) < math.inf}
     degraded = {each for each in times_s if allowance.classify(manifest, each) == LossLevel.DEGRADED}
     ranked = sorted(times_s, key=lambda each: (each in degraded, -accuracies[each], times_s[each]))
@@ -91,14 +86,14 @@ class Failover:
         self._hedges = hedges
         self._node = node
         self._limiter = limiter
-        self._backups: dict[tuple[str, Allowance, LossLevel, tuple[str, ...], float | None], list[Plan]] = {}
+        self._backups: dict[tuple[str, Allowance, LossLevel, tuple[str, ...]], list[Plan]] = {}
 
     def list_options(self, request: DeviceRequest, tried: Sequence[Attempt], at_s: float) -> list[Attempt]:
         """The attempts that a request may add to its waiting ones. `tried`: its attempts so far, first the one that was decided."""
         first = tried[0]
         failures = [each.end for each in tried if isinstance(each.end, Failed)]
         is_broken = any(each.status not in REFUSALS for each in failures)
-        if request.submit.decision is not None or first.agreement or request.first_round is not None:
+        if request.submit.decision is not None or first.is_first_step or request.first_round is not None:
             return []
         if first.plan.top == DEVICE or self._has_failed_on_sick_device(first):
             return self._list_rescues(request, tried)
@@ -130,8 +125,6 @@ class Failover:
     def _list_whole_offloads(self, request: DeviceRequest, decided: Decision, tried: Sequence[Attempt]) -> list[Attempt]:
         """The attempts that leave all stages to a reachable server, if the privacy limit allows that."""
         manifest = request.hosted.manifest
-        if decided.variant == LEARNED:  # servers do not have it
-            decided = manifest.decide_whole(manifest.full_variant)
         decision = replace(decided, cuts=(0, manifest.end(decided)), codec=IDENTITY)
         if manifest.get_similarity(decision) > request.max_similarity:
             return []
@@ -187,10 +180,9 @@ class Failover:
         hosted = request.hosted
         max_loss = self._limiter.find_max_loss(request)
         absent = self._list_absent(request)
-        learned_agreement = request.learned_agreement if request.measured else None
-        key = hosted.key, hosted.allowance, max_loss, absent, learned_agreement
+        key = hosted.key, hosted.allowance, max_loss, absent
         if key not in self._backups:
-            decisions = list_backup_decisions(hosted.manifest, hosted.allowance, max_loss, absent, learned_agreement)
+            decisions = list_backup_decisions(hosted.manifest, hosted.allowance, max_loss, absent)
             self._backups[key] = list(map(hosted.plan, decisions))
         return self._backups[key]
 

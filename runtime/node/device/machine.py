@@ -20,7 +20,7 @@ from drlctl.runtime import accounts, messages
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.messages import StartEpisode, StatusReport, Submit, Trends, Work, make_local_id
-from drlctl.runtime.node.device.cascade import restore_first_round
+from drlctl.runtime.node.device.cascade import CascadeGates, restore_first_round
 from drlctl.runtime.node.device.decider import Decider
 from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.dispatcher import Dispatcher
@@ -85,11 +85,12 @@ class DeviceMachine:
         self.dispatcher = Dispatcher(node, failover, self.ledger)
         routes = Routes(node, topology, self.dispatcher, failover)
         self.observer = Observer(node, topology, self.dispatcher, routes, radio, self.ledger)
-        self.decider = Decider(node, self._limiter, fallback, topology.decision_budget_s)
+        self.gates = CascadeGates(node)
+        self.decider = Decider(node, self._limiter, self.gates, fallback, topology.decision_budget_s)
         self.outcomes = Outcomes(node, topology.compute_power, radio, self.ledger)
         self.own_requests: deque[DeviceRequest] = deque()
         """Requests that features have made, such as audits. They start at the end of the event, and get no Outcome."""
-        self._flow = RequestFlow(node, self.intake, self.dispatcher, self.observer, self.decider, failover, self._limiter, read)
+        self._flow = RequestFlow(node, self.intake, self.dispatcher, self.observer, self.decider, failover, self._limiter, self.gates, read)
         self._idle_after_s = topology.idle_after_s
         self._period_s = topology.telemetry_period_s
         self._used_at_s: float | None = None

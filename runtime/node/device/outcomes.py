@@ -132,10 +132,6 @@ class Outcomes:
             self.heartbeat_joules += joules
             accounts.spend(self._ledger.balance.energy, joules)
 
-    def charge_computing(self, duration_s: float) -> None:
-        """Charge the energy of work that belongs to no request."""
-        accounts.spend(self._ledger.balance.energy, self._computing_watts * duration_s)
-
     def measure_joules(self, request: DeviceRequest) -> float:
         """The energy of an ended request's inspection and attempts. Call it once. The rows of a batch share its duration."""
         joules = 0.0

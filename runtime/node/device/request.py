@@ -9,10 +9,9 @@ from typing import Literal, TypeVar
 
 import msgspec
 
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.errors import InvalidDecision
+from drlctl.runtime.inference.calibration import FirstStep
 from drlctl.runtime.messages import DecidedBy, Decision, Observation, Reason, Submit
-from drlctl.runtime.messages.learning import MeasuredOptions
 from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.identity import HostedModel, Plan
 from drlctl.runtime.protocol.policy import DevicePolicy
@@ -73,20 +72,19 @@ class DeviceRequest(Request, kw_only=True):
     """While a cascade escalates: a copy of the request with its first response, if the client may get that."""
     cascade: Decision | None = None
     """Its decision, if the first step of a cascade has answered with a risk that is low enough."""
-    measured: MeasuredOptions = ()
-    """What the device has measured on its tenant's traffic."""
-    wants_audit: bool = False
-    """Whether the learned exit wants its exact response, should it get a lossy one."""
-    audited: DeviceRequest | None = None
-    """For an audit: a copy of the request that it checks."""
+    first_prediction: FirstPrediction | None = None
+    """In a cascade, once its first step has answered."""
 
     heartbeat_joules: float = 0.0
     """Energy of the heartbeats since the previous request. The device's accounts were charged with it when they were sent."""
 
-    @property
-    def learned_agreement(self) -> float | None:
-        """The agreement of the learned exit alone; None unless the request may use that exit."""
-        return next((each.agreement_alone for each in self.measured if each.option[0] == LEARNED), None)
+
+class FirstPrediction(msgspec.Struct, frozen=True):
+    """The class that the first step of a cascade predicts, and the gap between its two largest logits."""
+
+    step: FirstStep
+    prediction: int
+    margin: float
 
 
 class ExitAnswer(msgspec.Struct, frozen=True, kw_only=True):

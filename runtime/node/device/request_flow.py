@@ -12,10 +12,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from drlctl.runtime.artifacts.losses import CASCADE, DEFAULT_AGREEMENT
+from drlctl.runtime.artifacts.losses import CASCADE
 from drlctl.runtime.latency import OVERDUE_S
 from drlctl.runtime.messages import Decision, Observation
-from drlctl.runtime.node.device.cascade import escalate, find_delivery_at_s, keep_first_response
+from drlctl.runtime.node.device.cascade import CascadeGates, escalate, find_delivery_at_s, keep_first_response
 from drlctl.runtime.node.device.decider import Decider
 from drlctl.runtime.node.device.degradation import LossLimiter
 from drlctl.runtime.node.device.dispatcher import Dispatcher
@@ -50,6 +50,7 @@ class RequestFlow:
     decider: Decider
     failover: Failover
     limiter: LossLimiter
+    gates: CascadeGates
     read: ReadAnswer
     now_s: float = 0.0
     """The time of the present event, which the state machine sets."""
@@ -154,11 +155,11 @@ class RequestFlow:
         plan = hosted.plan(hosted.manifest.decide_on_device(*cascade.decision.first))
         if self.failover.can_compute(request, plan.decision.variant):
             self.limiter.reserve(request, cascade)
-            request.first = Attempt(request, plan, agreement=hosted.allowance.agreement or DEFAULT_AGREEMENT)
+            request.first = Attempt(request, plan, is_first_step=True)
             end = yield from self._attempt(request, request.first)
             self.dispatcher.forget(request)
 
-            if isinstance(end, Response) and not end.is_risky:
+            if isinstance(end, Response) and self.gates.judge(request, cascade.decision.first, self.now_s):
                 request.cascade = cascade.decision
                 request.losses += f", {CASCADE}"
                 return end
@@ -170,11 +171,15 @@ class RequestFlow:
 
         escalate(request)
         request.first = escalation
-        return (yield from self._attempt(request, escalation))
+        end = yield from self._attempt(request, escalation)
+        if request.answer is not None and not request.losses:
+            self.gates.add_check(request, request.answer.prediction)
+        return end
 
     def _may_keep(self, request: DeviceRequest, plan: Plan) -> bool:
         """Whether a risky response is better than a late one."""
-        return request.submit.decision is None and not request.is_late and self.limiter.allows(request, plan.decision)
+        is_allowed = request.hosted.classify(plan.decision) <= self.limiter.find_max_loss(request)
+        return is_allowed and request.submit.decision is None and not request.is_late
 
     def _attempt(self, request: DeviceRequest, first: Attempt) -> Flow[Response | Failed]:
         """Carry out the decision, and add attempts while it fails or is at risk. The first valid response wins."""

@@ -3,9 +3,8 @@
 An audit is a request of the device itself, with the privacy limit of the original. It waits until the machines are idle, and gives way
 to requests. But a site degrades when it is busy, so after many unchecked responses the next audit is urgent, and nothing overtakes it.
 
-Responses of cascades and of the learned exit are audited even if they are not degraded, but only the urgent share.
-They follow their own calibration (lessons.py), so they are never withdrawn. A lesson can also ask for an audit, if its request
-gets a lossy response. Such an audit is never urgent.
+Responses of cascades are audited even if they are not degraded, but only the urgent share.
+Such audits recalibrate the cascade, which is therefore never withdrawn.
 
 Source: Dai et al., "Apparate", SOSP 2024, which watches early exits in this way.
 """
@@ -24,7 +23,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.accounts import is_used_up, measure_debt
-from drlctl.runtime.artifacts.losses import LEARNED, estimate_agreement
+from drlctl.runtime.artifacts.losses import estimate_agreement
 from drlctl.runtime.artifacts.reading import BOXES, LABELS
 from drlctl.runtime.errors import InvalidInput, MalformedMessage
 from drlctl.runtime.inference.answers import find_best_class, omit_outputs
@@ -64,8 +63,6 @@ class _Sample(NamedTuple):
     """A copy of the request, with its input."""
     plan: Plan
     outputs: Payload
-    is_watched: bool
-    """False if only a lesson needs the exact response."""
 
     @property
     def choice(self) -> str:
@@ -102,8 +99,10 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         """Sample a request, or evaluate an audit, and begin the next audit if there is room."""
         if request is self._running:
             self._running = None
-            if request.response is not None and self._audited.is_watched:
+            if request.response is not None:
                 self._compare(self._audited, request.response.outputs)
+            if request.answer is not None:
+                self._device.gates.add_check(self._audited.request, request.answer.prediction)
         elif computed is not None and computed.plan.losses:
             self._sample(request, computed.plan)
         if self._waiting:
@@ -127,19 +126,15 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         if request.response is None or request.response.reused != "no":
             return
         is_degraded = request.hosted.classify(request.cascade or plan.decision) == LossLevel.DEGRADED
-        is_watched = is_degraded or request.response.risk is not None
-        if not (is_watched or request.wants_audit):
+        if not is_degraded and request.cascade is None:
             return
 
-        self._unchecked[request.hosted.version] += is_watched
-        sample = _Sample(replace(request), plan, request.response.outputs, is_watched)
-        is_teaching = request.wants_audit and plan.decision.variant != LEARNED
-        if is_teaching or self._is_urgent(sample) or (is_degraded and self.random.random() < SAMPLED_SHARE):
+        self._unchecked[request.hosted.version] += 1
+        sample = _Sample(replace(request), plan, request.response.outputs)
+        if self._is_urgent(sample) or (is_degraded and self.random.random() < SAMPLED_SHARE):
             self._waiting.append(sample)
 
     def _is_urgent(self, sample: _Sample, delay: int = 0) -> bool:
-        if not sample.is_watched:
-            return False
         limit = URGENT_AFTER * min(1.0, math.exp(1 - self._find_log(sample).suspicion))
         return self._unchecked[sample.request.hosted.version] >= limit + delay
 
@@ -168,9 +163,6 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         times_s = {one: self._expect_s(original, one, is_urgent, at_s) for one in decisions}
         if min(times_s.values(), default=math.inf) > DEADLINE_S or hosted not in self._node.models.held.values():
             return
-        offloaded = [one for one in decisions if hosted.plan(one).top > DEVICE and times_s[one] <= DEADLINE_S]
-        if original.wants_audit and offloaded:  # these are frequent, and the lessons need the device's spare CPU time
-            decisions = offloaded
         decision = min(decisions, key=times_s.__getitem__)
         if hosted.plan(decision).top == DEVICE and self._device.requests and not self._is_urgent(self._audited, MAX_DELAY):
             self._waiting.append(self._audited)
@@ -195,7 +187,6 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
             keeps_place=True,
             submit=replace(original.submit, decision=decision),
             caller=caller,
-            audited=original,
         )
         self._device.own_requests.append(self._running)
 
@@ -229,7 +220,7 @@ class Auditor(Extension, RequestHook[DeviceRequest]):
         credit = kind.credit(kind.compare(served.prediction, exact.prediction))
         error = None if served.confidence is None or exact.confidence is None else min(1.0, abs(served.confidence - exact.confidence))
         log = self._find_log(sample)
-        is_calibrated = sample.request.cascade is not None or sample.plan.decision.variant == LEARNED
+        is_calibrated = sample.request.cascade is not None
         log.add(credit, error, None if is_calibrated else estimate_agreement(hosted.manifest, sample.plan.decision) or UNKNOWN_AGREEMENT)
         self._ledger.has_news |= bool(log.withdrawn_s)
 

@@ -46,7 +46,6 @@ from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.canary import Policies
-from drlctl.runtime.node.features.lessons import Lessons
 from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.machine import NodeMachine
 from drlctl.runtime.node.plugins import Extension, Notice, RequestHook, RestChanged
@@ -208,9 +207,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
 
     handles = (Rollout, ConnectionChanged, RestChanged, Tick)
 
-    def __init__(
-        self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, lessons: Lessons, config: NodeConfig
-    ) -> None:
+    def __init__(self, device: DeviceMachine, releases: Releases, policies: Policies, auditor: Auditor, config: NodeConfig) -> None:
         self.outbox = Outbox()
         self._node = device.node
         self._device = device
@@ -218,7 +215,6 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
         self._releases = releases
         self._policies = policies
         self._auditor = auditor
-        self._lessons = lessons
         self._controller = config.controller.encode()
         self._is_free = config.has_free_reports
         self._has_reader = bool(config.controller or policies.present)
@@ -339,7 +335,6 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             routes=self._report_routes(at_s),
             rate_per_s=self._rate_per_s,
             num_in_flight=len(self._device.requests),
-            learned_exits=self._lessons.view_exits(),
             slo_totals=(node.counters["slo_on_time"], node.counters["slo_missed"]),
             infeasible_slo=self._check_slo(at_s),
         )

@@ -2,7 +2,7 @@
 
     channel        to the worker                     back
     calls          NodeConfig, then any Call         a CallReply to each Call
-    control        Poll, Interrupt, Lesson           a WorkerStatus for each Poll
+    control        Poll, Interrupt                   a WorkerStatus for each Poll
     each slot      one Job at a time                 its Done
 
 A slot is a thread of the worker process. There is one for each of the scheduler's workers, and a last one for inspections.
@@ -22,7 +22,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.node.workers.memory_plan import MemoryPlan
-from drlctl.runtime.protocol.events import Computed, ComputedBatch, DropModel, Inspect, Inspected, Learning, Run, RunBatch
+from drlctl.runtime.protocol.events import Computed, ComputedBatch, DropModel, Inspect, Inspected, Run, RunBatch
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 
 LENGTH_BYTES = 8
@@ -95,9 +95,6 @@ class WorkerStatus(Struct):
     memory_bytes: int = 0
     lacks_files: bool = False
     """Whether a job has found a file missing or damaged since the last status."""
-    learning: tuple[Learning, ...] = ()
-    learning_s: float = 0.0
-    """The CPU time of all lessons."""
 
 
 class CallReply(Struct):
@@ -130,11 +127,6 @@ class Channel:
         self._unsent = bytearray()
         self._received = bytearray()
         weakref.finalize(self, connection.close)
-
-    @property
-    def is_backlogged(self) -> bool:
-        """Whether the socket has yet to take a part of an earlier message."""
-        return bool(self._unsent)
 
     def send(self, message: object) -> None:
         """Send a message. If the peer has ended, only `receive` tells."""

@@ -14,12 +14,10 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from drlctl.runtime.artifacts.losses import LEARNED
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage, MissingFile, SystemFailure, describe_error
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.limits import count_usable_cores
@@ -32,7 +30,6 @@ from drlctl.runtime.inference.sessions import raise_if_cancelled, wait_unless_ca
 from drlctl.runtime.inference.speed import Timing
 from drlctl.runtime.messages import Status, extract_client
 from drlctl.runtime.node.workers.channel import Done
-from drlctl.runtime.node.workers.learner import FEATURES, Judged, Learner, uses_own_head
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.node.workers.thread_choice import ThreadChoice
 from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send, fail_job
@@ -60,15 +57,11 @@ class ComputeWorker:
         engines: Mapping[str, Engine],
         meter: SpeedMeter,
         diagnose: Callable[[Run, Exception], Status] = lambda _, error: classify_error(error),
-        learned_dir: Path | None = None,
     ) -> None:
         """`meter` gets the durations of requests that run without a batch.
 
-        `diagnose` gives the status of a Run that has raised an error. `learned_dir` keeps a device's learned exits.
+        `diagnose` gives the status of a Run that has raised an error.
         """
-        self._idle = threading.Event()
-        self._idle.set()
-        self.learner = Learner(engines, learned_dir, self._idle)
         self._diagnose = diagnose
         self._engines = engines
         self._meter = meter
@@ -87,7 +80,6 @@ class ComputeWorker:
         """Decode, compute and encode. If a batch fails, no row is blamed, and the scheduler runs each alone."""
         worker = job.rows[0].worker
         self._busy.add(worker)
-        self._idle.clear()
         try:
             if isinstance(job, Run):
                 return self._compute((job,), 0.0)[0]
@@ -98,8 +90,6 @@ class ComputeWorker:
         finally:
             self._last_end_s = time.perf_counter()
             self._busy.discard(worker)
-            if not self._busy:
-                self._idle.set()
 
     def _compute(self, rows: Sequence[Run], fixed_fraction: float) -> list[Computed]:
         """Decode, compute and encode the rows as one batch. Each row waits for the decoding and encoding of all rows.
@@ -134,13 +124,9 @@ class ComputeWorker:
             self._meter.add(
                 engine, first.variant, stages, NOT_DECODED if has_own_size else decodings[0], is_alone=first.is_alone, is_whole=is_whole
             )
-        verdicts = [
-            self.learner.finish(row, tensors) if row.agreement or row.variant == LEARNED else Judged(tensors)
-            for row, tensors in zip(rows, outputs, strict=True)
-        ]
         payloads = [
-            self._pack_answer(row, exit, judged.outputs) if exit is not None else pack(judged.outputs, row.codec)
-            for row, judged in zip(rows, verdicts, strict=True)
+            self._pack_answer(row, exit, tensors) if exit is not None else pack(tensors, row.codec)
+            for row, tensors in zip(rows, outputs, strict=True)
         ]
         codecs_s = list(map(_sum_codec_s, rows, unpacked, payloads))
         codec_s = sum(codecs_s) + min(sum(decoding.took_s for decoding in decodings), read_at_s - started_at_s)
@@ -168,10 +154,8 @@ class ComputeWorker:
                 overran=overran and row is first,
                 batch=len(rows) if row.start < row.stop else 0,
                 worker=row.worker,
-                risk=judged.risk,
-                is_risky=judged.is_risky,
             )
-            for row, payload, judged in zip(rows, payloads, verdicts, strict=True)
+            for row, payload in zip(rows, payloads, strict=True)
         ]
 
     def _pack_answer(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
@@ -294,12 +278,12 @@ def classify_error(error: Exception) -> Status:
 
 
 def _run_on(engine: Engine, job: Run, inputs: Sequence[Sequence[np.ndarray]], fixed_fraction: float) -> _Ran:
-    segment = FEATURES if uses_own_head(job) else (job.variant, job.start, job.stop, job.exit)
+    segment = (job.variant, job.start, job.stop, job.exit)
     if len(inputs) > 1:
         reference_s = estimate_batch_s(engine.manifest.sum_reference_s(*segment), fixed_fraction, len(inputs))
         return _Ran(engine.run_batch(*segment, inputs), job.exit, reference_s)
     answer = run_segment(engine, *segment, job.early, inputs[0])
-    return _Ran([answer.tensors], job.exit if answer.exit is None else answer.exit, answer.reference_s)
+    return _Ran([answer.tensors], answer.exit, answer.reference_s)
 
 
 def _sum_codec_s(job: Run, unpacked: Unpacked, payload: Payload) -> float:

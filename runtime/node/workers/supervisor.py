@@ -52,7 +52,7 @@ from drlctl.runtime.node.workers.channel import (
 )
 from drlctl.runtime.node.workers.crash_history import CrashHistory
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
-from drlctl.runtime.protocol.events import ComputedBatch, DropModel, Event, Inspect, Learned, Lesson, Run, RunBatch, Tick, fail_job
+from drlctl.runtime.protocol.events import ComputedBatch, DropModel, Event, Inspect, Run, RunBatch, Tick, fail_job
 
 GRACE_S = 1.0
 """The grace period, in which a cancelled job must stop, is this time plus that for loading the models, which a kill would cost."""
@@ -378,11 +378,6 @@ class WorkerSupervisor:
             self._serving.control.send(poll)
             self._silent_at_s = min(self._silent_at_s, time.perf_counter() + SILENT_PERIODS * self._grace_s)
 
-    def teach(self, lesson: Lesson) -> None:
-        """Pass a lesson on, unless the worker is away or behind."""
-        if self._serving is not None and not self._serving.control.is_backlogged:
-            self._serving.control.send(lesson)
-
     def watch(self, at_s: float) -> None:
         """Kill the process if a job hangs. Call it every second or two."""
         if self._calling.locked() or at_s > self._watched_at_s + FROZEN_S:  # loading a model may stall all jobs too
@@ -403,7 +398,14 @@ class WorkerSupervisor:
             self._replace([])
             return
         if slot is None:
-            self._take_status(message)
+            self._silent_at_s = math.inf
+            self.lacks_files |= message.lacks_files
+            # A new process has not measured the speeds yet.
+            versions = {call.manifest.version for call in list(self.models.values())}
+            message.speeds = {version: speed for version, speed in (self.status.speeds | message.speeds).items() if version in versions}
+            if message != self.status:
+                self.status = message
+                self._deliver(Tick(at_s=time.perf_counter(), speeds=message.speeds))
             return
         task = self._running.pop(slot)
         job = task.job
@@ -411,20 +413,6 @@ class WorkerSupervisor:
         if task.has_crashed or self._model_errors:
             self._record_result(task, message)
         self._report(replace(message, payload=job.payload) if isinstance(job, Inspect) else message)
-
-    def _take_status(self, status: WorkerStatus) -> None:
-        self._silent_at_s = math.inf
-        self.lacks_files |= status.lacks_files
-        # A new process has not measured the speeds yet.
-        versions = {call.manifest.version for call in list(self.models.values())}
-        status.speeds = {version: speed for version, speed in (self.status.speeds | status.speeds).items() if version in versions}
-
-        before = self.status
-        self.status = status
-        if status != before:
-            self._deliver(Tick(at_s=time.perf_counter(), speeds=status.speeds))
-        if status.learning != before.learning:
-            self._deliver(Learned(models=status.learning, busy_s=status.learning_s, at_s=time.perf_counter()))
 
     def _record_result(self, task: _Task, done: Done) -> None:
         """A job that works acquits its input and its model."""

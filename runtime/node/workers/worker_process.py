@@ -49,7 +49,7 @@ from drlctl.runtime.node.workers.compute_worker import ComputeWorker, classify_e
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.pictures import load_formats
-from drlctl.runtime.protocol.events import DropModel, Inspect, Lesson, Run
+from drlctl.runtime.protocol.events import DropModel, Inspect, Run
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 log = logging.getLogger(__name__)
@@ -101,7 +101,7 @@ def serve_node(connection: socket.socket) -> None:
 class _Worker:
     def __init__(self, config: NodeConfig, control: socket.socket, slots: list[socket.socket]) -> None:
         self._config = config
-        self._control = Channel(control, Poll | Interrupt | Lesson)
+        self._control = Channel(control, Poll | Interrupt)
         self._slots = slots
         self._engines: dict[str, Engine] = {}
         self._cancellations: list[dict[int, Cancellation]] = [{} for _ in slots]
@@ -219,10 +219,9 @@ class _Worker:
             self._meter.begin_at_s = time.perf_counter() + SETTLING_S
         else:
             self._meter.measure_all()
-        self._computer = ComputeWorker(self._engines, self._meter, self._diagnose, Path(config.learned_dir) if config.learned_dir else None)
+        self._computer = ComputeWorker(self._engines, self._meter, self._diagnose)
         slots = [partial(self._serve_slot, *each) for each in zip(self._slots, self._cancellations, strict=True)]
-        learning = [self._computer.learner.serve] if config.tier == "device" else []
-        for loop in (self._serve_control, self._check_providers, *slots, *learning):
+        for loop in (self._serve_control, self._check_providers, *slots):
             threading.Thread(target=run_and_exit, args=[loop]).start()
         return self._read_status(Poll())
 
@@ -245,8 +244,6 @@ class _Worker:
             message = self._control.receive()
             if isinstance(message, Interrupt):
                 self._cancellations[message.slot].setdefault(message.number, Cancellation()).cancel()
-            elif isinstance(message, Lesson):
-                self._computer.learner.add_lesson(message)
             else:
                 has_dropped = self._has_dropped
                 self._control.send(self._read_status(message))
@@ -265,8 +262,7 @@ class _Worker:
             engines[key] = EngineStatus(engine.list_providers(), engine.fallback, is_testable)
 
         memory_bytes = max(0, read_peak_memory_bytes() - self._inherited_bytes)
-        learner = self._computer.learner
-        status = WorkerStatus(engines, speeds, memory_bytes, self._lacks_files, learner.report(), learner.busy_s)
+        status = WorkerStatus(engines, speeds, memory_bytes, self._lacks_files)
         if status.lacks_files:
             self._lacks_files = False
         return status

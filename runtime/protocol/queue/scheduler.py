@@ -163,8 +163,6 @@ class Scheduler:
             omitted=request.omitted,
             has_waited=len(self.running) >= self.pool.num_workers,
             scale=request.scale,
-            agreement=attempt.agreement,
-            tenant=request.learns_for,
         )
 
     def count_passing(self, request: Request, at_s: float) -> Refusal | None:

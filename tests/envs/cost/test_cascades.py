@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.envs.cost.model import build_cost_model, follow_measurements
+from drlctl.envs.cost.model import apply_escalation_rates, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds, fit_to_speeds
 from drlctl.envs.lossy import LossyConfig
-from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import pair
 from drlctl.envs.simulation.compiled.simulator import VectorSim
-from drlctl.runtime.artifacts.losses import LEARNED, uses_learned_exit
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import Decision, Speed
-from drlctl.runtime.messages.learning import MeasuredOption
 from drlctl.runtime.profiling.profile import Cores
 from tests.envs.profiles import DEVICE_STAGE_S, HEAD_S, make_fixed_scenario, make_profile, with_cascade, with_cores, with_files
 from tests.envs.simulation.event_driven.episodes import run_episode
@@ -50,19 +46,10 @@ def test_each_step_follows_the_speed_of_its_own_variant() -> None:
     assert fitted.device_s == pytest.approx(rebuilt.device_s)
 
 
-def test_the_learned_exit_is_masked_until_a_device_has_measured_it() -> None:
-    profile = replace(PROFILE, variants=PROFILE.variants | {LEARNED: PROFILE.variants["int8"]})
-    built = build_cost_model(profile, SCENARIO)
-    is_learned = np.array(list(map(uses_learned_exit, built.decisions)))
-    state = RawState.empty(1)
-    state.edge_reachable = state.cloud_reachable = np.ones(1)
-    assert is_learned.any()
-    assert Predictor(built).find_allowed(state)[0].tolist() == (~is_learned).tolist()
-
-    measured = follow_measurements(replace(built, loss_levels=()), (MeasuredOption((LEARNED, 2), 0.1, 0.9),))
-    assert Predictor(measured).find_allowed(state).all()
-    assert measured.restrict([replace(TO_EDGE, first=(LEARNED, 2))]).exit_path_share == (0.9, 0.1)
-    assert measured.restrict([TO_EDGE]).exit_path_share == (0.75, 0.25)
+def test_a_measured_escalation_rate_replaces_that_of_the_build() -> None:
+    built = build_cost_model(PROFILE, SCENARIO, [TO_EDGE])
+    assert apply_escalation_rates(built, ((("int8", 2), 0.1),)).exit_path_share == (0.9, 0.1)
+    assert apply_escalation_rates(built, ((("int8", 0), 0.1),)).exit_path_share == (0.75, 0.25)
 
 
 def test_the_simulated_device_escalates_the_risky_requests() -> None:

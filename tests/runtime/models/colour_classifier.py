@@ -1,4 +1,4 @@
-"""A deep classifier of colours, whose learned exit is far cheaper than the full model. Its samples have only two of the colours."""
+"""A deep classifier of colours, which is far cheaper at a lower resolution."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def write_classifier(folder: Path) -> Path:
 
     (folder / "samples").mkdir()
     for seed in range(48):
-        (folder / "samples" / f"{seed}.jpg").write_bytes(draw_photo(seed, seed % 2))
+        (folder / "samples" / f"{seed}.jpg").write_bytes(draw_photo(seed, seed % len(PALETTE)))
     return write(folder, f"(float[1,3,{SIDE},{SIDE}] x) => (float[1,{len(PALETTE)}] y) {{ {body} }}", **weights)
 
 

@@ -155,8 +155,7 @@ def test_a_device_computes_with_a_lower_priority_than_its_loop(digits_model: Pat
     with serving(config(digits_model)) as device, Session(context, device.address) as session:
         session.infer("digits-cnn", images[0], 30.0)
         worker = psutil.Process(device._workers._child.pid)
-        slot, learner = (os.getpriority(os.PRIO_PROCESS, thread.id) for thread in worker.threads()[-2:])
-        assert (slot, learner) == (min(os.nice(0) + DEVICE_NICENESS, 19), 19)
+        assert os.getpriority(os.PRIO_PROCESS, worker.threads()[-1].id) == min(os.nice(0) + DEVICE_NICENESS, 19)
 
 
 def test_an_error_in_the_event_loop_ends_the_node(digits_model: Path) -> None:

@@ -20,7 +20,7 @@ from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_devi
 FULL = tiny_manifest().variants["fp32"]
 MODEL = replace(
     tiny_manifest(),
-    variants={"fp32": FULL, "small": replace(FULL, checks=((), (1.0, -0.1)))},
+    variants={"fp32": FULL, "small": replace(FULL, checks=((), (8.0,) * 300 + (-0.1,) * 100))},
     evidence={"small": Evidence(techniques=("small",), num_examples=100, num_changed=10, saved_time=0.5, saved_traffic=0)},
 )
 SMALL = replace(decision((3, 3)), variant="small")
@@ -28,8 +28,8 @@ EXACT = decision((0, 3))
 CASCADE = replace(EXACT, first=("small", 1))
 TARGET = "lossy.agreement = 0.99"
 DEGRADING = f"{TARGET}\nlossy.always = ['all']\nlossy.under_pressure = ['all']"
-WRONG = -LOGITS
-"""Class 0. LOGITS has class 1."""
+FIRST_CLASS = np.float32(np.arange(LOGITS.size) == 0).reshape(LOGITS.shape)
+"""Logits for class 0 with a margin of 1. LOGITS has class 1."""
 FAULTS = {
     "silent": None,
     "refused": received(Failure(request_id=1, status="overload", message=""), at_s=1.1, source="up"),
@@ -48,12 +48,13 @@ def respond(settings: str, *, is_risky: bool = True, error: str = "", **fields: 
     """That device after the first step, and what it has done then."""
     device, out = start(settings, **fields)
     (run,) = runs(out)
-    assert (run.variant, run.agreement) == ("small", 0.99)
-    return device, device.handle(replace(computed(run.request_id, 1.0, 1.03, [WRONG]), is_risky=is_risky, error=error))
+    assert run.variant == "small"
+    logits = FIRST_CLASS * (0.1 if is_risky else 9)
+    return device, device.handle(replace(computed(run.request_id, 1.0, 1.03, [logits]), error=error))
 
 
-def result(logits: np.ndarray, at_s: float) -> Event:
-    return received(Result(request_id=1, exit=1, spans=(Span(),)), [logits], at_s=at_s, source="up")
+def result(logits: np.ndarray, at_s: float, request_id: int = 1) -> Event:
+    return received(Result(request_id=request_id, exit=1, spans=(Span(),)), [logits], at_s=at_s, source="up")
 
 
 def test_a_safe_response_is_final_and_says_what_produced_it() -> None:
@@ -99,3 +100,20 @@ def test_with_degradation_the_first_response_is_on_time_if_no_exact_one_comes(fa
 def test_a_device_that_has_stalled_does_not_call_the_response_on_time(grace_s: float, status: str, prediction: int | None) -> None:
     outcome = outcome_in(respond(DEGRADING, grace_s=grace_s)[0].handle(result(LOGITS, 1.6)))
     assert (outcome.status, outcome.prediction) == (status, prediction)
+
+
+@pytest.mark.parametrize("does_agree", [True, False])
+def test_escalations_recalibrate_the_gate(does_agree: bool) -> None:
+    """The build has seen no margin of 4. The gate opens for it only if the full model keeps agreeing."""
+    device = make_device(manifest=MODEL, limits=read_limits(TARGET), fallback=lambda _: CASCADE)
+    losses = []
+    for number in range(1, 401):
+        at_s = 1 + number / 1000
+        (run,) = runs(device.handle(submit(number, at_s, deadline_s=0.5)))
+        out = device.handle(computed(run.request_id, at_s, at_s, [4 * FIRST_CLASS]))
+        if not sent(out, "down"):
+            out = device.handle(result(FIRST_CLASS if does_agree else LOGITS, at_s, run.request_id))
+        losses.append(outcome_in(out).losses)
+
+    assert losses[0] == ""
+    assert ("small, cascade" in losses) == does_agree

@@ -21,9 +21,9 @@ from benchmarks.busy_site.rival import PlainModel
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.pictures import find_all_pictures
 
-MODEL, BROAD_MODEL = "classifier", "imagenet"
+MODEL = "classifier"
 PREPROCESSING = "--fit stretch --interpolation bilinear"
-NUM_SAMPLES = {MODEL: 300, BROAD_MODEL: 100}
+NUM_SAMPLES = 300
 """The photographs that `models add` gets. They are never sent."""
 DECAY, NUM_STEPS = 1e-4, 200
 """Of the logistic regression that replaces the network's last layer."""
@@ -32,18 +32,15 @@ DECAY, NUM_STEPS = 1e-4, 200
 class Photos(NamedTuple):
     """The files that are sent, each list in a random order."""
 
-    usual: list[Path]
-    """The shop's model was trained on these."""
     held_out: list[Path]
     other_visits: list[Path]
-    broad: list[Path]
 
 
 def read_product(file: Path) -> str:
     return file.name.split("~")[1]
 
 
-def prepare_inputs(work: Path, network: Path, shop: Path, held_out: Path, broad: Path | None) -> Photos:
+def prepare_inputs(work: Path, network: Path, shop: Path, held_out: Path) -> Photos:
     """Make what the folder lacks."""
     usual = _copy([*find_all_pictures(shop / "train"), *find_all_pictures(shop / "test")], work, "usual")
     unseen = _copy(find_all_pictures(held_out), work, "held-out")
@@ -51,17 +48,9 @@ def prepare_inputs(work: Path, network: Path, shop: Path, held_out: Path, broad:
     if not (work / f"{MODEL}.json").exists():
         write_certificate(work)
         _write_shop_model(work, network, usual, [*unseen, *other_visits])
-        _add_model(work, MODEL, usual)
+        _add_model(work, usual)
         export_variants(work)
-
-    uniform = _copy(find_all_pictures(broad), work, "broad") if broad else []
-    if uniform and not (work / f"{BROAD_MODEL}.json").exists():
-        shutil.copy(network, work / f"{BROAD_MODEL}.onnx")
-        _add_model(work, BROAD_MODEL, uniform)
-        model = PlainModel(network)
-        answers = map_in_threads(lambda file: model.answer(file.read_bytes()), uniform)
-        (work / f"{BROAD_MODEL}.json").write_text(json.dumps(dict(zip(map(_name, uniform), answers, strict=True))))
-    return Photos(usual[NUM_SAMPLES[MODEL] :], unseen, other_visits, uniform[NUM_SAMPLES[BROAD_MODEL] :])
+    return Photos(unseen, other_visits)
 
 
 def _name(file: Path) -> str:
@@ -85,19 +74,19 @@ def _copy(files: Sequence[Path], work: Path, kind: str) -> list[Path]:
     return copies
 
 
-def _add_model(work: Path, name: str, files: Sequence[Path]) -> None:
-    samples = work / f"{name}-samples"
+def _add_model(work: Path, files: Sequence[Path]) -> None:
+    samples = work / f"{MODEL}-samples"
     samples.mkdir(exist_ok=True)
-    for file in files[: NUM_SAMPLES[name]]:
+    for file in files[:NUM_SAMPLES]:
         shutil.copy(file, samples)
     (work / "small").mkdir(exist_ok=True)
     shutil.copy(files[0], work / "small" / "0.jpg")  # what benchmarks.busy_site sends while it waits for a site
-    run_models_add(work, describe_model(work, name))
+    run_models_add(work, describe_model(work))
 
 
-def describe_model(work: Path, name: str) -> str:
+def describe_model(work: Path) -> str:
     """The arguments of `drlctl models add`."""
-    return f"{work}/{name}.onnx --name {name} --unlabelled {work}/{name}-samples {PREPROCESSING}"
+    return f"{work}/{MODEL}.onnx --name {MODEL} --unlabelled {work}/{MODEL}-samples {PREPROCESSING}"
 
 
 def _write_shop_model(work: Path, network: Path, train: Sequence[Path], others: Sequence[Path]) -> None:

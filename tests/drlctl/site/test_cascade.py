@@ -1,4 +1,4 @@
-"""A live site learns an exit from its HTTP traffic."""
+"""A live site answers its HTTP traffic with a cascade."""
 
 from __future__ import annotations
 
@@ -20,12 +20,11 @@ pytestmark = [pytest.mark.live, pytest.mark.long]
 LIMIT_S = 180.0
 
 
-def test_a_device_learns_an_exit_and_shows_it(tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The samples have two of the six colours, so the build cannot have taught the others."""
+def test_a_cascade_keeps_its_target(tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     file = write_classifier(tmp_path)
-    options = ("--unlabelled", "samples", "--variants", "fp32,learned", "--mean", "0", "--std", "1")
+    options = ("--unlabelled", "samples", "--variants", "fp32,fp32-32", "--mean", "0", "--std", "1")
     added = run_here("models", "add", str(file), *options, cwd=tmp_path)
     assert added.returncode == 0, added.stderr
     http = f"127.0.0.1:{find_free_port()}"
@@ -40,14 +39,10 @@ def test_a_device_learns_an_exit_and_shows_it(tmp_path: Path, run_here: RunHere,
         response = json.loads(text)
         return response["answer"] == str(seed % len(PALETTE)), response["parameters"]
 
-    with up(tmp_path, "--model", "net", "--http", http, "--set", "lossy.agreement=0.99") as site:
-        assert all(infer()[1]["exact"] for _ in range(100)), "it has not been measured yet"
-        until(lambda: infer()[1]["produced_by"] == "learned, cascade", LIMIT_S)
+    with up(tmp_path, "--model", "net", "--http", http, "--set", "lossy.agreement=0.995"):
+        until(lambda: infer()[1]["produced_by"] == "fp32-32, cascade", LIMIT_S)
 
         responses = [infer() for _ in range(60)]
         assert sum(is_right for is_right, _ in responses) >= 58
         assert any(not parameters["exact"] for _, parameters in responses)
         assert all(infer("exact=true")[1]["exact"] for _ in range(10))
-
-        assert "is in use" in run_here("status", cwd=tmp_path).stdout
-        until(lambda: any(device["report"].get("learned_exits") for device in site.read_snapshot()["devices"]))

@@ -1,0 +1,1 @@
+"""Cascades on live nodes, with photographs of products."""

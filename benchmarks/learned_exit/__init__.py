@@ -1,1 +1,0 @@
-"""The exit that a device learns, on live nodes with photographs of products."""
