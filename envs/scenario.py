@@ -72,6 +72,9 @@ QueueFactors = tuple[NotNegative, NotNegative, NotNegative]
 """Factors of the queue price for device, uplink and edge (agents/heuristics/queue_price.py)."""
 USUAL_QUEUE_FACTORS: QueueFactors = (1.3, 0.25, 3.0)
 """Factors without tuning.  They were fitted together with the constants in envs/cost/delay_price.py."""
+LoadFactors = tuple[NotNegative, NotNegative, NotNegative, NotNegative, NotNegative, NotNegative, NotNegative]
+"""Of the extended queue price: the misses that it pays for a deadline's time on device, uplink and edge; the same three for each
+request in flight; and the weight of a predicted miss, which is neutral at 1."""
 
 
 class FleetFactors(Config):
@@ -137,6 +140,8 @@ class Scenario(Config, kw_only=True):
     """Factors of the queue price for device, uplink and edge. If absent, `drlctl evaluate` finds them in the simulator."""
     fleet_factors: FleetFactors | None = None
     """Factors of the queue price for devices that share servers. They are tuned with `queue_factors`, unless either is set."""
+    load_factors: LoadFactors | None = None
+    """Seven constants that make the queue price the extended rule. They are tuned with `queue_factors`, and kept if they save cost."""
     fit: FitJob = FitJob()
     """Training job of `drlctl fit`. There are as many devices as the job has clients."""
     job: JobConfig | None = None

@@ -2,7 +2,7 @@
 
 It is one network that scores each candidate decision by its features (agents/learned/network.py), so it fits any model.  This module loads
 its weights, and pairs them with a catalogue: the cost model of the candidates.  The pair is a bundle, like the result of any training.
-`python -m benchmarks.train_generalist` has trained the weights with PPO in many random scenarios, and they are installed with drlctl.
+`python -m benchmarks.train_generalist` has trained the weights by imitation and PPO in many random scenarios.
 """
 
 from __future__ import annotations

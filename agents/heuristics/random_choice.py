@@ -23,3 +23,6 @@ class RandomChoice(Rule):
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] random numbers."""
         return self._rng.random((len(raw), len(self.decisions))).T
+
+    def _mask_values(self, raw: RawState) -> FloatArray:
+        return np.where(self.predictor.find_allowed(raw).T, self.values(raw), np.inf)  # with pruning, it would be a heuristic

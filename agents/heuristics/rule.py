@@ -8,8 +8,9 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
+from drlctl.agents.heuristics.pruning import Pruning
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
@@ -18,16 +19,17 @@ from drlctl.runtime.messages import Decision, Observation
 
 
 class Rule(ABC):
-    """Takes the decision with the least value, under the action mask of the learned policy.  A subclass computes the values.
+    """Takes the decision with the least value, among the allowed ones that pruning.py leaves.  A subclass computes the values.
 
     Use one instance per thread, because the predictor reuses its buffers.
     """
 
-    def __init__(self, name: str, cost_model: CostModel) -> None:
+    def __init__(self, name: str, cost_model: CostModel, dtype: DTypeLike = np.float64) -> None:
         self.name = name
         self.cost_model = cost_model
         self.decisions = cost_model.decisions
-        self.predictor = Predictor(cost_model)
+        self.predictor = Predictor(cost_model, dtype)
+        self.pruning = Pruning(self.predictor)
 
     @abstractmethod
     def values(self, raw: RawState) -> FloatArray:
@@ -44,7 +46,7 @@ class Rule(ABC):
         return values.argmin(axis=0)
 
     def _mask_values(self, raw: RawState) -> FloatArray:
-        return np.where(self.predictor.find_sensible(raw, self.predictor.run(raw)), self.values(raw), np.inf)
+        return np.where(self.pruning.find_sensible(raw, self.predictor.run(raw)), self.values(raw), np.inf)
 
     def decide(self, observation: Observation) -> Decision:
         """The choice for one request."""

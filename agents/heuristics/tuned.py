@@ -9,17 +9,24 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static, select
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.scenario import FleetFactors, QueueFactors
+from drlctl.envs.scenario import FleetFactors, LoadFactors, QueueFactors
 
 TUNED_NAMES = ("best-fixed", "queue-price-tuned")
 """Names of the rules that agents/tuning/rules.py tunes."""
 
 
+class _Factors(msgspec.Struct, array_like=True):
+    queue: QueueFactors
+    fleet: FleetFactors | None
+    load: LoadFactors | None = None
+
+
 def format_tuned(rule: BatchPolicy) -> str:
     """The text of a tuned rule, such as `best-fixed fp32 x2 d0-e7`."""
     if isinstance(rule, QueuePrice):
-        factors = msgspec.json.encode((rule.cost_model.queue_factors, rule.cost_model.fleet_factors))
-        return f"{rule.name} {factors.decode()}"
+        model = rule.cost_model
+        factors = _Factors(model.queue_factors, model.fleet_factors, model.load_factors)
+        return f"{rule.name} {msgspec.json.encode(factors).decode()}"
     return f"{rule.name} {rule.decisions[0].label()}"
 
 
@@ -28,5 +35,5 @@ def parse_tuned(text: str, decisions: CostModel, catalogue: CostModel) -> BatchP
     name, _, constants = text.partition(" ")
     if name == "best-fixed":
         return Static(name, select(decisions, lambda decision, _: decision.label() == constants, text)[0])
-    queue, fleet = msgspec.json.decode(constants, type=tuple[QueueFactors, FleetFactors | None])
-    return QueuePrice(replace(catalogue, queue_factors=queue, fleet_factors=fleet), name)
+    factors = msgspec.json.decode(constants, type=_Factors)
+    return QueuePrice(replace(catalogue, queue_factors=factors.queue, fleet_factors=factors.fleet, load_factors=factors.load), name)

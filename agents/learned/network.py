@@ -88,16 +88,22 @@ class ScoringNetwork:
     def compute_logits(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
         """One observation: state [S], candidates [K, F], mask [K] (0: not allowed) -> logits [K].  Or N of them, each with [N, ...].
 
-        Only the allowed candidates pass through the network, and they are often few.
+        Only the allowed candidates pass through the network.
         """
+        scores = np.empty(mask.shape, np.float32)
+        scores.fill(MASKED_LOGIT)
+        scores[mask.nonzero()] = -np.add.reduce(self.price_features(state, candidates, mask), axis=1)
+        return scores
+
+    def price_features(self, state: Float32, candidates: Float32, mask: NDArray[np.generic]) -> Float32:
+        """[A, F]: each feature of the A allowed candidates, times its price. The arguments are those of `compute_logits`."""
         allowed = mask.nonzero()
         features = candidates[allowed]
         first = np.arcsinh(ZOOM * features).dot(self._candidate_weight)
         first += (state.dot(self._state_weight) + self._state_bias)[allowed[:-1]]  # the state of each allowed candidate
+
         second = self._activate(first, out=first).dot(self._hidden_weight)
         second += self._hidden_bias
         log_prices = self._activate(second, out=second).dot(self._output_weight) + self._output_bias
-        scores = np.empty(mask.shape, np.float32)
-        scores.fill(MASKED_LOGIT)
-        scores[allowed] = -np.add.reduce(np.exp(np.minimum(log_prices, MAX_LOG_PRICE)) * features, axis=1)
-        return scores
+        terms: Float32 = np.exp(np.minimum(log_prices, MAX_LOG_PRICE)) * features
+        return terms

@@ -9,6 +9,8 @@ long as that saves cost.
 
 With several devices, the search includes the factors for fleets, and its result is compared with the usual factors.
 
+A second search then tunes the extended rule: the three factors again, and the seven LoadFactors. It is kept if it costs less.
+
 Source: Rubinstein, "The cross-entropy method for combinatorial and continuous optimization", 1999.
 """
 
@@ -21,9 +23,9 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.envs.cost.catalogue import build_catalogue_costs
-from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario
 from drlctl.envs.simulation.choose import choose_simulator
@@ -62,18 +64,49 @@ _FLEET_ROUNDS = 5
 _FLEET_SPREAD = 0.8
 _FIRST_MARGIN = 0.3
 """Initial `FleetFactors.first_margin` of the search.  Its default is 0, from which a search in logarithms cannot start."""
+_EXTENDED = _Effort(6, 32, 8, 72, 0)
+_LOAD_START, _LOAD_SPREAD = (0.03, 0.03, 0.03, 0.01, 0.01, 0.01, 1.0), (1.8, 1.8, 1.8, 1.8, 1.8, 1.8, 0.5)
+"""The first distribution of LoadFactors. Their best values differ by orders of magnitude between scenarios."""
+_LEAST_FACTOR = 0.05
+"""A search in logarithms cannot start from 0."""
 
 
 def add_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
     """The scenario with tuned factors for `decisions` (default: the catalogue); unchanged if it already has factors."""
-    if scenario.queue_factors is not None or scenario.fleet_factors is not None:
+    if (scenario.queue_factors, scenario.fleet_factors, scenario.load_factors) != (None, None, None):
         return scenario
     decisions = decisions or build_catalogue_costs(scenario, profile).decisions
     priced = fix_prices(scenario, profile, decisions)
-    if scenario.topology.num_devices > 1:
-        queue_factors, fleet_factors = tune_fleet_factors(priced, profile, decisions)
-        return replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
-    return replace(scenario, queue_factors=tune_factors(priced, profile, decisions))
+    tuned = tune_plain_rule(priced, profile, decisions)
+    if not list_event_driven_features(scenario):
+        tuned = extend_rule(tuned, profile, decisions)
+    return replace(scenario, queue_factors=tuned.queue_factors, fleet_factors=tuned.fleet_factors, load_factors=tuned.load_factors)
+
+
+def tune_plain_rule(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
+    """The scenario with the best factors found for the rule that prunes."""
+    if scenario.topology.num_devices == 1:
+        return replace(scenario, queue_factors=tune_factors(scenario, profile, decisions))
+    queue_factors, fleet_factors = tune_fleet_factors(scenario, profile, decisions)
+    return replace(scenario, queue_factors=queue_factors, fleet_factors=fleet_factors)
+
+
+def extend_rule(tuned: Scenario, profile: Profile, decisions: Sequence[Decision]) -> Scenario:
+    """A result of `tune_plain_rule` with the constants of the extended rule, or unchanged if that costs no less."""
+    assert tuned.queue_factors is not None
+    effort = replace(
+        _EXTENDED, num_episodes=tuned.scale_episodes(_EXTENDED.num_episodes), num_final=tuned.scale_episodes(_EXTENDED.num_final)
+    )
+
+    def simulate(rows: FloatArray, seeds: range) -> FloatArray:
+        return simulate_mean_costs(tuned, profile, decisions, rows[:, :3], seeds, load_factors=rows[:, 3:])
+
+    start = (*np.maximum(tuned.queue_factors, _LEAST_FACTOR), *_LOAD_START)
+    centre, seeds = _search(simulate, start, (_SPREAD,) * 3 + _LOAD_SPREAD, effort)
+    if simulate(centre[None], seeds) >= simulate_mean_costs(tuned, profile, decisions, np.array([tuned.queue_factors]), seeds):
+        return tuned
+    rounded = tuple(_round_factors(centre))
+    return replace(tuned, queue_factors=rounded[:3], load_factors=rounded[3:])
 
 
 def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision]) -> QueueFactors:
@@ -110,7 +143,7 @@ def tune_fleet_factors(scenario: Scenario, profile: Profile, decisions: Sequence
 
 
 def _search(
-    simulate: Callable[[FloatArray, range], FloatArray], start: Sequence[float], first_spread: float, effort: _Effort
+    simulate: Callable[[FloatArray, range], FloatArray], start: Sequence[float], first_spread: float | Sequence[float], effort: _Effort
 ) -> tuple[FloatArray, range]:
     """The factors of the cross-entropy method, and the seeds of the comparison at the end."""
     rng = np.random.default_rng(0)
@@ -137,18 +170,21 @@ def simulate_mean_costs(
     decisions: Sequence[Decision],
     factors: FloatArray,
     seeds: Sequence[int],
+    load_factors: FloatArray | None = None,
 ) -> FloatArray:
-    """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].  Rows as for `compute_queue_cost`."""
+    """Mean cost per request of the rule with each row of `factors` on the episodes of `seeds`, [C].  Rows as for `compute_queue_cost`.
+
+    `load_factors` [C, 7]: those of the extended rule.
+    """
     sim = choose_simulator(scenario)(scenario, profile, len(factors) * len(seeds), decisions=decisions, expected_error=True, pool_size=1)
-    predictor = Predictor(sim.cost_model, np.float32)
+    rule = QueuePrice(sim.cost_model, dtype=np.float32)
     # Environment c * len(seeds) + s has row c of the factors, and seed s.  `each` has a column for each environment.
     each = np.repeat(factors, len(seeds), axis=0).T.astype(np.float32)
+    of_load = None if load_factors is None else np.repeat(load_factors, len(seeds), axis=0).T.astype(np.float32)
     raw = sim.reset(np.tile(seeds, len(factors)))
     cost = np.zeros(sim.num_envs)
     for _ in range(sim.num_requests):
-        timeline = predictor.run(raw)
-        costs = predictor.compute_queue_cost(timeline, each)
-        step = sim.step(np.where(predictor.find_sensible(raw, timeline), costs, np.inf).argmin(axis=0))
+        step = sim.step(rule.compute_values(raw, each, of_load).argmin(axis=0))
         cost = cost + step.job_reward - step.reward
         raw = step.raw
     return cost.reshape(len(factors), -1).mean(axis=1) / sim.num_requests

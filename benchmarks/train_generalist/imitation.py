@@ -7,12 +7,14 @@ from collections.abc import Iterable, Iterator
 import numpy as np
 import torch
 
-from benchmarks.train_generalist.worlds import NUM_CANDIDATES, World
+from benchmarks.train_generalist.networks import NUM_CANDIDATES
+from benchmarks.train_generalist.worlds import World
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.scoring import CandidateScorer, ObsTensors
 from drlctl.envs.features.encoder import LEAST_RISK, USUAL_COST, Encoder
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.simulation.choose import choose_simulator
+from drlctl.envs.simulation.supported import list_event_driven_features
 
 NUM_EPISODES, NUM_SAMPLED_STEPS = 12, 40
 SHARPNESS = 16.0
@@ -34,11 +36,12 @@ def compute_prior(rule: QueuePrice, raw: RawState) -> np.ndarray:
 
 
 def _play(world: World, rng: np.random.Generator) -> Iterator[dict[str, np.ndarray]]:
-    sim = choose_simulator(world.scenario)(world.scenario, world.profile, NUM_EPISODES, decisions=world.decisions, pool_size=1)
+    num_episodes = 2 if list_event_driven_features(world.scenario) else NUM_EPISODES
+    sim = choose_simulator(world.scenario)(world.scenario, world.profile, num_episodes, decisions=world.decisions, pool_size=1)
     rule = QueuePrice(sim.cost_model)
     encoder = Encoder(sim.cost_model)
     padding = [(0, 0), (0, NUM_CANDIDATES - len(world.decisions))]
-    raw = sim.reset(rng.integers(2**31, size=NUM_EPISODES))
+    raw = sim.reset(rng.integers(2**31, size=num_episodes))
     for _ in range(sim.num_requests - 1):
         logits = compute_prior(rule, raw)
         if rng.random() < NUM_SAMPLED_STEPS / sim.num_requests:

@@ -2,42 +2,52 @@
 
 Every quantity is drawn relative to others, so that the worlds have something to decide: the device's time for the full model relative to
 the deadline, the median rate of the uplink relative to the time for an input, and loads relative to what the tiers can do.
+The ranges follow the generated sites of benchmarks/sites: weak devices, servers as fast as GPUs, large responses, and fleets.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-import msgspec
 import numpy as np
+from msgspec.structs import replace
 
 from benchmarks.goals import read_uplinks
-from drlctl.agents.heuristics.selection import is_plain
-from drlctl.envs.cost.catalogue import build_catalogue
-from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
-from drlctl.envs.lossy import LossyConfig
+from benchmarks.train_generalist.networks import Network, draw_log, draw_network
+from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.objective import Objective
-from drlctl.envs.pairing import Pair, pair
+from drlctl.envs.pairing import pair
 from drlctl.envs.scenario import Scenario
-from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
+from drlctl.envs.simulation.supported import list_event_driven_features
+from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_rate_per_s
 from drlctl.runtime.energy.model import RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS
+from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.profiling.profile import Overheads, Profile, SpeedTrace, VariantProfile
+from drlctl.runtime.profiling.profile import Overheads, Profile, SpeedTrace
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, RateConfig, TraceRate
 
-NUM_CANDIDATES = 16
-"""Largest number of decisions in a world.  Fewer than usual make training faster, and the scorer works for any number."""
 USUAL_UPLINK_BYTES_PER_S = 200_000
 """About the median rate of measured mobile uplinks."""
-BATCHING_SHARE = 0.01
-"""Few worlds have an edge that batches, because they need the slow event-driven simulator."""
+NUM_NETWORKS = 700
+"""Later worlds reuse the networks, because a network takes longer to draw than a world."""
+FLEET_SHARE, MAX_DEVICES = 0.25, 80
+SOFT_SLO_SHARE, BATCHING_SHARE = 0.04, 0.02
+"""Few worlds have these, because they need the slow event-driven simulator."""
+MAX_STEPS, MAX_STEPS_SLOW = 2400, 160
+"""The requests of all devices in an episode, in the compiled and in the event-driven simulator."""
+MIN_DEADLINES = 4
+"""An episode lasts at least so many deadlines, so that an overload shows."""
+MAX_LOAD = 2.0
+"""No world has a higher mean load, relative to what its cheapest actions can serve."""
 
 
 class World(NamedTuple):
@@ -54,97 +64,162 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
     return TraceRate(path=str(path))
 
 
-def draw_world(profile: Profile, rng: np.random.Generator, measured: TraceRate | None = None) -> World:
-    """A random world for a network like that of the profile.
+def draw_worlds(profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None) -> Iterator[World]:
+    """Endless worlds with a choice. Their networks depend on `first_seed` too.
 
-    Raises InvalidConfig if no decision can meet its deadline, and InvalidInput if it needs too many candidates.
-    Many worlds have one variant and one exit, as a site has by default.  Half have no cloud.
-    Half of them replay the `measured` uplinks, at another scale.
+    Some replay the `measured` uplinks, at another scale.
     """
-    scenario, changed = _draw_scenario(profile, rng, measured)
-    decisions: Sequence[Decision] = list_allowed_decisions(changed, scenario)
-    if scenario.lossy.under_pressure:
-        decisions = [each for each in decisions if each.codec == "identity" and changed.end(each) == changed.num_stages]
-    elif rng.random() < 0.45:
-        decisions = [each for each in decisions if is_plain(each) and changed.end(each) == changed.num_stages]
-    if rng.random() < 0.5:
-        decisions = [each for each in decisions if each.cuts[1] == changed.end(each)]
-    return World(scenario, changed, build_catalogue(build_cost_model(changed, scenario, decisions), NUM_CANDIDATES, samples=1000).decisions)
+    networks: dict[int, Network] = {}
+    for index in itertools.count():
+        number = first_seed + index % NUM_NETWORKS
+        if number not in networks:
+            networks[number] = draw_network(profiles[number % len(profiles)], number)
+        if len(networks[number].decisions) > 1:
+            yield draw_world(networks[number], np.random.default_rng(first_seed + index), measured)
 
 
-def _draw_scenario(profile: Profile, rng: np.random.Generator, measured: TraceRate | None) -> Pair:
-    """A random scenario, and the profile with other times of stages, bytes at cuts and machines."""
+def draw_world(network: Network, rng: np.random.Generator, measured: TraceRate | None = None) -> World:
+    """A random world for a network, in which some action can meet the deadline and the load."""
+    num_devices = int(draw_log(rng, 2, MAX_DEVICES)) if rng.random() < FLEET_SHARE else 1
+    has_soft_slo = rng.random() < SOFT_SLO_SHARE
+    max_batch = 8 if rng.random() < BATCHING_SHARE else 1
+    if has_soft_slo or max_batch > 1:
+        num_devices = min(num_devices, 4)
 
-    def between(low: float, high: float) -> float:
-        return float(math.exp(rng.uniform(math.log(low), math.log(high))))
+    while True:
+        scenario, profile = _draw_machines(network, num_devices, max_batch, rng, measured)
+        scenario = replace(scenario, workload=replace(scenario.workload, soft_slo=has_soft_slo))
+        try:
+            world = World(*pair(scenario, profile), network.decisions)
+        except InvalidConfig:  # no decision can meet the deadline
+            continue
+        if (workload := _draw_load(world, rng)) is not None:
+            return world._replace(scenario=replace(world.scenario, workload=workload))
 
-    changed = _other_network(profile, rng)
-    device_s = between(0.015, 1.5)
-    batches = rng.random() < BATCHING_SHARE
-    num_devices = int(between(2, 24)) if rng.random() < 0.25 else 1
-    edge_s = device_s / (between(1.5, 20) if rng.random() < 0.7 else between(0.2, 1.5))
-    deadline_s = device_s * (between(0.5, 8) if rng.random() < 0.9 else between(8, 200))
-    input_bytes = changed.input_bytes
-    rate = input_bytes / (device_s * between(0.005, 4))
-    fast = ConstantRate(bytes_per_s=max(between(1, 20) * rate, 1e6))
-    period_s = deadline_s * between(0.05, 4)
-    uplink: RateConfig = CellularRate(
-        median_bytes_per_s=rate,
-        sigma=max(0.0, rng.uniform(-0.3, 1.6)),
-        memory_s=deadline_s * between(2, 300),
-        fade_every_s=deadline_s * between(30, 1000),
-        fade_s=deadline_s * between(0.5, 40),
-        fade_factor=min(1.0, between(1e-4, 200)),
-    )
-    if measured is not None and rng.random() < 0.5:
-        uplink = msgspec.structs.replace(measured, scale=rate / USUAL_UPLINK_BYTES_PER_S)
+
+def _draw_machines(
+    network: Network, num_devices: int, max_batch: int, rng: np.random.Generator, measured: TraceRate | None
+) -> tuple[Scenario, Profile]:
+    """A scenario without its load, and the network's profile with other overheads, responses and noise."""
+    device_s = draw_log(rng, 0.015, 1.5)
+    speedup = rng.choice([draw_log(rng, 0.2, 1.5), draw_log(rng, 1.5, 20), draw_log(rng, 20, 100)], p=[0.2, 0.65, 0.15])
+    edge_s = device_s / float(speedup)
+    deadline_s = device_s * (draw_log(rng, 0.5 if speedup < 20 else 0.15, 8) if rng.random() < 0.9 else draw_log(rng, 8, 200))
     trip_s = min(deadline_s, 8 * device_s)
-    overheads = Overheads(base_s=trip_s * between(0.001, 0.08), uplink_s=trip_s * between(0.001, 0.05))
+
+    input_bytes = network.profile.input_bytes
+    result_bytes = 50_000 if rng.random() < 0.1 else network.profile.result_bytes
+    bytes_per_s = input_bytes / (trip_s * draw_log(rng, 0.002, 1.5))
+    fast = ConstantRate(bytes_per_s=max(draw_log(rng, 1, 20) * bytes_per_s, 1e6))
+    uplink = _draw_uplink(bytes_per_s, deadline_s, rng, measured)
+
     topology = Topology(
         num_devices=num_devices,
-        telemetry_period_s=min(max(period_s, 0.005), 2.0),
+        telemetry_period_s=min(max(deadline_s * draw_log(rng, 0.05, 4), 0.005), 2.0),
         radio_power=list(RADIOS.values())[rng.integers(len(RADIOS))] if rng.random() < 0.1 else RadioPower(),
-        device=TierConfig(full_model_s=device_s),
-        edge=TierConfig(full_model_s=edge_s, cores=int(rng.choice([1, 1, 2, 4])), batching=BatchingConfig(max_batch=8 if batches else 1)),
-        cloud=TierConfig(full_model_s=edge_s / between(1, 5)),
-        uplink=LinkConfig(delay_s=trip_s * between(0.001, 0.12), jitter_s=trip_s * between(0.001, 0.04), rate=uplink, down_rate=fast),
-        wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * 0.02, rate=fast, down_rate=fast),
-    )
-    calm = (between(0.15, 1) if rng.random() < 0.3 else between(1, 8)) / max(device_s, deadline_s / 8)
-    burst = calm * between(1, 3)
-    others = (rng.random() < 0.5) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
-    is_private = bool(profile.variants[profile.full_variant].reconstruction_ssim) and rng.random() < 1 / 3
-    return pair(
-        Scenario(
-            name="random",
-            model=profile.model,
-            topology=topology,
-            lossy=LossyConfig(under_pressure=("all",) if rng.random() < 0.15 else ()),
-            workload=WorkloadConfig(
-                num_requests=100 // num_devices if batches else int(between(100, 300) / math.sqrt(num_devices)),
-                rate_per_s=calm,
-                burst_rate_per_s=burst,
-                calm_s=deadline_s * between(2, 20),
-                burst_s=deadline_s * between(1, 8),
-                deadline_s=deadline_s,
-                max_similarity=rng.uniform(0.4, 0.8) if is_private else 1.0,
-            ),
-            background=BackgroundConfig(
-                rate_per_s=others,
-                burst_rate_per_s=others * between(1, 2),
-                calm_s=deadline_s * between(1.5, 12),
-                burst_s=deadline_s * between(1, 6),
-            ),
-            objective=Objective(
-                latency_per_s=(rng.random() < 0.85) * between(0.3, 10) / deadline_s,
-                miss=between(0.3, 3) if rng.random() < 0.6 else between(3, 300),
-                error=between(0.7, 30),
-                energy_per_joule=(between(0.0005, 0.04) if rng.random() < 0.8 else between(0.04, 3)) / device_s,
-                uplink_per_byte=(rng.random() < 0.3) * between(0.03, 10) / input_bytes,
-            ),
+        device=TierConfig(full_model_s=device_s, cores=int(rng.choice([1, 1, 1, 1, 2, 4]))),
+        edge=TierConfig(full_model_s=edge_s, cores=int(rng.choice([1, 1, 1, 2, 4, 16])), batching=BatchingConfig(max_batch=max_batch)),
+        cloud=TierConfig(full_model_s=edge_s / draw_log(rng, 0.4, 5)),
+        uplink=LinkConfig(
+            delay_s=trip_s * draw_log(rng, 0.001, 0.12), jitter_s=trip_s * draw_log(rng, 0.001, 0.04), rate=uplink, down_rate=fast
         ),
-        msgspec.structs.replace(changed, overheads=overheads, speed_trace=_draw_speeds(deadline_s, rng)),
+        wan=LinkConfig(delay_s=trip_s * rng.uniform(0.005, 0.25), jitter_s=trip_s * draw_log(rng, 0.001, 0.02), rate=fast, down_rate=fast),
     )
+    others_per_s = (rng.random() < 0.4) * rng.triangular(0, 0.7, 0.9) / max(edge_s, deadline_s / 100)
+    scenario = Scenario(
+        name="random",
+        model=network.profile.model,
+        topology=topology,
+        lossy=network.lossy,
+        workload=WorkloadConfig(deadline_s=deadline_s, timeout_s=max(30.0, 4 * deadline_s), max_similarity=network.max_similarity),
+        background=BackgroundConfig(
+            rate_per_s=others_per_s,
+            burst_rate_per_s=others_per_s * draw_log(rng, 1, 2),
+            calm_s=deadline_s * draw_log(rng, 1.5, 12),
+            burst_s=deadline_s * draw_log(rng, 1, 6),
+        ),
+        objective=_draw_objective(deadline_s, device_s, input_bytes, rng),
+    )
+    overheads = Overheads(base_s=trip_s * draw_log(rng, 0.001, 0.08), uplink_s=trip_s * draw_log(rng, 0.001, 0.05))
+    return scenario, replace(network.profile, overheads=overheads, result_bytes=result_bytes, speed_trace=_draw_speeds(deadline_s, rng))
+
+
+def _draw_uplink(bytes_per_s: float, deadline_s: float, rng: np.random.Generator, measured: TraceRate | None) -> RateConfig:
+    if rng.random() < 0.3:
+        return ConstantRate(bytes_per_s=bytes_per_s)
+    if measured is not None and rng.random() < 0.5:
+        return replace(measured, scale=bytes_per_s / USUAL_UPLINK_BYTES_PER_S)
+    return CellularRate(
+        median_bytes_per_s=bytes_per_s,
+        sigma=rng.uniform(0.1, 1.6),
+        memory_s=deadline_s * draw_log(rng, 2, 300),
+        fade_every_s=deadline_s * draw_log(rng, 30, 1000),
+        fade_s=deadline_s * draw_log(rng, 0.5, 40),
+        fade_factor=min(1.0, draw_log(rng, 1e-4, 200)),
+    )
+
+
+def _draw_objective(deadline_s: float, device_s: float, input_bytes: float, rng: np.random.Generator) -> Objective:
+    """Half of the objectives resemble those of sites and of the shipped scenarios."""
+    if rng.random() < 0.5:
+        return Objective(
+            latency_per_s=draw_log(rng, 0.5, 8) / deadline_s,
+            error=20.0 if rng.random() < 0.5 else draw_log(rng, 1.5, 20),
+            energy_per_joule=draw_log(rng, 0.005, 0.1) / device_s,
+        )
+    return Objective(
+        latency_per_s=(rng.random() < 0.85) * draw_log(rng, 0.3, 10) / deadline_s,
+        miss=draw_log(rng, 0.3, 3) if rng.random() < 0.6 else draw_log(rng, 3, 300),
+        error=draw_log(rng, 0.7, 30),
+        energy_per_joule=(draw_log(rng, 0.0005, 0.04) if rng.random() < 0.8 else draw_log(rng, 0.04, 3)) / device_s,
+        uplink_per_byte=(rng.random() < 0.3) * draw_log(rng, 0.03, 10) / input_bytes,
+    )
+
+
+def _draw_load(world: World, rng: np.random.Generator) -> WorkloadConfig | None:
+    """Arrivals for several deadlines; None if the world cannot serve them, or if an episode would be too long."""
+    scenario = world.scenario
+    deadline_s = scenario.workload.deadline_s
+    num_devices = scenario.topology.num_devices
+    capacity_per_s = estimate_capacity_per_s(world)
+    if not capacity_per_s:
+        return None
+
+    if rng.random() < 0.75:
+        rate_per_s = capacity_per_s * draw_log(rng, 0.25, 1.6)
+    else:
+        rate_per_s = draw_log(rng, 0.15, 4) / max(scenario.topology.device.full_model_s or 0.0, deadline_s / 8)
+    workload = replace(
+        scenario.workload,
+        rate_per_s=rate_per_s,
+        burst_rate_per_s=rate_per_s * (1.0 if rng.random() < 0.3 else draw_log(rng, 1, 4)),
+        calm_s=deadline_s * draw_log(rng, 2, 20),
+        burst_s=deadline_s * draw_log(rng, 1, 8),
+    )
+
+    mean_per_s = compute_mean_rate_per_s(workload)
+    is_slow = bool(list_event_driven_features(scenario))
+    max_steps = MAX_STEPS_SLOW if is_slow else min(MAX_STEPS, 400 * num_devices)
+    usual_requests = max_steps / 2 / num_devices if is_slow else max(120 / math.sqrt(num_devices), 24)
+    num_requests = int(max(usual_requests, MIN_DEADLINES * mean_per_s * deadline_s))
+    if mean_per_s > MAX_LOAD * capacity_per_s or num_requests * num_devices > max_steps:
+        return None
+    return replace(workload, num_requests=num_requests)
+
+
+def estimate_capacity_per_s(world: World) -> float:
+    """Roughly the requests of one device that can be on time: those of its best action, and local ones in the device's spare time."""
+    topology = world.scenario.topology
+    costs = build_cost_model(world.profile, world.scenario, world.decisions)
+    device_s, edge_s, cloud_s = (costs.mean(f"{tier}_s") for tier in ("device", "edge", "cloud"))
+    link_s = costs.mean("uplink_bytes") / compute_median_rate(topology.uplink, world.profile.uplink, "uplink")
+    is_in_time = device_s + edge_s + cloud_s + link_s < 0.7 * costs.deadline_s
+
+    device_s = device_s / (topology.device.cores or 1)
+    server_s = topology.num_devices * np.maximum(edge_s / (topology.edge.cores or 1), cloud_s)
+    alone_per_s = is_in_time / np.max([device_s, link_s, server_s], axis=0)
+    local_per_s = np.max(alone_per_s * (link_s == 0))
+    return float(np.max(alone_per_s + (1 - alone_per_s * device_s) * local_per_s))
 
 
 def _draw_speeds(deadline_s: float, rng: np.random.Generator) -> SpeedTrace:
@@ -152,29 +227,3 @@ def _draw_speeds(deadline_s: float, rng: np.random.Generator) -> SpeedTrace:
     noise, phases = (rng.normal(0, max(0.0, rng.uniform(-0.1, 0.25)), (num, 3)) for num in (1024, 16))
     factors = np.exp(noise + phases.repeat(64, axis=0))
     return SpeedTrace(tuple(map(tuple, (factors / factors.mean(axis=0)).tolist())), deadline_s / 8)
-
-
-def _other_network(profile: Profile, rng: np.random.Generator) -> Profile:
-    """The profile with random factors on the time of each stage and on the bytes at each cut."""
-    stages = np.exp(rng.normal(0, 0.5, profile.num_stages))
-    cuts = np.exp(rng.normal(0, 0.8, profile.num_stages + 1))
-    variants = {name: _other_variant(info, stages, cuts) for name, info in profile.variants.items()}
-    return msgspec.structs.replace(profile, variants=variants)
-
-
-def _other_variant(info: VariantProfile, stages: np.ndarray, cuts: np.ndarray) -> VariantProfile:
-    whole = {tier: sum(seconds) / float(np.dot(seconds, stages)) for tier, seconds in info.stage_s.items()}
-    return msgspec.structs.replace(
-        info,
-        stage_s={
-            tier: tuple(float(one * factor * whole[tier]) for one, factor in zip(seconds, stages, strict=True))
-            for tier, seconds in info.stage_s.items()
-        },
-        cut_bytes=tuple(max(1, round(one * factor)) for one, factor in zip(info.cut_bytes, cuts, strict=True)),
-        codecs={
-            name: msgspec.structs.replace(
-                codec, cut_bytes=tuple(max(1, round(one * factor)) for one, factor in zip(codec.cut_bytes, cuts, strict=True))
-            )
-            for name, codec in info.codecs.items()
-        },
-    )

@@ -9,8 +9,8 @@ from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS
 
 INTRODUCTION = """\
 The observation of the Gymnasium environments has these features, and so has the input of learned policies. Each feature is divided by
-its unit and clipped to its range. T is the deadline of the workload. The key `mask` is 0 for a decision that is not allowed,
-is hopeless, or is [a detour](../train/policy.md)."""
+its unit and clipped to its range. T is the deadline of the workload. The key `mask` is 0 for a decision whose server is
+unreachable, or that the owner's rules forbid."""
 
 
 def features_page() -> str:

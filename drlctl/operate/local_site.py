@@ -111,7 +111,7 @@ def launch_site(
 
 def launch_live_site(scenario: Scenario, bundle: Bundle, profile: Profile, split: str) -> LiveSystem:
     """Like `launch_live`, on a new site that has released the bundle.  The bundle keeps the objective and factors of its training."""
-    trained = replace(scenario, objective=bundle.manifest.cost_model.objective, queue_factors=None, fleet_factors=None)
+    trained = replace(scenario, objective=bundle.manifest.cost_model.objective, queue_factors=None, fleet_factors=None, load_factors=None)
     nodes = launch_site(trained, [ModelPolicy(bundle)], profile=profile)
     edge = nodes.directory / f"{NODE_NAME}-{scenario.topology.list_names('edge')[0]}"
     return connect_live(scenario, nodes, profile, split, keys=str(edge / "keys"))  # only a node may send the background load

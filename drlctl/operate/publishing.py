@@ -64,7 +64,7 @@ POLICY_KEYS = (
     "topology.wan*",
 )
 """Patterns of the description's keys from which policies are made.  If one changes, the released policies are adapted."""
-TRIED_KEYS = ("queue_factors", "fleet_factors*", "model", "other_models")
+TRIED_KEYS = ("queue_factors", "fleet_factors*", "load_factors", "model", "other_models")
 """Patterns of the keys that a trial can judge.  All other keys are the owner's requirements, which apply whatever they cost."""
 IDLE_BYTES_PER_S = 90
 """The traffic of a device that no budget stops, about 8 MB a day."""

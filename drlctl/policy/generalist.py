@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 
 SCENARIO = "local"
 """The scenario that gives deadline, objective and codecs by default."""
-LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "link_ranges", "shortest_gap_s")
+LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "load_factors", "link_ranges", "shortest_gap_s")
 """The fields of a cost model that a training has tuned, or that say what its networks were trained on."""
 
 
@@ -109,6 +109,7 @@ def follow_prices(policy: ModelPolicy, scenario: Scenario, tell: Callable[[str],
         radio_power=scenario.topology.radio_power,
         queue_factors=scenario.queue_factors or own.queue_factors,
         fleet_factors=scenario.fleet_factors or own.fleet_factors,
+        load_factors=scenario.load_factors or own.load_factors,
     )
     if priced.cost_model == own:
         return policy

@@ -31,7 +31,7 @@ from drlctl.envs.cost.exit_paths import FACTS, find_decoding_tier, list_exit_pat
 from drlctl.envs.cost.ranges import LinkRange, compute_link_range, compute_shortest_gap_s
 from drlctl.envs.cost.training_job import JobTraits, build_training_job
 from drlctl.envs.objective import Objective
-from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario, Techniques
+from drlctl.envs.scenario import NO_TECHNIQUES, USUAL_QUEUE_FACTORS, FleetFactors, LoadFactors, QueueFactors, Scenario, Techniques
 from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT, estimate_agreement
 from drlctl.runtime.artifacts.manifest import look_up_similarity
 from drlctl.runtime.energy.model import ComputePower, RadioPower
@@ -132,6 +132,8 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
     """Factors of the price of later requests' waiting for the device, the uplink and the edge (agents/heuristics/queue_price.py)."""
     fleet_factors: FleetFactors | None = None
     """Factors of the queue price for devices that share servers; None: the usual ones."""
+    load_factors: LoadFactors | None = None
+    """Constants of the extended queue price; None: the plain one."""
     link_ranges: tuple[LinkRange, ...] = ()
     """The expected ranges of uplink and wan.  A link outside its range has drifted (drlctl/policy/drift.py); empty: unknown."""
     shortest_gap_s: float = 0.0
@@ -359,7 +361,7 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
 def remove_tuning(cost_model: CostModel) -> CostModel:
     """The cost model with the default queue factors and fleet factors."""
-    return replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None)
+    return replace(cost_model, queue_factors=USUAL_QUEUE_FACTORS, fleet_factors=None, load_factors=None)
 
 
 def apply_escalation_rates(cost_model: CostModel, rates: EscalationRates) -> CostModel:
@@ -491,6 +493,7 @@ def build_cost_model(
         similarity=_list_similarities(profile, chosen),
         queue_factors=scenario.queue_factors or USUAL_QUEUE_FACTORS,
         fleet_factors=scenario.fleet_factors,
+        load_factors=scenario.load_factors,
         link_ranges=(compute_link_range(scenario, profile.uplink, "uplink"), compute_link_range(scenario, profile.wan, "wan")),
         shortest_gap_s=compute_shortest_gap_s(scenario),
         heartbeats_keep_radio_awake=topology.telemetry_period_s <= topology.radio_power.radio_states.tail_s,

@@ -34,20 +34,19 @@ The cost model of a network for pictures describes a file of mean size.  `_FileE
 Such a network may also get tensors.  They are not decoded, and are so much larger that their correction needs the square of the size.
 All compute times and payload sizes are proportional to a request's `input_scale`.
 
-`compute_queue_cost` adds what a decision costs other requests, and `find_sensible` removes decisions that no policy should take.
+`compute_queue_cost` adds what a decision costs other requests, and `find_allowed` is the action mask.
 
 Arrays inside are [term, V or D, N], so that rows of states are contiguous.  So are those of a Timeline.  A Prediction has [N, D].
 """
 
 from __future__ import annotations
 
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
-from msgspec.structs import replace
 
 from drlctl.envs.cost.buffers import BySize
 from drlctl.envs.cost.degradation import DegradationMask
@@ -65,15 +64,13 @@ from drlctl.envs.cost.latency import (
 )
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.risk import estimate_miss
-from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.objective import is_linear, price, price_miss
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 from drlctl.runtime.energy.model import estimate_request_joules
 from drlctl.runtime.energy.radio import compute_wake_cost
-from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.messages import Observation
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.telemetry import NO_PRICES
-from drlctl.runtime.protocol.admission import USABLE_SLACK
 
 BoolArray = npt.NDArray[np.bool_]
 
@@ -86,14 +83,6 @@ CHARGES = ("charged", "sending", "one", "miss", "extra_joules")
     miss            probability of a miss
     extra_joules    further joules: of the radio's promotion and tail, and of a device that is slower than the cost model's
 """
-
-ROUNDING = 1e-5
-"""Relative error of a cost in float32."""
-LINK_WEIGHT = 2.0
-"""Extra weight of sending time when a decision is compared with plain offloading, because other requests wait for the link."""
-HOPELESS = 0.5
-"""A decision is hopeless if its probability of a miss is this much higher than that of the cheapest one.
-These constants did best among about ten sets in 32 simulated worlds."""
 
 
 class ExpectedQuantities(NamedTuple):
@@ -201,15 +190,10 @@ class Predictor:
         self._sends = self.uses["uplink"].astype(dtype)
         self._on_edge = self.uses["edge"].astype(dtype)
         self._queue_factors = np.array(cost_model.queue_factors, dtype)[:, None]
-        self._plain = np.array(_list_plain(cost_model.decisions, cost_model.exit_ends))
-        self._encoded = np.flatnonzero([each.cuts[0] == 0 and each.codec != "identity" for each in cost_model.decisions])
         objective = cost_model.objective
-        self._miss_prices = (objective.miss + objective.error * (1 - cost_model.mean("expected_error"))).astype(dtype)[:, None]
-        """[D, 1] what a miss adds to the cost: its own weight, and that of the right answer which is lost."""
         self.price_of_miss = price_miss(objective, cost_model.deadline_s)
         self._loss_levels = np.array(cost_model.loss_levels or [LossLevel.EXACT])[:, None]
-        self._degradation = DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
-        self._occupancy = Occupancy(cost_model)
+        self.degradation = DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _find_unused_links(cost_model)
@@ -357,46 +341,17 @@ class Predictor:
             allowed &= self.cost_model.known_similarity[:, None] <= raw.max_similarity
         if raw.max_loss is not None:
             allowed &= self._loss_levels <= raw.max_loss
-        if self._degradation is not None:
+        if self.degradation is not None:
             timeline = timeline or self.run(raw)
             risk = timeline.miss if raw.prices is None else timeline.miss + self._price_budgets(self._exit_paths[len(raw)])
             link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
-            allowed = self._degradation.apply(allowed, timeline.inputs, risk, timeline.latency_s, timeline.wait_s, link_s)
+            allowed = self.degradation.apply(allowed, timeline.inputs, risk, timeline.latency_s, timeline.wait_s, link_s)
         return allowed.T
 
     def _price_budgets(self, exit_paths: Timeline) -> FloatArray:
         """[D, N] the price of each decision's bytes and joules, in misses."""
         prices = (self.price_goals(exit_paths) - exit_paths.goal_prices[0] * exit_paths.miss) / self.price_of_miss
         return self.cost_model.mixture @ prices
-
-    def find_sensible(self, raw: RawState, timeline: Timeline) -> BoolArray:
-        """bool [D, N]: the action mask: allowed decisions, without detours, blocking and hopeless ones.  At least one remains.
-
-        A detour computes a part or encodes on the device, although sending the plain input is faster and costs no more in other respects.
-        Encoding the input is one too if that costs more and the link is not the bottleneck: the server would wait for the device's worker.
-        envs/cost/throughput.py says which decisions block.
-        """
-        allowed = self.find_allowed(raw, timeline).T
-        time_s = timeline.latency_s - timeline.wait_s + LINK_WEIGHT * (timeline.uplink_s + timeline.wan_s)
-        per_miss = self._miss_prices + timeline.goal_prices[0]
-        # `rest` is the cost without latency and misses.  `_plain` maps a decision to the one that sends the plain input instead.
-        rest = timeline.cost - self.cost_model.objective.latency_per_s * timeline.charged - per_miss * timeline.miss
-        is_detour = (time_s > time_s.take(self._plain, axis=0)) & (rest + ROUNDING * timeline.cost >= rest.take(self._plain, axis=0))
-        link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
-        if self._encoded.size:
-            plain = self._plain[self._encoded]
-            link_keeps_up = link_s < self._occupancy.find_bottleneck_s(timeline.inputs, link_s)
-            is_detour[self._encoded] |= link_keeps_up[plain] & (timeline.cost[self._encoded] > timeline.cost[plain])
-        sensible = allowed & ~(is_detour & allowed.take(self._plain, axis=0))
-        if self.cost_model.always_starts_on_device and raw.contention is None:
-            can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (raw.deadline_s + raw.waited_s)
-            other_cost = np.where(sensible & can_be_on_time, rest / self.price_of_miss, np.nan)
-            sensible &= ~self._occupancy.find_blocking(timeline.inputs, link_s, other_cost)
-        if self._degradation is not None:
-            sensible = self._degradation.drop_overloading(sensible, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s)
-        cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
-        sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
-        return sensible
 
     def predict(self, raw: RawState) -> Prediction:
         """Predict every decision in N states, in new arrays [N, D]."""
@@ -469,20 +424,6 @@ class _FileEffects:
     def tensor_terms(self) -> FloatArray:
         """`build_tensor_terms` as [3, LINEAR * V, COLUMNS]."""
         return build_tensor_terms(self._cost_model).reshape(3, -1, len(COLUMNS)).astype(self._dtype)
-
-
-@lru_cache(maxsize=32)
-def _list_plain(decisions: tuple[Decision, ...], exit_ends: tuple[int, ...]) -> tuple[int, ...]:
-    """[D] index of the decision that sends the plain input to the same last server.  If there is none, the decision's own index."""
-    indices = {decision: index for index, decision in enumerate(decisions)}
-    found = []
-    for decision in decisions:
-        p, q = decision.cuts
-        end = exit_ends[decision.exit]
-        plain = replace(decision, cuts=(0, end if q == end else 0), codec="identity")
-        works_before_sending = p < end and (p > 0 or decision.codec != "identity")
-        found.append(indices[plain if works_before_sending and plain in indices else decision])
-    return tuple(found)
 
 
 def _compute_powers(more_bytes: FloatArray, tensor_bytes: FloatArray) -> FloatArray:

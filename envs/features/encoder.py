@@ -6,6 +6,9 @@ a missed request at the present prices, so no feature depends on the unit of cos
 
 The candidates' features are predictions (envs/cost/predictor.py).  The predicted cost is that of the request alone.  The other features
 tell how much of each machine and link a candidate takes from other requests.  What that is worth is left to the policy.
+
+A network scores each candidate alone. So the last fields of the state summarise the alternatives, which later requests have too.
+Their unit "log" is asinh(20 x) / 2 of a candidate's feature x, which is 5 if there is no such candidate.
 """
 
 from __future__ import annotations
@@ -16,12 +19,12 @@ import numpy as np
 import numpy.typing as npt
 
 from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, compute_margin, estimate_crowd
-from drlctl.envs.cost.latency import INPUT, INPUTS
+from drlctl.envs.cost.latency import INPUT, INPUTS, MAX_COUNT
 from drlctl.envs.cost.model import CostModel, remove_tuning
 from drlctl.envs.cost.predictor import ROWS, BoolArray, Predictor, Timeline
 from drlctl.envs.features.field import BOUND, Field
 from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS, JobEncoder
-from drlctl.envs.observation_batch import NUM_OTHERS, FloatArray, RawState
+from drlctl.envs.observation_batch import NUM_OTHERS, OTHERS_JOBS, FloatArray, RawState
 from drlctl.runtime.messages import TIERS, Observation
 
 if TYPE_CHECKING:
@@ -72,6 +75,19 @@ STATE_FIELDS = (
     Field("joule_price", "sqrt(price of the energy of the candidates' mean time on the device / M)", "1", 0, 1),
     Field("log_others", "ln(1 + other devices that use the edge), up to 31 of them", "2", 0, BOUND),
     Field("log_stakes", "ln(M / the unit of `extra_cost`)", "2", -BOUND, BOUND),
+    Field("crowd", "rises from 0 to 1 with the requests that other devices send within T", "1", 0, 1),
+    Field("others_on_edge", "ln(1 + reported jobs of other devices on the edge)", "2", 0, BOUND),
+    Field("others_on_wan", "the same for the wan", "2", 0, BOUND),
+    Field("others_in_cloud", "the same for the cloud", "2", 0, BOUND),
+    Field("least_miss", "least `miss` of the allowed candidates", "log", 0, BOUND),
+    Field("least_error", "their least `error`", "log", 0, BOUND),
+    Field("least_device_load", "their least `device_load`", "log", 0, BOUND),
+    Field("local_extra_cost", "least `extra_cost` of those that stay on the device", "log", 0, BOUND),
+    Field("local_load", "their least `device_load`", "log", 0, BOUND),
+    Field("offloaded_extra_cost", "least `extra_cost` of the other allowed candidates", "log", 0, BOUND),
+    Field("offloaded_load", "their least load on the busiest of device, uplink and edge", "log", 0, BOUND),
+    Field("degraded_load", "the same among all candidates, also those that are masked now", "log", 0, BOUND),
+    Field("degraded_error", "largest `error` of all candidates", "log", 0, BOUND),
 )
 CANDIDATE_FIELDS = (
     Field("extra_cost", "predicted cost above the least allowed one; 5 where masked", "2 (that least cost + M/100)", 0, BOUND),
@@ -97,7 +113,7 @@ CANDIDATE_FIELDS = (
 STATE = {field.name: index for index, field in enumerate(STATE_FIELDS)}
 CANDIDATE = {field.name: index for index, field in enumerate(CANDIDATE_FIELDS)}
 
-SCHEMA = "6"
+SCHEMA = "7"
 """Version of the features.  Raise it if the value of any feature changes: policies of another version are not loaded."""
 
 
@@ -123,7 +139,7 @@ class Features(NamedTuple):
     candidates: Float32Array
     """[N, K, F]"""
     mask: BoolArray
-    """[N, K] whether the candidate is allowed, and is neither far too late nor worse than plain offloading (`Predictor.find_sensible`)."""
+    """[N, K] whether the candidate's servers are reachable, and the owner's rules allow it (`Predictor.find_allowed`)."""
     taus: Float32Array | None = None
     """[N, number of taus, len(TAU_FIELDS)] features of each tau; None without a training job."""
     tau_mask: BoolArray | None = None
@@ -141,6 +157,14 @@ class Features(NamedTuple):
 
 _STATE_TIMES = slice(STATE["mean_edge_backlog"] + 1)
 _PRICES = slice(STATE["latency_price"], STATE["joule_price"] + 1)
+_OTHERS_JOBS = slice(STATE["others_on_edge"], STATE["others_in_cloud"] + 1)
+_MINIMA = slice(STATE["least_miss"], STATE["offloaded_load"] + 1)
+_SUMMARY = slice(STATE["least_miss"], STATE["degraded_error"] + 1)
+_SUMMARISED = np.array(
+    [CANDIDATE[name] for name in ("miss", "error", "device_load", "extra_cost", "device_load", "extra_cost", "device_load")]
+)
+"""The candidates' feature for each field of _MINIMA. The last is replaced by the load on the bottleneck."""
+_SUMMARY_ZOOM = 20.0
 _CANDIDATE_TIMES = slice(CANDIDATE["others_imposed"], CANDIDATE["cloud_s"] + 1)
 _COMPUTING = slice(CANDIDATE["device_s"], CANDIDATE["cloud_s"] + 1)
 _PREDICTED = slice(CANDIDATE["latency"], CANDIDATE["wait"] + 1)
@@ -189,6 +213,11 @@ class Encoder:
         self._state_matrix = _build_state_matrix(cost_model)
         self._computing_s = np.array([cost_model.mean(f"{tier}_s") for tier in TIERS], np.float32)[:, :, None]
         self._errors = cost_model.mean("expected_error")[:, None]
+        self._largest_error = float(self._errors.max())
+        is_local = cost_model.mean("uplink_bytes")[:, None] == 0
+        groups = np.stack([np.ones_like(is_local)] * 3 + [is_local] * 2 + [~is_local] * 2)
+        self._outside_group = np.where(groups, 0, BOUND).astype(np.float32)
+        """[_MINIMA, K, 1]: BOUND for the candidates that do not count for a minimum."""
         joules = cost_model.compute_power.compute_above_idle_joules(float(np.mean(cost_model.device_s)))
         self._mean_bytes_and_joules = float(np.mean(cost_model.uplink_bytes)), joules
         self._job = JobEncoder(cost_model.job, cost_model.deadline_s) if cost_model.job is not None else None
@@ -239,26 +268,37 @@ class Encoder:
     def _encode(self, raw: RawState, state: Float32Array, candidates: Float32Array, mask: BoolArray) -> None:
         """Fill the three arrays."""
         timeline = self._predictor.run(raw)
-        sensible = self._predictor.find_sensible(raw, timeline)
-        mask[...] = sensible.T
+        mask[...] = self._predictor.find_allowed(raw, timeline)
         deadline_s = timeline.inputs.deadline_s + timeline.inputs.waited_s + _SHORTEST_S
         longer_s = deadline_s - self.cost_model.deadline_s
         miss_cost = self._predictor.price_of_miss + self.cost_model.objective.latency_per_s * longer_s + timeline.goal_prices[0]
-        cost = np.where(sensible, timeline.cost, _MASKED_COST)
+        cost = np.where(mask.T, timeline.cost, _MASKED_COST)
         least = np.minimum.reduce(cost)
         cost_unit = (least + LEAST_RISK * miss_cost) / USUAL_COST
-
-        fields = self._encode_state(raw, timeline, deadline_s, miss_cost)
-        fields[STATE["log_stakes"]] = np.log(miss_cost / cost_unit) / 2
-        np.minimum(np.maximum(fields, -BOUND), BOUND, out=state.T)
 
         fields = self._encode_candidates(raw, timeline, deadline_s)
         fields[CANDIDATE["extra_cost"]] = (cost - least) / cost_unit
         fields[CANDIDATE["cost"]] = cost * (COST_ZOOM / miss_cost)
         candidates[...] = np.minimum(fields, BOUND, out=fields).T
 
+        of_state = self._encode_state(raw, timeline, deadline_s, miss_cost)
+        of_state[STATE["log_stakes"]] = np.log(miss_cost / cost_unit) / 2
+        self._summarise(fields, mask.T, of_state)
+        np.minimum(np.maximum(of_state, -BOUND), BOUND, out=state.T)
+
+    def _summarise(self, candidates: Float32Array, allowed: BoolArray, state: Float32Array) -> None:
+        """Fill the fields _SUMMARY of `state` [S, N], from `candidates` [F, K, N] and `allowed` [K, N]."""
+        values = candidates.take(_SUMMARISED, axis=0)
+        np.maximum.reduce(candidates[CANDIDATE["device_load"] :], out=values[-1])
+        state[STATE["degraded_load"]] = np.minimum.reduce(values[-1])
+        state[STATE["degraded_error"]] = self._largest_error
+
+        np.maximum(values, self._outside_group, out=values)
+        np.minimum.reduce(values, axis=1, where=allowed, initial=BOUND, out=state[_MINIMA])
+        state[_SUMMARY] = np.arcsinh(_SUMMARY_ZOOM * state[_SUMMARY]) / 2
+
     def _encode_state(self, raw: RawState, timeline: Timeline, deadline_s: FloatArray, miss_cost: FloatArray) -> Float32Array:
-        """[S, N], not clipped, and without `log_stakes`."""
+        """[S, N], not clipped, and without `log_stakes` and the summary."""
         fields: npt.NDArray[Any] = self._state_matrix @ timeline.inputs.rows
         fields[_STATE_TIMES] /= deadline_s
         fields[STATE["arrivals"]] *= deadline_s
@@ -273,6 +313,8 @@ class Encoder:
         np.sqrt(np.minimum(prices / miss_cost, 1.0), out=prices)
         if raw.contention is not None:
             fields[STATE["log_others"]] = np.log1p(np.minimum(raw.contention[NUM_OTHERS], MAX_OTHERS)) / 2
+            fields[STATE["crowd"]] = estimate_crowd(raw, self.cost_model.deadline_s)
+            fields[_OTHERS_JOBS] = np.log1p(np.minimum(raw.contention[OTHERS_JOBS], MAX_COUNT)) / 2
         return fields
 
     def _encode_candidates(self, raw: RawState, timeline: Timeline, deadline_s: FloatArray) -> Float32Array:

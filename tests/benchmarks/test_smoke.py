@@ -182,7 +182,7 @@ def tiny_worlds(run: Run) -> Callable[..., dict[str, Pair]]:
 
 def test_generalist(run: Run) -> None:
     tiny = SimpleNamespace(world=World(*resolve("tiny.toml", None), build_catalogue_costs(*resolve("tiny.toml", None)).decisions))
-    assert "| pretrained |" in run("generalist", draw_worlds=lambda *_, **__: [tiny], NUM_EPISODES=4)
+    assert "| pretrained |" in run("generalist", select_judged=lambda _: [tiny], NUM_EPISODES=4)
 
 
 def test_learning(run: Run) -> None:

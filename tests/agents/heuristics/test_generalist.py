@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from pathlib import Path
 
 import msgspec
@@ -10,65 +11,76 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from benchmarks.train_generalist.__main__ import IGNORED, draw_worlds, train_generalist
-from benchmarks.train_generalist.mixed_env import MixedEnv
-from benchmarks.train_generalist.worlds import World
+from benchmarks.train_generalist.__main__ import IGNORED, SHAPE, train_generalist
+from benchmarks.train_generalist.experience import vary_prices
+from benchmarks.train_generalist.worlds import World, draw_worlds
 from drlctl.agents.heuristics.generalist import WEIGHTS, make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.network import ScoringNetwork, price_first_feature
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.envs.cost.catalogue import MAX_DECISIONS, build_catalogue_costs, sample_states
-from drlctl.envs.features.encoder import STATE_FIELDS
-from drlctl.envs.make import load_shipped_profile, resolve
-from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.envs.cost.catalogue import build_catalogue_costs, sample_states
+from drlctl.envs.features.encoder import CANDIDATE, STATE_FIELDS
+from drlctl.envs.make import list_shipped_profiles, load_shipped_profile, resolve
+from drlctl.envs.scenario import load_scenario
 
 pytestmark = pytest.mark.slow
 
 
-def first_worlds() -> list[World]:
-    return [each.world for each in itertools.islice(draw_worlds([load_shipped_profile("digits-cnn")], first_seed=0), 3)]
+def draw_first(count: int) -> list[World]:
+    profiles = [load_shipped_profile(name) for name in list_shipped_profiles()]
+    return list(itertools.islice(draw_worlds(profiles, first_seed=0), count))
 
 
-@pytest.fixture(scope="module")
-def worlds() -> list[World]:
-    return first_worlds()
-
-
-@pytest.mark.long
-def test_worlds_depend_only_on_their_seed(worlds: list[World]) -> None:
-    """The same seed gives the same world, and others differ in machines, links and load."""
-    assert msgspec.json.encode(first_worlds()) == msgspec.json.encode(worlds)
+def test_worlds_depend_only_on_their_seed() -> None:
+    worlds = draw_first(3)
+    assert msgspec.json.encode(draw_first(3)) == msgspec.json.encode(worlds)
     assert len({world.scenario.workload.deadline_s for world in worlds}) == 3
 
 
 @pytest.mark.long
-def test_a_mixed_environment_joins_its_parts(worlds: list[World]) -> None:
-    """Each part's observations and rewards are those of the part alone, missing candidates are masked, and ended parts go."""
+def test_the_worlds_cover_all_actions_and_kinds_of_site() -> None:
+    counts = Counter[str]()
+    for scenario, profile, decisions in draw_first(150):
+        has_variant = any(each.variant != profile.full_variant for each in decisions)
+        traits = {
+            "partition": any(0 < each.cuts[0] < profile.end(each) for each in decisions),
+            "cloud": any(each.cuts[1] < profile.end(each) for each in decisions),
+            "early exit": any(profile.end(each) < profile.num_stages for each in decisions),
+            "confident exit": any(each.early_exit for each in decisions),
+            "codec": any(each.codec != "identity" for each in decisions),
+            "free variant": has_variant and bool(scenario.lossy.always),
+            "degradation": has_variant and bool(scenario.lossy.under_pressure),
+            "exact": not scenario.lossy.named,
+            "privacy": scenario.workload.max_similarity < 1,
+            "large fleet": scenario.topology.num_devices >= 16,
+            "fast server": profile.machines["device"].full_model_s > 20 * profile.machines["edge"].full_model_s,
+            "soft SLO": scenario.workload.soft_slo,
+        }
+        counts.update(traits)
 
-    def make(number: int) -> OffloadVectorEnv:
-        scenario, profile, _ = worlds[number]
-        return OffloadVectorEnv(scenario, profile, 2, pool_size=2)
+    assert counts.pop("soft SLO") >= 2
+    assert min(counts.values()) >= 8, counts
 
-    mixed, alone = MixedEnv(map(make, itertools.cycle(range(3))), 2, MAX_DECISIONS), make(1)
-    joined, _ = mixed.reset(seed=5)
-    separate, _ = alone.reset(seed=[np.random.default_rng(5).integers(2**31, size=2)[1]] * 2)
-    for _ in range(3):
-        num = separate["mask"].shape[1]
-        np.testing.assert_array_equal(joined["candidates"][2:, :num], separate["candidates"])
-        assert joined["mask"].shape == (4, MAX_DECISIONS)
-        assert not joined["mask"][2:, num:].any()
-        joined, rewards, *_ = mixed.step(np.zeros(4, np.int64))
-        separate, expected, *_ = alone.step(np.zeros(2, np.int64))
-        np.testing.assert_array_equal(rewards[2:], expected)
-    first = list(mixed.envs)
-    while not (ended := mixed.step(np.zeros(4, np.int64))[2]).any():
-        assert mixed.envs == first
-    assert [now is not before for now, before in zip(mixed.envs, first, strict=True)] == ended[::2].tolist()
+
+@pytest.mark.parametrize(("log_price", "sign"), [(3.0, -1), (5.0, 1)])
+def test_varied_prices_lead_a_fleet_towards_the_best_use_of_its_edge(log_price: float, sign: int) -> None:
+    """The network prices the predicted cost, and the time on the edge. The fleet costs least at a log price of about 4."""
+    settings = ["topology.num_devices=32", "workload.num_requests=16", "workload.rate_per_s=16", "workload.burst_rate_per_s=18"]
+    scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
+    world = World(scenario, profile, profile.list_tier_decisions("int8")[:2])
+    shape, arrays = price_first_feature(SHAPE)
+    arrays["output_bias"][[CANDIDATE["extra_cost"], CANDIDATE["edge_s"]]] = 2.0, log_price
+
+    experience = vary_prices(world, ScoringNetwork(shape, arrays), np.random.default_rng(0))
+    assert experience is not None
+    samples = experience.decisions
+    assert (samples["weights"] * samples["candidates"][:, :, CANDIDATE["edge_s"]]).sum().sign() == sign
 
 
 @pytest.mark.long
 def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> None:
-    """Both have the same shapes, and give no weight to the ignored features, one of which tells the value network about the world."""
-    train_generalist([load_shipped_profile("digits-cnn")], num_steps=2000, num_worlds=2, num_judged=1, seed=0, path=tmp_path / "weights")
+    """Both have the same shapes, and give no weight to the ignored features."""
+    train_generalist([load_shipped_profile("digits-cnn")], num_rounds=1, num_shown=2, num_judged=1, seed=0, path=tmp_path / "weights")
     trained, installed = load_file(tmp_path / "weights"), load_file(WEIGHTS)
     assert {name: array.shape for name, array in trained.items()} == {name: array.shape for name, array in installed.items()}
     for arrays in (trained, installed):

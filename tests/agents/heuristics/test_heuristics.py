@@ -10,6 +10,7 @@ import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.bandwidth_threshold import BandwidthThreshold
+from drlctl.agents.heuristics.pruning import Pruning
 from drlctl.agents.heuristics.receding_horizon import NUM_LATER, RecedingHorizon
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel, build_cost_model
@@ -280,7 +281,7 @@ def test_the_receding_horizon_plans_later_requests_at_the_prices_of_the_goals() 
 @pytest.fixture
 def _as_published(monkeypatch: pytest.MonkeyPatch) -> None:
     """Mask only the forbidden decisions."""
-    monkeypatch.setattr(Predictor, "find_sensible", lambda self, raw, timeline: self.find_allowed(raw, timeline).T)
+    monkeypatch.setattr(Pruning, "find_sensible", lambda self, raw, timeline: self._predictor.find_allowed(raw, timeline).T)
 
 
 @pytest.mark.parametrize("name", ["neurosurgeon", "edgent", "dads", "offload-unless-full"])

@@ -6,11 +6,15 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.agents.tuning.queue_factors import add_queue_factors, simulate_mean_costs, tune_factors
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.tuned import format_tuned, parse_tuned
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.tuning.queue_factors import add_queue_factors, extend_rule, simulate_mean_costs, tune_factors, tune_plain_rule
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
-from drlctl.envs.scenario import USUAL_QUEUE_FACTORS
+from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario
+from tests.scorecard.episodes import DEGRADE, OVERLOAD, RESNET, SHORT
 
 pytestmark = pytest.mark.slow
 
@@ -29,8 +33,24 @@ def test_tuned_factors_cost_less_on_other_episodes() -> None:
     assert add_queue_factors(tuned, profile) is tuned
     decisions = build_catalogue_costs(tuned, profile).decisions
     assert build_catalogue_costs(tuned, profile).queue_factors == tuned.queue_factors
-    costs = simulate_mean_costs(scenario, profile, decisions, np.array([tuned.queue_factors, (1, 1, 1), (0, 0, 0)]), range(64))
-    assert costs[0] < costs[1:].min()
+    episodes = HeldOut(tuned, profile, decisions, 64, first_seed=0)
+    others = simulate_mean_costs(scenario, profile, decisions, np.array([(1, 1, 1), (0, 0, 0)]), range(64))
+    assert episodes.evaluate_policy(QueuePrice(episodes.cost_model)).mean() < others.min()
+
+
+@pytest.mark.long
+def test_the_extended_rule_is_kept_where_it_saves_cost() -> None:
+    """ResNet-50 at three times the capacity: the plain rule degrades too late."""
+    scenario, profile = resolve(load_scenario(RESNET, settings=[DEGRADE, *OVERLOAD, SHORT]), None)
+    decisions = build_catalogue_costs(scenario, profile).decisions
+    plain = tune_plain_rule(scenario, profile, decisions)
+    extended = extend_rule(plain, profile, decisions)
+
+    episodes = HeldOut(scenario, profile, decisions, 64)
+    rules = [QueuePrice(build_catalogue_costs(each, profile, decisions=decisions)) for each in (plain, extended)]
+    sent = [parse_tuned(format_tuned(rule), episodes.cost_model, episodes.cost_model) for rule in rules]  # as a device gets them
+    of_plain, of_extended = (episodes.evaluate_policy(rule).mean() for rule in sent)
+    assert of_extended < 0.99 * of_plain
 
 
 def test_acknowledgements_make_up_for_rare_heartbeats() -> None:

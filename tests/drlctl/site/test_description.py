@@ -238,6 +238,7 @@ VALUES: dict[str, Any] = {
     "codecs": ["fp16"],
     "traces_url": "http://hub:4318",
     "queue_factors": [2, 2, 2],
+    "load_factors": [1] * 7,
     "max_similarity": 0,
 }
 """For the keys whose type does not tell a valid value."""

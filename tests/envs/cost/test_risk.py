@@ -6,11 +6,8 @@ import math
 
 import numpy as np
 import pytest
-from msgspec.structs import replace
 
 from drlctl.agents.heuristics.greedy import Greedy
-from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import load_scenario
@@ -58,34 +55,3 @@ def test_the_expected_misses_are_near_the_simulated_ones(name: str) -> None:
         raw = step.raw
     assert num_missed > 50
     assert 0.4 < expected / num_missed < 2.5
-
-
-def is_sensible(cuts: tuple[int, int], **state: float) -> bool:
-    raw = RawState.from_observation(make_observation(**state))
-    return bool(
-        PREDICTOR.find_sensible(raw, PREDICTOR.run(raw))[MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2)), 0]
-    )
-
-
-def test_a_cut_that_only_adds_time_and_bytes_is_masked() -> None:
-    assert is_sensible((0, END), deadline_s=10.0)
-    assert not is_sensible((1, END), deadline_s=10.0)
-
-
-def test_a_late_decision_is_masked_unless_all_are_late() -> None:
-    assert not is_sensible((END, END), device__backlog_s=10.0)
-    assert is_sensible((END, END), deadline_s=1e-4)
-
-
-@pytest.mark.parametrize(("link_share", "error_price", "is_allowed"), [(0.9, 1000, False), (1.2, 1000, True), (0.9, 0, True)])
-def test_a_dearer_encoding_is_allowed_only_if_the_link_is_the_bottleneck(link_share: float, error_price: float, is_allowed: bool) -> None:
-    """`link_share`: the time of the plain upload, relative to that on the edge.  The encoding is faster in all cases."""
-    scenario, profile = resolve(
-        load_scenario("grocery", settings=["topology.edge.full_model_s=0.3", f"objective.error={error_price}"]), None
-    )
-    plain = profile.list_tier_decisions("fp32")[1]
-    predictor = Predictor(build_cost_model(profile, scenario, [plain, replace(plain, codec="jpeg10")]))
-    raw = RawState.from_observation(make_observation(deadline_s=10.0, uplink__rate_bytes_per_s=profile.input_bytes / (0.3 * link_share)))
-    timeline = predictor.run(raw)
-    assert timeline.latency_s[1] < timeline.latency_s[0]
-    assert predictor.find_sensible(raw, timeline)[:, 0].tolist() == [True, is_allowed]

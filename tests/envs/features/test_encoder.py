@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.envs.cost.catalogue import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
@@ -87,7 +86,7 @@ def test_candidates_are_the_predictors_numbers() -> None:
     features, prediction = ENCODER.encode(raw).candidates, Predictor(MODEL).predict(raw)
     T = (raw.deadline_s + raw.waited_s)[:, None]
     slack_s = raw.deadline_s[:, None] - prediction.latency_s
-    cost = np.where(np.isfinite(QueuePrice(MODEL).values(raw).T), prediction.cost, np.inf)
+    cost = np.where(prediction.allowed, prediction.cost, np.inf)
     best = cost.min(axis=1, keepdims=True)
     of_miss = 4 * T + 1 + 2
     expected = {
@@ -153,9 +152,12 @@ def test_state_fields_by_hand() -> None:
         "uplink_overdue": 0.4, "uplink_trend": -1.0, "uplink_spread": 0.2, "log_gap": -0.5, "arrival_trend": 2.0,
         "mean_edge_backlog": 0.2, "neighbours_load": 0.9, "mean_neighbours_load": 0.7, "radio_idle": 0.0,
         "latency_price": (1.2 / 8.4) ** 0.5, "error_price": (2 / 8.4) ** 0.5, "byte_price": 0.5, "joule_price": 1, "log_others": np.log(2),
+        "others_on_edge": 0.0, "others_on_wan": 0.0, "others_in_cloud": 0.0,
     }  # fmt: skip
+    requests_in_crowds = 3 * np.e**3 / 0.3 * MODEL.deadline_s / 300
+    expected["crowd"] = requests_in_crowds**2 / (1 + requests_in_crowds**2)
     state = ENCODER.encode_one(msgspec.structs.replace(observation, waited_s=0.15)).state[0]
-    assert {*expected, "log_stakes"} == set(STATE)
+    assert {*expected, "log_stakes", *list(STATE)[STATE["least_miss"] :]} == set(STATE)
     for name, value in expected.items():
         assert state[STATE[name]] == pytest.approx(value, abs=1e-5), name
 
@@ -254,3 +256,26 @@ def test_feature_names_are_unique() -> None:
     names = [field.name for field in STATE_FIELDS + CANDIDATE_FIELDS]
     assert len(set(names)) == len(names)
     assert CANDIDATE_FIELDS[0].name == "extra_cost"
+
+
+def test_the_state_summarises_the_alternatives() -> None:
+    features = ENCODER.encode(states(50, seed=5))
+    is_local = MODEL.mean("uplink_bytes") == 0
+    assert not features.mask.all(axis=1).all()
+
+    for state, candidates, allowed in zip(*features[:3], strict=True):
+        column = dict(zip(CANDIDATE, candidates.T, strict=True))
+        bottleneck = np.max([column["device_load"], column["edge_load"], column["uplink_load"]], axis=0)
+        values = {
+            "least_miss": column["miss"][allowed],
+            "least_error": column["error"][allowed],
+            "least_device_load": column["device_load"][allowed],
+            "local_extra_cost": column["extra_cost"][allowed & is_local],
+            "local_load": column["device_load"][allowed & is_local],
+            "offloaded_extra_cost": column["extra_cost"][allowed & ~is_local],
+            "offloaded_load": bottleneck[allowed & ~is_local],
+            "degraded_load": bottleneck,
+            "degraded_error": column["error"].max(keepdims=True),
+        }
+        for name, among in values.items():
+            assert state[STATE[name]] == pytest.approx(np.arcsinh(20 * among.min(initial=BOUND)) / 2, abs=1e-5), name
