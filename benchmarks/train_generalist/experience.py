@@ -1,4 +1,4 @@
-"""Episodes of the network in one world, as samples for PPO. There are two ways to explore.
+"""Episodes of the network in one world, as samples for PPO. There are three ways to explore.
 
 With *sampled actions*, groups of environments play the same episode, and each draws its actions from the policy.
 An action's advantage is relative to its group, so that bursts and outages add little noise.
@@ -8,11 +8,15 @@ In a fleet, one decision's effect on the others is lost among hundreds of their 
 multiplies the network's prices by random factors for a whole episode. Its advantage is the true cost of all devices, relative to that of
 the others. Source: Sehnke et al., "Parameter-exploring policy gradients", Neural Networks 2010.
 
+Neither leaves a deep local optimum, such as computing everything on an overloaded device under a privacy limit. So the queue price
+*competes* with the network, which imitates it only in the worlds where the rule wins.
+
 In shapes, T is the number of steps, N that of environments, and K is NUM_BEST.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -20,6 +24,7 @@ import torch
 from scipy.special import log_softmax
 
 from benchmarks.train_generalist.worlds import World
+from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import MASKED_LOGIT, Float32, ScoringNetwork
 from drlctl.agents.training.scoring import ObsTensors, StateValue
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder
@@ -35,8 +40,10 @@ PRICE_SPREAD = 0.6
 """The standard deviation of the logarithms of the factors."""
 NUM_VARIED, NUM_VARIED_SLOW = 32, 6
 """Environments with varied prices for each episode, in the compiled and in the event-driven simulator."""
-NUM_PRICE_SAMPLES = 1500
+MAX_SHIFTED = 1500
 """The samples of one episode share their noise, so more of them would outweigh the other worlds."""
+NUM_RACES, FULL_LEAD = 6, 0.1
+"""The episodes that rule and network both play, and the rule's relative lead at which it is imitated with the full weight."""
 CERTAIN = -0.003
 """A decision whose best candidate has a higher log probability teaches nothing."""
 NUM_CRITIC_INPUTS = 3
@@ -110,7 +117,7 @@ def vary_prices(world: World, network: ScoringNetwork, rng: np.random.Generator)
         features = encoder.encode(raw)
         terms = network.price_features(features.state, features.candidates, features.mask)
         varied = _sum_terms(terms * factors[features.mask.nonzero()[0], 0], features.mask)
-        if rng.random() < 4 * NUM_PRICE_SAMPLES / (num_envs * sim.num_requests):
+        if rng.random() < 4 * MAX_SHIFTED / (num_envs * sim.num_requests):
             logits = _sum_terms(terms, features.mask)
             best = _rank(np.maximum(log_softmax(logits, axis=1), log_softmax(varied, axis=1)))
             steps.append((features.state, *(each[envs[:, None], best] for each in (features.candidates, logits, varied))))
@@ -125,12 +132,53 @@ def vary_prices(world: World, network: ScoringNetwork, rng: np.random.Generator)
     advantages = (np.median(costs) - costs) / (costs.std() + 0.03 * costs.mean())
     advantages = np.tile(advantages - advantages.mean(), len(steps) * num_episodes)
 
-    state, candidates, logits, varied = map(np.stack, zip(*steps, strict=True))
+    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)
+
+
+def compete_with_rule(world: World, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
+    """The queue price's decisions in the states that it and the network visit; None unless it clearly costs less in this world."""
+    num_envs = 2 * NUM_RACES
+    sim = choose_simulator(world.scenario)(*world[:2], num_envs, decisions=world.decisions, expected_error=True, pool_size=1)
+    encoder = Encoder(sim.cost_model)
+    rule = QueuePrice(sim.cost_model, dtype=np.float32)
+    envs = np.arange(num_envs)
+    raw = sim.reset(rng.integers(2**31) + envs % NUM_RACES)
+
+    steps = []
+    costs = np.zeros(num_envs)
+    for _ in range(sim.num_requests):
+        features = encoder.encode(raw)
+        logits = network.compute_logits(features.state, features.candidates, features.mask)
+        of_rule = rule.values(raw).argmin(axis=0)
+        advised = np.full(logits.shape, MASKED_LOGIT, np.float32)
+        advised[envs, of_rule] = 0.0
+
+        best = _rank(np.maximum(log_softmax(logits, axis=1), advised))
+        steps.append((features.state, *(each[envs[:, None], best] for each in (features.candidates, logits, advised))))
+
+        step = sim.step(np.where(envs < NUM_RACES, of_rule, logits.argmax(axis=1)))
+        raw = step.raw
+        costs -= step.reward
+
+    leads = (costs[NUM_RACES:] - costs[:NUM_RACES]) / costs.mean()
+    sure_lead = leads.mean() - leads.std() / NUM_RACES**0.5
+    if sure_lead < FULL_LEAD / 10:
+        return None
+    return _shift_policy(steps, np.full(num_envs * len(steps), min(1.0, sure_lead / FULL_LEAD)), num_envs * sim.num_requests, rng)
+
+
+def _shift_policy(steps: Sequence[tuple[Float32, ...]], advantages: np.ndarray, num_steps: int, rng: np.random.Generator) -> Experience:
+    """Samples that move the policy towards another one where `advantages` [T * N] are positive, and away from it elsewhere.
+
+    Each step has the states, the candidates, and the logits of the policy and of the other one.
+    """
+    state, candidates, logits, other_logits = map(np.stack, zip(*steps, strict=True))
     observed = _pack(state, candidates, logits)
-    shift = _pack(state, candidates, varied)["log_probabilities"].exp() - observed["log_probabilities"].exp()
+    shift = _pack(state, candidates, other_logits)["log_probabilities"].exp() - observed["log_probabilities"].exp()
     observed["weights"] = torch.tensor(advantages[:, None], dtype=torch.float32) * shift
-    kept = torch.from_numpy(rng.permutation(np.flatnonzero(shift.abs().sum(dim=1) > 0.01))[:NUM_PRICE_SAMPLES])
-    return Experience({name: values[kept] for name, values in observed.items()}, None, num_envs * sim.num_requests)
+
+    kept = torch.from_numpy(rng.permutation(np.flatnonzero(shift.abs().sum(dim=1) > 0.01))[:MAX_SHIFTED])
+    return Experience({name: values[kept] for name, values in observed.items()}, None, num_steps)
 
 
 def centre_groups(values: torch.Tensor) -> torch.Tensor:
@@ -161,7 +209,7 @@ def _pack(state: Float32, candidates: Float32, logits: Float32) -> ObsTensors:
     return {
         "state": torch.from_numpy(state).flatten(end_dim=1),
         "candidates": torch.nn.functional.pad(torch.from_numpy(candidates), (0, 0, 0, missing)).flatten(end_dim=1),
-        "mask": (padded > padded.amax(dim=1, keepdim=True) - 25).float(),
+        "mask": (padded > MASKED_LOGIT).float(),
         "log_probabilities": padded.log_softmax(dim=1),
     }
 

@@ -12,7 +12,15 @@ import numpy as np
 import torch
 from msgspec.structs import replace
 
-from benchmarks.train_generalist.experience import GROUP_SIZE, NUM_CRITIC_INPUTS, Experience, centre_groups, sample_actions, vary_prices
+from benchmarks.train_generalist.experience import (
+    GROUP_SIZE,
+    NUM_CRITIC_INPUTS,
+    Experience,
+    centre_groups,
+    compete_with_rule,
+    sample_actions,
+    vary_prices,
+)
 from benchmarks.train_generalist.worlds import World
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, StateValue
@@ -25,8 +33,10 @@ LEARNING_RATE, CRITIC_LEARNING_RATE = 1e-3, 2e-3
 CLIP_RANGE, MAX_RATIO = 0.3, 4.0
 """MAX_RATIO also limits the loss of a bad candidate that has become likely. Source: Ye et al., dual-clip PPO, AAAI 2020."""
 ENTROPY_COEFFICIENT = 0.01
-LARGE_FLEET, VARIED_SHARE = 4, 0.15
-"""Fleets of at least this size are explored with varied prices, and so is this share of the other worlds."""
+LARGE_FLEET = 4
+"""In a fleet of at least this size, actions are not sampled."""
+VARIED_FLEET_SHARE, VARIED_SHARE = 0.7, 0.15
+"""The shares of those fleets, and of the other worlds, that are explored with varied prices."""
 SLOW_SHARE = 0.3
 """The share of the event-driven worlds that are played. Each takes as long as ten others."""
 
@@ -48,7 +58,7 @@ class Improver:
         """Collect new experience, and learn. `progress` rises from 0 to 1 in a training."""
         network = ScoringNetwork(self._scorer.shape, self._scorer.arrays())
         for _ in range(WORLDS_PER_ROUND):
-            if (experience := self._explore(next(worlds), network)) is not None:
+            for experience in filter(None, self._explore(next(worlds), network)):
                 self._recent.append(experience)
                 self.num_steps += experience.num_steps
 
@@ -61,12 +71,18 @@ class Improver:
         for batch in _draw_batches([each.decisions for each in self._recent], 1):
             _descend(self._optimiser, self._compute_loss(batch, ENTROPY_COEFFICIENT * (1 - 0.7 * progress)))
 
-    def _explore(self, world: World, network: ScoringNetwork) -> Experience | None:
+    def _explore(self, world: World, network: ScoringNetwork) -> Iterator[Experience | None]:
+        rng = self._rng
         if list_event_driven_features(world.scenario):
-            return vary_prices(world, network, self._rng) if self._rng.random() < SLOW_SHARE else None
-        if world.scenario.topology.num_devices >= LARGE_FLEET or self._rng.random() < VARIED_SHARE:
-            return vary_prices(world, network, self._rng)
-        return sample_actions(world, network, self.critic, self._rng)
+            if rng.random() < SLOW_SHARE:
+                yield vary_prices(world, network, rng)
+            return
+
+        if world.scenario.topology.num_devices >= LARGE_FLEET:
+            yield vary_prices(world, network, rng) if rng.random() < VARIED_FLEET_SHARE else compete_with_rule(world, network, rng)
+            return
+        yield compete_with_rule(world, network, rng)
+        yield vary_prices(world, network, rng) if rng.random() < VARIED_SHARE else sample_actions(world, network, self.critic, rng)
 
     def _compute_loss(self, batch: ObsTensors, entropy_coefficient: float) -> torch.Tensor:
         log_probabilities = self._scorer(batch).log_softmax(dim=1)

@@ -125,6 +125,8 @@ def build_all_decisions(profile: Profile, scenario: Scenario) -> CostModel:
     errors = zip(every.decisions, every.mean("expected_error"), strict=True)
     useful = [decision for decision, error in errors if error < 1]
     _warn_of_unused_settings(profile, scenario, useful)
+    if every.escalations and min(every.exit_path_share[path] for path in every.escalations) == 1:
+        log.warning("every cascade of %s would always escalate; add it again with more examples, or lower lossy.agreement", profile.model)
     if useful:
         return every.restrict(useful)
     return every

@@ -17,7 +17,7 @@ from tests.runtime.models.colour_classifier import PALETTE, draw_photo, write_cl
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
 
-LIMIT_S = 180.0
+LIMIT_S = 60.0
 
 
 def test_a_cascade_keeps_its_target(tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -164,18 +164,14 @@ class Traffic:
 
 
 @pytest.fixture
-def old_version(tmp_path: Path, has_other_features: bool) -> Path:
-    """A checkout of 0.3.0. With other features, this version cannot run any of its networks."""
+def old_version(tmp_path: Path) -> Path:
+    """A checkout of 0.3.0. Its features differ, so this version cannot run any of its networks."""
     archive = subprocess.run(["git", "-C", ROOT, "archive", OLD_COMMIT], capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"needs commit {OLD_COMMIT} in the Git history")
     folder = tmp_path / "0.3.0"
     folder.mkdir()
     subprocess.run(["tar", "-xC", folder], input=archive.stdout, check=True)
-
-    if has_other_features:
-        encoder = folder / "envs/features/encoder.py"
-        encoder.write_text(encoder.read_text().replace('SCHEMA = "6"', 'SCHEMA = "5"'))
     return folder
 
 
@@ -245,9 +241,8 @@ def read_releases(first: Machine) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in (first.home / "site/releases").glob("[0-9]*")}
 
 
-@pytest.mark.parametrize("has_other_features", [False, True], ids=["0.3.0", "other features"])
 @pytest.mark.parametrize("is_controller_first", [True, False], ids=["controller first", "devices first"])
-def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first: bool, has_other_features: bool) -> None:
+def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first: bool) -> None:
     first, *devices = machines
     configuration = first.run("release", "--describe")
     releases = read_releases(first)
@@ -273,9 +268,8 @@ def test_an_upgrade_keeps_the_site(machines: list[Machine], is_controller_first:
 
         assert tomllib.loads(first.run("release", "--describe")) == rename_keys(tomllib.loads(configuration))
         assert read_releases(first) == releases
-        until(lambda: len(list_problems(first)) == has_other_features, LIMIT_S)
-        if has_other_features:
-            _follow_advice(first)
+        until(lambda: len(list_problems(first)) == 1, LIMIT_S)
+        _follow_advice(first)
 
         assert json.loads(first.run("release", "--slo", "25s", "--json"))["result"] == "everywhere"
         rollout = json.loads(first.run("rollback", "--json"))["rollout"]

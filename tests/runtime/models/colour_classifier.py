@@ -27,7 +27,7 @@ def write_classifier(folder: Path) -> Path:
     body = f"c0 = Conv(x, w0)  r0 = Relu(c0)  {'  '.join(layers)}  {tail}"
 
     (folder / "samples").mkdir()
-    for seed in range(48):
+    for seed in range(90):
         (folder / "samples" / f"{seed}.jpg").write_bytes(draw_photo(seed, seed % len(PALETTE)))
     return write(folder, f"(float[1,3,{SIDE},{SIDE}] x) => (float[1,{len(PALETTE)}] y) {{ {body} }}", **weights)
 
