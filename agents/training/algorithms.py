@@ -88,10 +88,10 @@ def make_ppo(env: SB3VecEnv, config: PPOConfig, seed: int, kind: type[PPO] = PPO
     )
 
 
-def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int) -> ExploringDQN:
+def make_dqn(env: SB3VecEnv, config: DQNConfig, seed: int, kind: type[ExploringDQN] = ExploringDQN) -> ExploringDQN:
     """An untrained DQN agent."""
     scoring = ScoringConfig(network=config.network, score_unit=config.reward_scale / config.exploration_sharpness)
-    agent = ExploringDQN(
+    agent = kind(
         CandidateScoringDQNPolicy,
         env,
         learning_rate=make_linear_schedule(config.learning_rate, config.final_learning_rate_fraction),

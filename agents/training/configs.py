@@ -47,10 +47,6 @@ class PPOConfig(Config, kw_only=True):
     max_grad_norm: Positive = 1.0
 
 
-TAU_CONFIG = PPOConfig(learning_rate=3e-3, n_epochs=4, entropy_coefficient=0.003, value_coefficient=0.0)
-"""For the policy that decides a training job's tau (agents/training/tau_ppo.py), which needs no horizon, discount or scale."""
-
-
 class DQNConfig(Config, kw_only=True):
     """Deep Q-learning.  Source: Mnih et al., Nature 2015; parameters as in stable-baselines3."""
 
@@ -71,6 +67,12 @@ class DQNConfig(Config, kw_only=True):
     """Exploration draws candidates from the softmax of this times Q, Q in units of cost."""
     max_grad_norm: Positive = 10.0
 
+
+TAU_PPO_CONFIG = PPOConfig(learning_rate=3e-3, n_epochs=4, entropy_coefficient=0.003, value_coefficient=0.0)
+TAU_DQN_CONFIG = DQNConfig(
+    reward_scale=1.0, learning_rate=1e-3, learning_starts=1, gradient_steps=50, gamma=0.99, exploration_sharpness=5.0
+)
+"""For the policy that decides a training job's tau (agents/training/tau_agents.py).  Both have the same network."""
 
 CONFIGS: dict[Algorithm, type[PPOConfig | DQNConfig]] = {"ppo": PPOConfig, "dqn": DQNConfig}
 FINE_TUNING = {"ppo": {"learning_rate": 3e-4}}

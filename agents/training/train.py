@@ -32,11 +32,11 @@ from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Pro
 from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.learned.network import NetworkShape, Weights, price_first_feature
 from drlctl.agents.training.algorithms import ExploringDQN, PairedPPO, fit_inputs, get_scorer, make_dqn, make_ppo
-from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, PPOConfig, build_config
+from drlctl.agents.training.configs import TAU_PPO_CONFIG, Algorithm, DQNConfig, PPOConfig, build_config
 from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, make_network_chooser
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
 from drlctl.agents.training.scoring import CandidateScorer
-from drlctl.agents.training.tau_ppo import TauPPO
+from drlctl.agents.training.tau_agents import make_tau_agent
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, evaluate_fixed_taus, evaluate_references
 from drlctl.agents.tuning.tau_rules import TauTuner
@@ -65,6 +65,8 @@ NUM_EVALUATIONS = 10
 """Evaluations during the training for one device.  A fleet has fewer, because each takes longer."""
 TAU_SHARE = 0.8
 """Share of the steps that train the policy for tau, since a round has many requests."""
+TAU_VARIED_SHARE = 1.0
+"""The best tau differs between links, and hardly within an episode.  So each episode in which it is learned draws its links."""
 NUM_TAU_GROUPS = 16
 """Maximum number of groups, each with its own episode, that run together while tau is learned."""
 _PACKAGES = ("drlctl", "numpy", "stable_baselines3", "torch")
@@ -116,15 +118,15 @@ def train(
     `timesteps`, `num_envs` and `config` default to the scenario's, `decisions` to the catalogue.  The policy is evaluated on `num_held_out`
     episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
     has the network that costs least there.  By default the evaluations take about as many steps as the training.  The same arguments
-    give the same network.  The share `training.varied_share` of the training and of that comparison has other links and loads.
+    give the same network.  The share `training.varied_share` of the training for requests and of that comparison has other links and loads.
     Under goals, rewards and scores include the prices of `fix_prices`.  `fine_tune`: start from the pretrained policy.
 
     `resume` continues from the folder's checkpoint, if there is one.  It needs the same arguments as before, and a folder that you
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
 
     In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The first steps train the
-    policy for requests at this tau.  The policy for tau then imitates the tuned threshold rule, and PPO goes on from there
-    (agents/training/tau_ppo.py), for `tau_share` of the steps.  If that is 1, the initial network decides the requests.
+    policy for requests at this tau.  The policy for tau then imitates the tuned threshold rule, and `algo` goes on from there
+    (agents/training/tau_agents.py), for `tau_share` of the steps.  If that is 1, the initial network decides the requests.
     With an `executor`, that rule is tuned there during the first steps.
 
     Raises InvalidProfile when the profile does not match the scenario, InvalidInput when a run is resumed with other arguments or from a
@@ -196,12 +198,12 @@ def train(
             shaping=False,
             autoreset_mode="SameStep",
             pool_size=1,
-            varied_share=scenario.training.varied_share,
+            varied_share=TAU_VARIED_SHARE,
         )
         imitated_rule = find_tau_rule().rule
         assert imitated_rule is not None
-        tau_env = SB3VecEnv(TauEnv(runs, make_network_chooser(best.build_network()), imitated_rule))
-        learn(make_ppo(tau_env, TAU_CONFIG, seed, TauPPO), eval_callback, folder if resume else None, logger)
+        tau_env = TauEnv(runs, make_network_chooser(best.build_network()), imitated_rule)
+        learn(make_tau_agent(tau_env, algo, seed), eval_callback, folder if resume else None, logger)
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(
         bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds
@@ -209,7 +211,7 @@ def train(
 
 
 def _tune_tau_rule(scenario: Scenario, profile: Profile, num_episodes: int) -> TauControl:
-    return TauTuner(scenario, profile, num_episodes).tune_threshold()
+    return TauTuner(scenario, profile, num_episodes, TAU_VARIED_SHARE).tune_threshold()
 
 
 def _count_held_out(scenario: Scenario, num_steps: int) -> int:
@@ -272,7 +274,7 @@ def make_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: 
 
 def make_fixed_tau_network(cost_model: CostModel) -> Weights:
     """A network for tau that keeps the job's initial one."""
-    network = TAU_CONFIG.network
+    network = TAU_PPO_CONFIG.network
     shape = NetworkShape(
         state_size=len(list_state_fields(cost_model)),
         candidate_size=len(TAU_FIELDS),

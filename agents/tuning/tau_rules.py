@@ -53,9 +53,10 @@ def coordinate_search(cost_of: Callable[..., float], rows: Sequence[Sequence[Any
 class TauTuner:
     """Tunes rules for the training job of a scenario.  The same arguments give the same rules."""
 
-    def __init__(self, scenario: Scenario, profile: Profile, most_episodes: int = NUM_EPISODES) -> None:
+    def __init__(self, scenario: Scenario, profile: Profile, most_episodes: int = NUM_EPISODES, varied_share: float = 0.0) -> None:
+        """`varied_share`: the share of the episodes with other links and loads than the scenario's."""
         num_episodes = min(most_episodes, NUM_EPISODES_SLOW if list_event_driven_features(scenario) else NUM_EPISODES)
-        self._held_out = HeldOut(scenario, profile, None, num_episodes, first_seed=FIRST_SEED)
+        self._held_out = HeldOut(scenario, profile, None, num_episodes, first_seed=FIRST_SEED, varied_share=varied_share)
         job = self._held_out.cost_model.job
         assert job is not None, "rules for tau need a training job"
         self._job = job

@@ -1,7 +1,7 @@
 """The vector environment that trains the policy for a training job's tau, its local steps per round.
 
 A trained policy decides the requests.  Environments form groups that all run the same episode, with the same arrivals and links, so that
-their rewards differ only by their taus (agents/training/tau_ppo.py).
+their rewards differ only by their taus (agents/training/tau_agents.py).
 """
 
 from __future__ import annotations

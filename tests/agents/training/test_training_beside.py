@@ -11,20 +11,21 @@ import msgspec
 import numpy as np
 import pytest
 from stable_baselines3.common.logger import Logger
+from stable_baselines3.common.save_util import load_from_zip_file
+from stable_baselines3.dqn.policies import DQNPolicy
 
 from drlctl.agents.heuristics.tau_rules import ThresholdTau
 from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.training.algorithms import make_ppo
-from drlctl.agents.training.configs import TAU_CONFIG, Algorithm, DQNConfig, PPOConfig
+from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.agents.training.folder import BUNDLE_NAME, TAUS_NAME, CurvePoint
-from drlctl.agents.training.tau_ppo import TauPPO, compute_group_advantages, find_last_of_rounds
+from drlctl.agents.training.tau_agents import compute_group_advantages, find_last_of_rounds, find_later_samples, make_tau_agent
 from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.tau_env import TauEnv
-from drlctl.agents.wrappers.vecenv import SB3VecEnv
+from drlctl.envs.make import resolve
 from drlctl.envs.objective import Objective
-from drlctl.envs.scenario import Scenario
+from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle
@@ -145,20 +146,62 @@ def test_both_phases_are_one_run(folder: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_dqn_learns_the_requests_beside_a_job(tmp_path: Path) -> None:
-    """With DQN for requests, the bundle also has a tau network, which PPO trains."""
-    bundle = run(tmp_path, "dqn", timesteps=256).bundle
+def test_dqn_learns_tau_too_and_across_links(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_env = Mock(wraps=OffloadVectorEnv)
+    monkeypatch.setattr("drlctl.agents.training.train.OffloadVectorEnv", make_env)
+    monkeypatch.setattr("drlctl.agents.training.tau_agents.NUM_IMITATION_STEPS", 5)
+    bundle = run(tmp_path, "dqn", timesteps=1024).bundle
     assert bundle.manifest.algorithm == "dqn"
     assert bundle.build_tau_network() is not None
 
+    saved, *_ = load_from_zip_file(tmp_path / TAUS_NAME)
+    assert saved is not None
+    assert issubclass(saved["policy_class"], DQNPolicy)
+    assert saved["_n_updates"] > 0
+    assert make_env.call_args.kwargs["varied_share"] == 1
+    assert run(tmp_path, "dqn", timesteps=1024, resume=True).bundle.manifest.digest == bundle.manifest.digest
+
 
 @pytest.mark.long
-def test_the_first_update_imitates_the_rule() -> None:
+@pytest.mark.parametrize("algo", ["ppo", "dqn"])
+def test_an_agent_unlearns_a_poor_rule(algo: Algorithm, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a slow uplink, the rule's tau of 2 spends most of the time sending."""
+    settings = ["objective.loss_drop=1000", "workload.num_requests=40", "topology.uplink.rate={kind='constant', bytes_per_s=1e5}"]
+    pair = resolve(load_scenario("demo", settings=[*settings, "workload.burst_rate_per_s=4"]), None)
+    inner = OffloadVectorEnv(*pair, 8 * GROUP_SIZE, shaping=False, autoreset_mode="SameStep", pool_size=1)
+    env = TauEnv(inner, lambda features: features.candidates[:, :, 0].argmin(axis=1), ThresholdTau((2,) * 4, 0.0, 0.0))
+    monkeypatch.setattr("drlctl.agents.training.tau_agents.NUM_IMITATION_STEPS", 100)
+    agent = make_tau_agent(env, algo, 1)
+    agent.set_logger(Logger(None, []))
+
+    def measure_loss_drop() -> float:
+        features, _ = env.reset(seed=2)
+        loss_drop = 0.0
+        for _ in range(40):
+            features, *_, infos = env.step(agent.predict(features, deterministic=True)[0])
+            loss_drop += infos["loss_drop"].mean()
+        return loss_drop
+
+    agent.learn(1)
+    imitated = measure_loss_drop()
+    agent.learn(8 * 40 * env.num_envs, reset_num_timesteps=False)
+    assert measure_loss_drop() > 1.1 * imitated
+
+
+def test_n_step_returns_end_with_their_run() -> None:
+    later, is_over = find_later_samples(np.array([0, 0, 0, 1, 1, 1, 1]), 2)
+    assert is_over.tolist() == [False, True, True, False, False, True, True]
+    assert later[~is_over].tolist() == [2, 5, 6]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("algo", ["ppo", "dqn"])
+def test_the_first_update_imitates_the_rule(algo: Algorithm) -> None:
     """The rule wants the least tau in quiet times and the greatest in busy ones.  The job begins with neither."""
     inner = OffloadVectorEnv(*scenario_and_profile(), 16 * GROUP_SIZE, shaping=False, autoreset_mode="SameStep")
     rule = ThresholdTau((1, 1, 20, 20), slow_bytes_per_s=0.0, busy_per_s=6.0)
     env = TauEnv(inner, lambda features: features.candidates[:, :, 0].argmin(axis=1), rule)
-    agent = make_ppo(SB3VecEnv(env), TAU_CONFIG, 1, TauPPO)
+    agent = make_tau_agent(env, algo, 1)
     agent.set_logger(Logger(None, []))
     agent.learn(1)
     features, _ = env.reset(seed=2)

@@ -70,7 +70,7 @@ def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 @pytest.mark.timeout(600)
 def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.agents.training.train.NUM_HELD_OUT", 4)
-    monkeypatch.setattr("drlctl.agents.training.tau_ppo.NUM_IMITATION_STEPS", 5)
+    monkeypatch.setattr("drlctl.agents.training.tau_agents.NUM_IMITATION_STEPS", 5)
     monkeypatch.setattr("drlctl.agents.tuning.tau_rules.NUM_EPISODES", 2)
     site = tmp_path / "site"
 
