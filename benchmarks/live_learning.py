@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import gymnasium
 import numpy as np
@@ -18,6 +18,7 @@ from stable_baselines3.common.monitor import Monitor
 
 import drlctl  # noqa: F401  # registers the environments
 from drlctl.envs.features.encoder import CANDIDATE
+from drlctl.envs.offload import OffloadEnv
 
 LIVE = "drlctl/OffloadLive-v1"
 SCENARIO = "congested"
@@ -36,7 +37,7 @@ class Played(NamedTuple):
     """Means over the held-out episodes."""
 
     cost: float
-    """Per request."""
+    """Per request, without the penalty for a slow agent."""
     fallback_share: float
     waited_s: float
 
@@ -60,9 +61,9 @@ def play(env: gymnasium.Env[Any, Any], choose: Choose, pause_s: float = 0.0) -> 
             observation, reward, is_over, is_truncated, info = env.step(choose(observation))
             if is_truncated:
                 raise SystemExit(info["error"])
-            cost -= float(reward)
+            cost -= float(reward) - info["reward_terms"]["slow_agent"]
             waited_s += info["waited_s"]
-            deciders += [outcome.decided_by for outcome in info["outcomes"]]
+            deciders += [outcome.decided_by for outcome in cast(OffloadEnv, env.unwrapped).outcomes]
     return Played(cost / len(deciders), deciders.count("fallback") / len(deciders), waited_s / len(HELD_OUT))
 
 

@@ -22,6 +22,7 @@ from drlctl.agents.policy import Policy
 from drlctl.agents.training.configs import Algorithm
 from drlctl.client.client import Client
 from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.make import AnyProfile, AnyScenario, resolve
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -162,7 +163,8 @@ def simulate(scenario: AnyScenario, policy: str | Path | HeuristicFactory, *, se
     check_bundles(part)
     decisions = build_cost_model(measured, chosen)
     (made,) = make_part_policies(part, decisions)[name]
-    episode = run_episode(EventSystem(chosen, measured, split=SPLIT), made, seed, fallback=QueuePrice(decisions))
+    system = EventSystem(chosen, measured, split=SPLIT)
+    episode = run_episode(system, made, seed, fallback=QueuePrice(decisions), rules=build_owner_rules(chosen, measured))
     records = Annotator("", chosen, "simulated", RecordSources(exit_ends=measured.exit_ends)).make_records(episode)
     return sorted(records, key=lambda record: record.request_id)
 

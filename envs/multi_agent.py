@@ -16,7 +16,8 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
     """Devices that share servers.  Each acts whenever its dispatcher asks for a decision, so one may act several times in a row.
 
     Agents are `device`, `device-1` and so on.  Their spaces are those of OffloadEnv, and `infos[agent]["action_mask"]` has the mask.
-    An agent's reward is minus the cost of its own requests, so the sum over all agents is minus the cost of the fleet.
+    The other entries of an agent's info are those of OffloadEnv, for the agent's last action.
+    An agent's reward is minus the cost of its own requests, plus the reward for a training job.  Together they get OffloadEnv's.
     All agents terminate together, after the last request.  Before its first request, an agent observes zeros.
     """
 
@@ -39,7 +40,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
 
     def reset(self, seed: int | None = None, options: dict[str, Any] | None = None) -> None:
         """Start an episode.  Raises as `OffloadEnv.reset`."""
-        features, info = self._env.reset(seed=seed, options=options)
+        features, _ = self._env.reset(seed=seed, options=options)
         self.agents = list(self.possible_agents)
         self.rewards = dict.fromkeys(self.agents, 0.0)
         self._cumulative_rewards = dict.fromkeys(self.agents, 0.0)
@@ -47,7 +48,7 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         self.truncations = dict.fromkeys(self.agents, False)
         self.infos: dict[str, dict[str, Any]] = {agent: {} for agent in self.agents}
         self._seen = dict.fromkeys(self.agents, _make_zeros(features))
-        self._select(features, info)
+        self._select(features)
 
     def observe(self, agent: str) -> FeatureDict:
         """The features of the agent's latest request."""
@@ -61,25 +62,27 @@ class FleetEnv(AECEnv):  # type: ignore[misc]  # pettingzoo has no types
         self._cumulative_rewards[self.agent_selection] = 0.0
         features, _, terminated, truncated, info = self._env.step(action)
         self._clear_rewards()
-        for request_id, cost in info["charges"].items():
+        self.infos[self.agent_selection] = self.infos[self.agent_selection] | info
+        self.rewards[self.possible_agents[0]] += info["job_reward"]  # a scenario with a job has one device
+        for request_id, cost in self._env.charges.items():
             self.rewards[self._find_agent(request_id)] -= cost
         self._accumulate_rewards()
         if terminated or truncated:
             self.terminations = dict.fromkeys(self.agents, terminated)
             self.truncations = dict.fromkeys(self.agents, truncated)
         else:
-            self._select(features, info)
+            self._select(features)
 
     def close(self) -> None:
         """End the episode."""
         self._env.close()
 
-    def _select(self, features: FeatureDict, info: dict[str, Any]) -> None:
-        agent = self.agent_selection = self._find_agent(info["observation"].request_id)
+    def _select(self, features: FeatureDict) -> None:
+        assert self._env.observed is not None, "the episode goes on"
+        agent = self.agent_selection = self._find_agent(self._env.observed.request_id)
         self._seen[agent] = features
-        is_discrete = isinstance(self._env.action_space, spaces.Discrete)
-        mask = {"action_mask": self._env.action_masks().astype(np.int8)} if is_discrete else {}
-        self.infos[agent] = {"observation": info["observation"], **mask}
+        mask = {"action_mask": self._env.action_masks().astype(np.int8)} if isinstance(self._env.action_space, spaces.Discrete) else {}
+        self.infos[agent] = self.infos[agent] | mask
 
     def _find_agent(self, request_id: int) -> str:
         return self.possible_agents[request_id // self._requests_per_device]

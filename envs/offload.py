@@ -11,14 +11,10 @@ from gymnasium import spaces
 from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
-from drlctl.envs.objective import (
-    TRAINING_TERM,
-    JobProgress,
-    OwnPrice,
-    price_job,
-)
+from drlctl.envs.objective import OwnPrice
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.render import RENDER_MODES, Renderer
 from drlctl.envs.rewards import Rewards
@@ -59,17 +55,28 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     ## Information
 
+    Infos have only numbers and strings, under string keys.
+
     | Key | Contents |
     |---|---|
-    | `outcomes` | an `Outcome` for each request that ended since the last decision |
-    | `reward_terms` | the reward by term, among them `shaping` |
-    | `charges` | minus the reward, by the id of the request that caused it |
-    | `costs` | the sums of `miss`, `error`, `uplink_bytes` and `energy_joules` of the ended requests, for constrained learning |
-    | `decision`, `request_id` | the decision of this step and its request |
-    | `observation` | the next request's observation in physical units, an `Observation`; None after the last one |
+    | `request_id` | the request that this step has decided; after `reset`, the first one |
+    | `is_replaced` | whether the action broke a rule of the owner, so that the nearest allowed one was carried out |
+    | `num_ended`, `num_answered` | the requests that ended in this step, and those of them that were on time |
+    | `costs` | the sums of their `miss`, `error`, `uplink_bytes` and `energy_joules`, for constrained learning |
+    | `loss_drop`, `job_reward` | decrease of the training job's loss in this step, and the part of the reward for it |
+    | `reward_terms` | the reward by term, among them `shaping` and `slow_agent` |
     | `is_success` | SLO attainment: share of the episode's finished requests that were on time |
     | `waited_s` | time for which the live workload waited for this decision; 0 if it came in time, and in the simulator |
     | `error` | the reason of a truncation |
+
+    `env.unwrapped` has the objects of the last step:
+
+    | Attribute | Contents |
+    |---|---|
+    | `decision` | the `Decision` that was carried out |
+    | `outcomes` | an `Outcome` for each request that ended |
+    | `charges` | what each request was charged, by its id |
+    | `observed` | the next request's `Observation`, in physical units; None after the last one |
 
     ## Several devices
 
@@ -105,17 +112,20 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self._system = system
         self.render_mode = render_mode
         self._renderer = Renderer(render_mode) if render_mode is not None else None
-        self._last: tuple[Decision | None, tuple[Outcome, ...]] = (None, ())
+        self.observed: Observation | None = None
+        self.decision: Decision | None = None
+        self.outcomes: tuple[Outcome, ...] = ()
+        self.charges: dict[int, float] = {}
+        self._rules = OwnerRules(cost_model)
         self._shaping = shaping
         self._rewards = Rewards(cost_model, own_price, expected_error=expected_error)
         self._encoder = Encoder(cost_model)
         self._view = make_view(cost_model, view)
         self.observation_space = self._view.space
         self.action_space: spaces.Space[Any] = make_action_space(cost_model, view)
-        self._step: SystemStep | None = None
         self._features: Features | None = None
-        self._early: tuple[Outcome, ...] = ()
-        """Requests that ended before the first decision.  `reset` has no reward, so they count in the first step."""
+        self._early: SystemStep | None = None
+        """What happened before the first decision.  `reset` has no reward, so it counts in the first step."""
         self._num_ended = self._num_answered = 0
 
     def reset(self, *, seed: int | None = None, options: dict[str, Any] | None = None) -> tuple[FeatureDict, dict[str, Any]]:
@@ -124,7 +134,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         Raises SystemFailure if the system does not start, or if the episode ends before any request needs a decision.
         """
         super().reset(seed=seed)
-        self._step = None
+        self.observed = None
         step = self._system.reset(seed if seed is not None else int(self.np_random.integers(2**31)))
         if step.observation is None:
             raise SystemFailure(
@@ -133,41 +143,51 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
             )
         self._num_ended = self._num_answered = 0
         self._rewards.prepaid.clear()
-        self._early = step.outcomes
-        self._step = step
-        self._last = (None, ())
+        self._early = step
+        self.observed = step.observation
+        self.decision = None
+        self.outcomes = ()
+        self.charges = {}
+        features = self._encode(step.observation)
         self._show()
-        return self._encode(step.observation), {"request_id": step.observation.request_id, "observation": step.observation}
+        return features, {"request_id": step.observation.request_id}
 
     def step(self, action: Action) -> tuple[FeatureDict, float, bool, bool, dict[str, Any]]:
         """Decide the observed request and wait for the next one.  Raises InvalidDecision for an action outside the space."""
-        if self._step is None or self._step.observation is None:
+        if self.observed is None or self._features is None:
             raise SystemFailure("no request awaits a decision; call reset first")
-        indices = np.atleast_1d(check_action(self.action_space, action)).tolist()
-        decision = self._decision(indices, self._step.observation)
-        request_id = self._step.observation.request_id
-        info: dict[str, Any] = {"decision": decision, "request_id": request_id}
-        predicted = {request_id: self._rewards.predict_cost(self._raw, indices[0])} if self._shaping else {}
+        chosen, *tau_row = np.atleast_1d(check_action(self.action_space, action)).tolist()
+        (allowed,) = self._rules.enforce(self._raw, np.array([chosen]), self._features.mask).tolist()
+        self.decision = self._decision([allowed, *tau_row], self.observed)
+        request_id = self.observed.request_id
+        info: dict[str, Any] = {"request_id": request_id, "is_replaced": allowed != chosen}
+        predicted = {request_id: self._rewards.predict_cost(self._raw, allowed)} if self._shaping else {}
+
         try:
-            step = self._system.execute(decision)
+            step = self._system.execute(self.decision)
         except (SystemFailure, PeerError) as exc:  # truncate, so that training goes on with the next episode
             step = SystemStep(observation=None, outcomes=())
             info["error"] = str(exc)
-        outcomes = self._early + step.outcomes
-        self._early = ()
-        self._step = step
-        self._num_ended += len(outcomes)
-        self._num_answered += sum(outcome.status == "ok" for outcome in outcomes)
-        info |= self._rewards.charge(predicted, outcomes)
-        info |= {"outcomes": outcomes, "observation": step.observation, "waited_s": step.waited_s}
-        info["is_success"] = self._num_answered / self._num_ended if self._num_ended else 1.0
-        if self.cost_model.job is not None:
-            info["reward_terms"][TRAINING_TERM] = -price_job(self.objective, JobProgress(step.loss_drop))
-        self._last = (decision, outcomes)
+        if self._early is not None:
+            step = replace(step, outcomes=self._early.outcomes + step.outcomes, num_late=self._early.num_late + step.num_late)
+            self._early = None
+        self.observed = step.observation
+        self.outcomes = step.outcomes
+        self.charges, charged = self._rewards.charge(predicted, step)
+        info |= charged | self._count(step.outcomes) | {"waited_s": float(step.waited_s)}
+
         self._show()
         observation = self._copy_observation() if step.observation is None else self._encode(step.observation)
         is_truncated = "error" in info
         return observation, sum(info["reward_terms"].values()), step.observation is None and not is_truncated, is_truncated, info
+
+    def _count(self, outcomes: tuple[Outcome, ...]) -> dict[str, Any]:
+        """Add a step's outcomes to the episode's, and return the counts for its info."""
+        num_answered = sum(outcome.status == "ok" for outcome in outcomes)
+        self._num_ended += len(outcomes)
+        self._num_answered += num_answered
+        attainment = self._num_answered / self._num_ended if self._num_ended else 1.0
+        return {"num_ended": len(outcomes), "num_answered": num_answered, "is_success": attainment}
 
     def action_masks(self) -> npt.NDArray[np.bool_]:
         """Return the mask of valid actions as sb3-contrib's MaskablePPO expects it: bool [K], or [K + T] with a training job."""
@@ -180,11 +200,10 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
 
     def render(self) -> Any:
         """With `rgb_array`, return the picture [height, width, 3].  With `human`, return None; the window updates at every step."""
-        if self._renderer is None or self._step is None:
+        if self._renderer is None or self._features is None:
             return None
-        decision, outcomes = self._last
-        end = self.cost_model.exit_ends[decision.exit] if decision is not None else 0
-        return self._renderer.draw(self._step.observation, decision, end, outcomes)
+        end = self.cost_model.exit_ends[self.decision.exit] if self.decision is not None else 0
+        return self._renderer.draw(self.observed, self.decision, end, self.outcomes)
 
     def _show(self) -> None:
         if self.render_mode == "human":

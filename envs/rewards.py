@@ -9,19 +9,32 @@ return does not change.  The vector environment does the same with its simulator
 
 Unlike the source, phi(next state) is not discounted.  A request would otherwise count less the more steps it takes to end.
 Source: after Ng, Harada, Russell, "Policy invariance under reward transformations", ICML 1999.
+
+A live agent that is too slow would profit: the fallback decides for it, or the workload pauses while the queues drain.
+Dropping the affected requests would free the machines as well.  So each of them costs a further miss, and a pause earns no job reward.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
-from drlctl.envs.objective import CONSTRAINED, TERMS, OutcomeQuantities, OwnPrice, price_terms, sum_terms
+from drlctl.envs.objective import (
+    CONSTRAINED,
+    TERMS,
+    TRAINING_TERM,
+    JobProgress,
+    OutcomeQuantities,
+    OwnPrice,
+    price_job,
+    price_terms,
+    sum_terms,
+)
 from drlctl.envs.observation_batch import RawState
+from drlctl.envs.system import SystemStep
 from drlctl.runtime.artifacts.losses import CASCADE
 from drlctl.runtime.messages import Outcome
 
@@ -32,7 +45,9 @@ class Rewards:
     def __init__(self, cost_model: CostModel, own_price: OwnPrice | None, *, expected_error: bool) -> None:
         self._predictor = Predictor(cost_model)
         self._price: OwnPrice = own_price or partial(price_terms, cost_model.objective)
-        self._terms = dict.fromkeys(() if own_price else TERMS, 0.0)
+        miss_terms = self._price(OutcomeQuantities(Outcome(request_id=0, status="overload", deadline_s=cost_model.deadline_s)))
+        self._miss_cost = float(sum(miss_terms.values()))
+        self._terms = dict.fromkeys(miss_terms if own_price else TERMS, 0.0)
         paths = zip(cost_model.exit_path_decision, cost_model.exit_path_exit, cost_model.expected_error, strict=True)
         self._errors = {(cost_model.decisions[owner], exit): error for owner, exit, error in paths if expected_error}
         self._first_step_errors = cost_model.first_step_errors if expected_error else {}
@@ -45,20 +60,34 @@ class Rewards:
         expected = expected._replace(latency_s=expected.latency_s + raw.waited_s)
         return float(self._predictor.cost_model.mixture[action] @ sum_terms(self._price(expected), expected)[:, 0])
 
-    def charge(self, predicted: dict[int, float], outcomes: Sequence[Outcome]) -> dict[str, Any]:
-        """The `reward_terms`, `charges` and `costs` of a step's info.  `predicted`: what requests pay in advance, by their ids."""
+    def charge(self, predicted: dict[int, float], step: SystemStep) -> tuple[dict[int, float], dict[str, Any]]:
+        """What each request pays in a step, and the entries of the step's info about its reward.
+
+        `predicted`: what requests pay in advance, by their ids.
+        """
         # A live request may be decided twice, or may have ended before its decision arrived.
         predicted = {key: cost for key, cost in predicted.items() if key not in self.prepaid}
         self.prepaid |= predicted
         charges = defaultdict(float, predicted)
-        terms = defaultdict(float, self._terms, shaping=-sum(predicted.values()))
-        ended = list(map(self._measure, outcomes))
-        for outcome, quantities in zip(outcomes, ended, strict=True):
+        terms = defaultdict(float, self._terms, shaping=-sum(predicted.values()), slow_agent=-self._miss_cost * step.num_late)
+
+        ended = list(map(self._measure, step.outcomes))
+        for outcome, quantities in zip(step.outcomes, ended, strict=True):
             for name, cost in {**self._price(quantities), "shaping": -self.prepaid.setdefault(outcome.request_id, 0.0)}.items():
                 terms[name] -= cost
                 charges[outcome.request_id] += cost
-        costs = {name: float(sum(getattr(each, name) for each in ended)) for name in CONSTRAINED}
-        return {"reward_terms": dict(terms), "charges": dict(charges), "costs": costs}
+
+        cost_model = self._predictor.cost_model
+        if cost_model.job is not None:
+            rewarded_drop = min(step.loss_drop, 0.0) if step.waited_s else step.loss_drop
+            terms[TRAINING_TERM] = -price_job(cost_model.objective, JobProgress(rewarded_drop))
+
+        return dict(charges), {
+            "reward_terms": {name: float(reward) for name, reward in terms.items()},
+            "costs": {name: float(sum(getattr(each, name) for each in ended)) for name in CONSTRAINED},
+            "loss_drop": float(step.loss_drop),
+            "job_reward": float(terms.get(TRAINING_TERM, 0.0)),
+        }
 
     def _measure(self, outcome: Outcome) -> OutcomeQuantities:
         """A reused response, and that of a backup which is no action, always counts with its measured error."""

@@ -24,6 +24,8 @@ class SystemStep(msgspec.Struct, frozen=True, kw_only=True):
     """Decrease of the training job's loss since the last step.  An episode's values sum to its first loss minus its last."""
     waited_s: float = 0.0
     """Time for which a live workload stood still since the last step, because the agent was late."""
+    num_late: int = 0
+    """Requests since the last step that a late agent left to the device's fallback, or that were unfinished when the workload paused."""
 
 
 class System(Protocol):

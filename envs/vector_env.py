@@ -10,6 +10,7 @@ import numpy.typing as npt
 from gymnasium.vector import AutoresetMode, VectorEnv, VectorWrapper
 from gymnasium.vector.utils import batch_space
 
+from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import ViewChoice, make_view
 from drlctl.envs.objective import CONSTRAINED, OwnPrice
@@ -42,6 +43,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
 
     | infos | Contents, arrays `(N,)` |
     |---|---|
+    | `is_replaced` | whether the action broke a rule of the owner, so that the nearest allowed one was carried out |
     | `num_ended` | requests that ended in this step |
     | `num_answered` | those of them that were on time |
     | `costs` | a dictionary with the sums of their `miss`, `error`, `uplink_bytes` and `energy_joules` |
@@ -94,6 +96,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self.num_envs = num_envs
         self.cost_model = self.sim.cost_model
         self.encoder = Encoder(self.cost_model)
+        self._rules = OwnerRules(self.cost_model)
         self._view = make_view(self.cost_model, view)
         self.single_observation_space = self._view.space
         self.single_action_space = make_action_space(self.cost_model, view)
@@ -129,10 +132,13 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         nowhere = np.zeros(self.num_envs, np.bool_)
         if self._next_episodes is not None:
             return self._begin(self._next_episodes), np.zeros(self.num_envs), nowhere, nowhere.copy(), {}
-        step = self.sim.step(actions) if self.cost_model.job is None else self.sim.step(*actions.T)
+        chosen, *tau_rows = np.atleast_2d(actions.T)
+        allowed = self._rules.enforce(self.raw, chosen, self.features.mask)
+        step = self.sim.step(allowed, *tau_rows)
         self.ended = step.ended
         costs = {name: np.bincount(step.ended.env, getattr(step.ended.quantities, name), self.num_envs) for name in CONSTRAINED}
         infos: dict[str, Any] = {
+            "is_replaced": allowed != chosen,
             "num_ended": np.bincount(step.ended.env, minlength=self.num_envs),
             "num_answered": np.bincount(step.ended.env, step.ended.answered, self.num_envs).astype(np.int64),
             "costs": _add_masks(costs, ~nowhere),

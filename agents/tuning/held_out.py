@@ -15,6 +15,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
@@ -57,6 +58,7 @@ class HeldOut:
             varied_share=varied_share,
         )
         self.encoder = Encoder(self._sim.cost_model)
+        self._rules = OwnerRules(self._sim.cost_model)
         self._seeds = np.arange(first_seed, first_seed + num_episodes)
 
     @property
@@ -92,7 +94,8 @@ class HeldOut:
         total: NDArray[np.float64] = np.zeros(len(self._seeds))
         for _ in range(self._sim.num_requests):
             actions = act(raw)
-            step = self._sim.step(actions) if actions.ndim == 1 else self._sim.step(*actions.T)
+            chosen, *tau_rows = np.atleast_2d(actions.T)
+            step = self._sim.step(self._rules.enforce(raw, chosen), *tau_rows)
             total -= (step.reward if with_job else step.reward - step.job_reward) / self._sim.num_requests
             raw = step.raw
         return total

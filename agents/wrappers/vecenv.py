@@ -42,6 +42,9 @@ class SB3VecEnv(VecEnv):
         """Features, rewards [N], dones [N], and an info for each environment, with `terminal_observation` at an episode's end."""
         features, rewards, terminated, truncated, vector_infos = self.env.step(self._actions)
         infos: list[dict[str, Any]] = self._make_details() if self._details else [{} for _ in range(self.num_envs)]
+        if "is_replaced" in vector_infos:
+            for info, is_replaced in zip(infos, vector_infos["is_replaced"].tolist(), strict=True):
+                info["is_replaced"] = is_replaced
         dones = terminated | truncated
         if "final_obs" in vector_infos:
             last = vector_infos["final_obs"]

@@ -32,6 +32,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_rule
 from drlctl.agents.policy import NoDecision, Policy
 from drlctl.envs.cost.model import CostModel
+from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Scenario
@@ -203,5 +204,12 @@ class EpisodePlayer:
                 bundle = open_bundle(files, Path("BUNDLE"))
                 policy = BundlePolicy(bundle.replace_cost_model(fit_to_speeds(bundle.manifest.cost_model, speeds)))
         return run_episode(
-            system, policy, order.seed, num_requests=system.num_requests, fallback=fallback, count=self._check_wanted, device=order.device
+            system,
+            policy,
+            order.seed,
+            num_requests=system.num_requests,
+            fallback=fallback,
+            rules=OwnerRules(catalogue, decisions),
+            count=self._check_wanted,
+            device=order.device,
         )

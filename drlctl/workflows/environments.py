@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from gymnasium.wrappers.vector import TransformReward
 
-from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import launch_live
-from drlctl.envs.make import AnyProfile, AnyScenario, list_shipped_profiles, load_shipped_profile, resolve
+from drlctl.envs.make import AnyProfile, AnyScenario, load_shipped_profile, resolve
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, load_scenario
@@ -52,7 +52,7 @@ def make_sim(
     | `split` | the part of the data set that the inputs are drawn from, "validation" or "test".  Live, the default is "test" |
     | `decisions` | the actions, in place of the default selection |
     | `shaping` | whether a request is charged when it is decided (the default), or when it ends |
-    | `expected_error` | whether a wrong prediction counts by its probability, which is the default in simulators |
+    | `expected_error` | whether a wrong prediction counts by its probability (the default), or is compared with its label |
     | `own_price`, `view` | a custom reward and a custom observation |
 
     Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does not fit.
@@ -73,8 +73,8 @@ def make_sb3_vec(
 ) -> SB3VecEnv:
     """Make `num_envs` simulated environments, as a `VecEnv` for the algorithms of stable-baselines3 and sb3-contrib.
 
-    An action is the index of a decision in `env.get_attr("cost_model")[0].decisions`.  Rewards are minus costs, times `reward_scale`.
-    `details`: put these into each info, which takes time:
+    Actions and rewards are those of `make_sim_vec`, the rewards times `reward_scale`.  Each info has `is_replaced`.
+    `details`: also put these into each info, which takes time:
 
     | info | contents |
     |---|---|
@@ -82,14 +82,13 @@ def make_sb3_vec(
     | `reward_terms` | minus the cost of these requests by term, before shaping and `reward_scale` |
     | `raw` | the next observation in physical units |
 
-    A training job alongside inference keeps its initial tau, and its progress is not rewarded.
     Other arguments and errors as for `make_sim`.  It also raises MissingExtra without the extra `train`.
     """
     with needs_extra("train", "an environment of Stable-Baselines3"):
         from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
     env = make_sim_vec(num_envs, scenario, autoreset_mode="SameStep", **options)
-    return SB3VecEnv(TransformReward(RequestEnv(env, env.cost_model), lambda rewards: rewards * reward_scale), details=details)
+    return SB3VecEnv(TransformReward(env, lambda rewards: rewards * reward_scale), details=details)
 
 
 def make_pettingzoo(scenario: AnyScenario = "congested", profile: AnyProfile = None, *, model: str = "", **options: Any) -> FleetEnv:
@@ -129,7 +128,6 @@ def make_live_devices(
     model: str = "",
     split: str = "test",
     decisions: Sequence[Decision] | None = None,
-    expected_error: bool = False,
     waits: bool = True,
     **options: Any,
 ) -> list[OffloadEnv]:
@@ -138,21 +136,19 @@ def make_live_devices(
     Step each environment in its own thread.  With the same seed for all, they run the episode of the simulators.
     Closing the first closes them all.  Other arguments and errors as for `make_sim`.
     `waits`: if the agent is too late for the device, the workload waits for it, and `info["waited_s"]` says how long.  With False,
-    requests keep arriving, and the device's fallback decides them.
+    requests keep arriving, and the device's fallback decides them.  In both cases the reward has a penalty, the term `slow_agent`.
     """
     scenario, profile = load_pair(scenario, profile, model)
     cost_model = build_catalogue_costs(scenario, profile, "validation", decisions)
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     try:
-        return [OffloadEnv(system, cost_model, expected_error=expected_error, **options) for system in (first, *first.other_devices)]
+        return [OffloadEnv(system, cost_model, **options) for system in (first, *first.other_devices)]
     except BaseException:
         first.close()
         raise
 
 
-def _attach_to_site(
-    site: str | Path | Literal[True], device: str, *, model: str = "", expected_error: bool = False, waits: bool = True, **options: Any
-) -> OffloadEnv:
+def _attach_to_site(site: str | Path | Literal[True], device: str, *, model: str = "", waits: bool = True, **options: Any) -> OffloadEnv:
     measured = fit_site_world(find_site_dir() if site is True else Path(site), resolve_model(model), only_connected=True)
     names = [one.name for one in measured.devices]
     if device and device not in names:
@@ -164,20 +160,23 @@ def _attach_to_site(
     speeds = read_reported_speeds(ask_status(measured.folder, names[index]).telemetry, world.profile.model_version)
     cost_model = fit_to_speeds(build_cost_model(world.profile, world.scenario, decisions), speeds)
     system = SiteDevice(measured.folder, names[index], world, measured.model_dir, decisions, index=index, waits=waits)
-    return OffloadEnv(system, cost_model, expected_error=expected_error, **options)
+    return OffloadEnv(system, cost_model, **options)
 
 
 def load_pair(scenario: AnyScenario, profile: AnyProfile, model: str) -> Pair:
     """The scenario and profile for the arguments of `make_sim`.
 
     A model that comes with drlctl gets its shipped profile by default, so that its simulator is the same on every host.
+    If that lacks a measurement, such as of the scenario's training job, the scenario is profiled once like any other model.
     """
     if not isinstance(scenario, Scenario):
         scenario = load_scenario(scenario)
     model = resolve_model(str(model))
     if not (profile or scenario.profile):
         name = model or scenario.model
-        profile = load_shipped_profile(name) if name in list_shipped_profiles() else ensure_pair(scenario, name).profile
+        with contextlib.suppress(InvalidProfile):
+            return resolve(scenario, load_shipped_profile(name))
+        profile = ensure_pair(scenario, name).profile
     found = resolve(scenario, profile)
     if model not in ("", found.profile.model):
         raise InvalidProfile(f"the profile is that of {found.profile.model!r}, but `model` is {model!r}; give only one of them")

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import DrawnRequests, draw_background
-from drlctl.runtime.messages import Decided, Decision, Observation, extract_request_id
+from drlctl.runtime.messages import Decided, DecidedBy, Decision, Observation, extract_request_id
 from drlctl.runtime.transport.emulated_link import REQUEST_ID_BITS
 
 EPISODE_BITS = 28
@@ -76,6 +76,9 @@ class LiveEpisode:
         """The question that the agent has received and not yet answered."""
         self._is_stopped = False
         self._waited_s = 0.0
+        self._timely: set[int] = set()
+        """Requests whose decision was sent in time."""
+        self._num_late = 0
 
     @property
     def over(self) -> bool:
@@ -117,6 +120,8 @@ class LiveEpisode:
         self._running.add(index)
         if due.decision is None:
             self._undecided.add(index)
+        else:
+            self._timely.add(index)
         self.num_events += 1
         return due
 
@@ -146,7 +151,7 @@ class LiveEpisode:
         if index is not None and index in self._undecided:
             self._questions.append(_Question(replace(observation, request_id=index), observation.request_id, at_s))
 
-    def end_request(self, wire_id: int, at_s: float) -> int | None:
+    def end_request(self, wire_id: int, at_s: float, decided_by: DecidedBy) -> int | None:
         """Record the end of a request and return its index.  Returns None for a request that was withdrawn or is of another episode."""
         self._stop_if_late(at_s)
         index = self.find_index(wire_id)
@@ -157,6 +162,8 @@ class LiveEpisode:
         self.num_events += 1
         if index in self._withdrawn:
             return None
+        if decided_by == "fallback" and index not in self._timely:  # after a timely decision, it is a failover
+            self._num_late += 1
         return index
 
     # ------------------------------------------------------------ the agent
@@ -189,17 +196,23 @@ class LiveEpisode:
             self._late_decisions[index] = decision
             return None
         self._undecided.discard(index)
+        if not self._is_late(question, at_s):
+            self._timely.add(index)
         return Decided(request_id=question.request_id, decision=decision)
 
     # ------------------------------------------------------------ waiting for the agent
+
+    def _is_late(self, question: _Question, at_s: float) -> bool:
+        return at_s - question.at_s > TIMELY_SHARE * self._budget_s
 
     def _stop_if_late(self, at_s: float) -> None:
         """Stop a workload that waits, and withdraw its undecided requests, if a question has been open for too long."""
         if not self._waits or self._is_stopped:
             return
         waiting = (question for question in (self._asked, *self._questions) if question is not None)
-        if any(at_s - question.at_s > TIMELY_SHARE * self._budget_s for question in waiting):
+        if any(self._is_late(question, at_s) for question in waiting):
             self._is_stopped = True
+            self._num_late += len(self._running)
             self._withdrawn |= self._undecided
             self._unsent = deque(sorted((*self._undecided, *self._unsent)))
             self._undecided.clear()
@@ -224,3 +237,9 @@ class LiveEpisode:
         waited_s = self._waited_s
         self._waited_s = 0.0
         return waited_s
+
+    def take_num_late(self) -> int:
+        """`SystemStep.num_late` since the last call."""
+        num_late = self._num_late
+        self._num_late = 0
+        return num_late

@@ -231,7 +231,9 @@ class LiveSystem:
         outcomes = tuple(self._ended)
         self._ended.clear()
         drop = self.job.take_loss_drop() if self.job is not None else 0.0
-        return SystemStep(observation=observation, outcomes=outcomes, loss_drop=drop, waited_s=episode.take_waited_s())
+        return SystemStep(
+            observation=observation, outcomes=outcomes, loss_drop=drop, waited_s=episode.take_waited_s(), num_late=episode.take_num_late()
+        )
 
     def job_report(self) -> JobReport | None:
         """Results of the training job's rounds in this episode so far; None without a job."""
@@ -372,7 +374,10 @@ class LiveSystem:
     def _add_outcome(self, outcome: Outcome, answer: Sequence[np.ndarray]) -> None:
         with self._changed:
             episode = self._episode
-            if episode is not None and (index := episode.end_request(outcome.request_id, time.perf_counter())) is not None:
+            if (
+                episode is not None
+                and (index := episode.end_request(outcome.request_id, time.perf_counter(), outcome.decided_by)) is not None
+            ):
                 self._ended.append(self._complete_outcome(outcome, answer, episode, index))
                 self._changed.notify_all()
 

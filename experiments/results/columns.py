@@ -49,6 +49,7 @@ COLUMNS: dict[str, Callable[[Record], float | None]] = {
     "leakage": lambda record: record.leakage,
     "reused": lambda record: record.reused != "no",
     "fallback": lambda record: record.decided_by == "fallback",
+    "replaced": lambda record: record.is_replaced,
     "decision_s": lambda record: record.decision_s,
     "thinking_s": lambda record: record.thinking_s,
     "simulator_error_percent": _compute_sim_error_percent,

@@ -73,6 +73,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     decision_p50_s: float | None
     thinking_p50_s: float | None
     fallbacks: int | None
+    replaced_fraction: float | None = None
     worst_device_cost: float | None = None
     latency_p99_s: float | None = None
 
@@ -194,6 +195,11 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         key="accuracy", column="accuracy", name="accuracy", unit=PERCENT, compute=compute_accuracy, better="more",
         meaning="correct predictions per request; a failed request counts as wrong; without labels, the full model is the judge",
+    ),
+    Metric(
+        key="replaced_fraction", column="replaced", name="replaced decisions", unit=PERCENT, compute=_make_mean("replaced"),
+        better="neither", meaning="requests whose decision broke a rule of the owner, and became the nearest allowed one",
+        shown_in=("policies",),
     ),
     Metric(
         key="energy_joules_mean", column="energy", name="device energy", unit=MJ, compute=_make_mean("energy_joules"),

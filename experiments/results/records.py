@@ -47,6 +47,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     route: str = ""
     """The edge that it was sent to; empty for none."""
     decided_by: DecidedBy = "nobody"
+    is_replaced: bool = False
+    """Whether the policy's decision broke a rule of the owner, so that the nearest allowed one was carried out."""
     decision_s: float | None = None
     """Time until the device had the decision, communication included.  In the simulator, the policy's computing time."""
     thinking_s: float | None = None

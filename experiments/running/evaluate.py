@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.policy import Policy
+from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import System
 from drlctl.experiments.results.records import Record, RecordWriter, SystemKind
@@ -74,12 +75,14 @@ class EpisodeRunner:
         system_kind: SystemKind = "live",
         sources: RecordSources | None = None,
         fallback: Policy | None = None,
+        rules: OwnerRules | None = None,
     ) -> None:
         """`scenario` comes from `adapt_for_evaluation`.  Raises what `make_system` raises."""
         self.system_kind = system_kind
         self._num_requests = scenario.num_requests
         self._annotator = Annotator(run, scenario, system_kind, sources or RecordSources())
         self._fallback = fallback
+        self._rules = rules
         self._make_system = make_system
         self._system: System | None = make_system()
         self._start_error: Exception | None = None
@@ -99,6 +102,7 @@ class EpisodeRunner:
                 turn.seed,
                 num_requests=self._num_requests,
                 fallback=self._fallback,
+                rules=self._rules,
                 count=lambda num_ended: progress(text, num_ended / self._num_requests),
             )
             records = self._annotator.make_records(episode)
@@ -159,6 +163,7 @@ def evaluate(
     system_kind: SystemKind = "live",
     sources: RecordSources | None = None,
     fallback: Policy | None = None,
+    rules: OwnerRules | None = None,
     writer: RecordWriter | None = None,
     progress: Progress = ignore_progress,
 ) -> Evaluation:
@@ -167,11 +172,11 @@ def evaluate(
     The scenario's evaluation section limits the repeated episodes, and decides whether the processors are kept awake.
     Raises what the first call of `make_system` raises, and the writer's OSError.
     """
-    runner = EpisodeRunner(scenario, make_system, run=run, system_kind=system_kind, sources=sources, fallback=fallback)
+    runner = EpisodeRunner(scenario, make_system, run=run, system_kind=system_kind, sources=sources, fallback=fallback, rules=rules)
     with runner:
         turns = [Turn(runner, name, policies[name], seed) for name, seed in schedule(list(policies), list(seeds))]
-        rules = scenario.evaluation
-        return run_turns(turns, max_repeats=rules.max_repeats, keep_awake=rules.keep_awake, writer=writer, progress=progress)
+        config = scenario.evaluation
+        return run_turns(turns, max_repeats=config.max_repeats, keep_awake=config.keep_awake, writer=writer, progress=progress)
 
 
 def run_turns(

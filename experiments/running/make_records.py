@@ -96,6 +96,7 @@ class Annotator:
             decision_label=decision.label() if decision is not None else "",
             placement=describe_placement(decision, exit_ends) if decision is not None and exit_ends is not None else "",
             decided_by="fallback" if choice is not None and choice.fallback else outcome.decided_by,
+            is_replaced=choice is not None and choice.is_replaced,
             decision_s=self._get_decision_s(outcome, choice),
             thinking_s=choice.decision_s if choice is not None else None,
             predicted_latency_s=self._forecast(choice, decision) if outcome.reused == "no" else None,

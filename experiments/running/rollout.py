@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.policy import LearningPolicy, NoDecision, Policy, TauRule
+from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -68,6 +69,8 @@ class TimedDecision(msgspec.Struct, frozen=True, kw_only=True):
     decision_s: float
     fallback: bool
     """Whether the policy had no decision, and the fallback decided."""
+    is_replaced: bool = False
+    """Whether the policy's own decision was forbidden, so that `decision` is its twin."""
 
 
 class PlayedEpisode(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,12 +106,14 @@ def run_episode(
     *,
     num_requests: int | None = None,
     fallback: Policy | None = None,
+    rules: OwnerRules | None = None,
     count: Callable[[int], None] | None = None,
     device: int = 0,
 ) -> PlayedEpisode:
     """Run one episode.  `device`: the index of the system's device, so that policies on several draw different random numbers.
 
     `fallback` decides when `policy` raises NoDecision.  `count` is called after each step with the number of requests that have ended.
+    `rules` replace forbidden decisions.  Only measurements of given decisions may go without them.
     Raises SystemFailure if a request ended twice or the number of ended requests is not `num_requests`, and what
     system and policy raise.
     """
@@ -133,6 +138,8 @@ def run_episode(
         if step.observation is None or isinstance(decider, OnDevice):
             break
         choice = _choose(decider, fallback, step.observation)
+        if rules is not None:
+            choice = _enforce(choice, rules)
         if rule is not None:
             choice = _add_tau(choice, rule)
         choices[choice.observation.request_id] = choice
@@ -150,6 +157,7 @@ def run_on_all_devices(
     *,
     num_requests: int,
     fallback: Policy | None = None,
+    rules: OwnerRules | None = None,
     count: Callable[[int], None] | None = None,
 ) -> PlayedEpisode:
     """Run one episode with `num_requests` on all devices together, each with a copy of the policy.
@@ -161,18 +169,20 @@ def run_on_all_devices(
         policy = _copy_for_each_device(policy, system.scenario)
     devices = [system, *(system.other_devices if isinstance(system, SharedSystem) else ())]
     if len(devices) == 1:
-        return run_episode(system, policy, seed, num_requests=num_requests, fallback=fallback, count=count)
+        return run_episode(system, policy, seed, num_requests=num_requests, fallback=fallback, rules=rules, count=count)
     for device in devices:
         if isinstance(device, DistantSystem):
             device.load(seed)
     num_each = num_requests // len(devices)
-    copies = [copy.deepcopy((policy, fallback)) for _ in devices]  # policies reuse arrays
+    copies = [copy.deepcopy((policy, fallback, rules)) for _ in devices]  # policies reuse arrays
 
     def run_one(index: int) -> PlayedEpisode:
-        own, own_fallback = copies[index]
+        own, own_fallback, own_rules = copies[index]
         # Only the first device reports progress, and it stands for all.
         count_all = (lambda num: count(num * len(devices))) if count is not None and not index else None
-        return run_episode(devices[index], own, seed, num_requests=num_each, fallback=own_fallback, count=count_all, device=index)
+        return run_episode(
+            devices[index], own, seed, num_requests=num_each, fallback=own_fallback, rules=own_rules, count=count_all, device=index
+        )
 
     with ThreadPoolExecutor(len(devices)) as pool:
         parts = list(pool.map(run_one, range(len(devices))))
@@ -232,6 +242,11 @@ def _collect(step: SystemStep, outcomes: dict[int, Outcome]) -> None:
         if outcome.request_id in outcomes:
             raise SystemFailure(f"request {outcome.request_id} ended twice")
         outcomes[outcome.request_id] = outcome
+
+
+def _enforce(choice: TimedDecision, rules: OwnerRules) -> TimedDecision:
+    decision = rules.enforce_one(choice.observation, choice.decision)
+    return replace(choice, decision=decision, is_replaced=decision != choice.decision)
 
 
 def _add_tau(choice: TimedDecision, rule: TauRule) -> TimedDecision:

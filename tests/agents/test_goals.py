@@ -67,9 +67,9 @@ def test_both_simulators_use_a_budget_and_keep_it(budget: str, num_requests: int
 def test_an_environment_tells_the_costs_of_the_constraints() -> None:
     with gymnasium.make("drlctl/OffloadSim-v1", scenario="congested") as env:
         env.reset(seed=0)
-        infos = [env.step(action)[4] for action in range(env.action_space.n)]
-    outcomes = [outcome for info in infos for outcome in info["outcomes"]]
-    assert sum(info["costs"]["uplink_bytes"] for info in infos) == sum(outcome.link_bytes[0] for outcome in outcomes) > 0
+        steps = [(env.step(action)[4], env.unwrapped.outcomes) for action in range(env.action_space.n)]
+    outcomes = [outcome for _, ended in steps for outcome in ended]
+    assert sum(info["costs"]["uplink_bytes"] for info, _ in steps) == sum(outcome.link_bytes[0] for outcome in outcomes) > 0
 
 
 @pytest.mark.long

@@ -191,8 +191,8 @@ def test_rewards_sum_to_costs(system: System, cost_model: CostModel) -> None:
     while not over:
         _, reward, terminated, truncated, info = env.step(env.action_space.sample())
         over = terminated or truncated
-        total += reward
-        outcomes += info["outcomes"]
+        total += reward - info["reward_terms"]["slow_agent"]  # a busy host may delay a decision
+        outcomes += env.outcomes
     assert terminated
     assert not truncated
     assert len(outcomes) == NUM_REQUESTS

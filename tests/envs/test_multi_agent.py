@@ -31,9 +31,9 @@ def test_each_agent_pays_for_its_own_requests() -> None:
         env.step(None if terminated else 3)
     single = make_sim(FLEET, shaping=False, expected_error=False)
     single.reset(seed=3)
-    steps = [single.step(3) for _ in range(FLEET.num_requests)]
-    outcomes = [outcome for *_, info in steps for outcome in info["outcomes"]]
-    assert sum(returns.values()) == pytest.approx(sum(reward for _, reward, *_ in steps))
+    steps = [(single.step(3)[1], single.outcomes) for _ in range(FLEET.num_requests)]
+    outcomes = [outcome for _, ended in steps for outcome in ended]
+    assert sum(returns.values()) == pytest.approx(sum(reward for reward, _ in steps))
     assert returns["device-2"] == pytest.approx(
         -sum(compute_cost(FLEET.objective, outcome) for outcome in outcomes if outcome.request_id >= 16)
     )

@@ -87,14 +87,14 @@ def test_an_episode_s_rewards_sum_to_its_costs(env: OffloadEnv) -> None:
         observation, reward, done, truncated, info = env.step(env.action_space.sample())
         assert not truncated
         assert env.observation_space.contains(observation)
-        assert set(info["reward_terms"]) == {*TERMS, "shaping"}
-        assert reward == pytest.approx(-sum(info["charges"].values()))
-        assert info["charges"][info["request_id"]] > 0
+        assert set(info["reward_terms"]) == {*TERMS, "shaping", "slow_agent"}
+        assert reward == pytest.approx(-sum(env.charges.values()))
+        assert env.charges[info["request_id"]] > 0
         assert reward == pytest.approx(sum(info["reward_terms"].values()))
-        assert env.cost_model.find(info["decision"]) >= 0
+        assert env.cost_model.find(env.decision) >= 0
         total += reward
         ids.append(info["request_id"])
-        outcomes += info["outcomes"]
+        outcomes += env.outcomes
     assert sorted(outcome.request_id for outcome in outcomes) == list(range(300))
     assert ids == sorted(set(ids))
     assert total == pytest.approx(-sum(compute_cost(env.objective, outcome) for outcome in outcomes))
@@ -278,7 +278,7 @@ def test_a_picture_of_each_step(cost_model: CostModel) -> None:
 
 
 def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
-    """The single environment takes the same functions and names as the vectorised one, and its infos have the raw observation."""
+    """The single environment takes the same functions and names as the vectorised one, and has the raw observation."""
     made = OffloadEnv(
         EventSystem(busy_scenario(), make_profile()),
         cost_model,
@@ -287,9 +287,9 @@ def test_rewards_and_observations_of_ones_own(cost_model: CostModel) -> None:
     )
     features, info = made.reset(seed=1)
     assert made.observation_space.contains(features)
-    assert info["observation"].request_id == info["request_id"]
+    assert made.observed.request_id == info["request_id"]
     _, reward, _, _, info = made.step(np.int64(0))
-    assert info["reward_terms"].keys() <= {"late", "shaping"}
+    assert info["reward_terms"].keys() == {"late", "shaping", "slow_agent"}
     assert reward == sum(info["reward_terms"].values())
     made.close()
 

@@ -51,9 +51,9 @@ def play(system: System, scenario: Scenario) -> tuple[list[float], list[Outcome]
     outcomes = []
     is_over = False
     while not is_over:
-        _, reward, is_over, _, info = env.step(np.int64(len(rewards) % 2))
+        _, reward, is_over, _, _ = env.step(np.int64(len(rewards) % 2))
         rewards.append(reward)
-        outcomes += info["outcomes"]
+        outcomes += env.outcomes
     return rewards, outcomes
 
 

@@ -22,6 +22,7 @@ from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model
+from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -92,6 +93,7 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
             scenario=scenario,
             # A device shows no observations to a rule for tau.  So a policy with such a rule decides in this process.
             policies=attach_tau_rules(names, live, tau_rules, learned_tau) | needing_observations,
+            rules=build_owner_rules(scenario, profile),
             make_system=make_system,
             simulated_policies=in_process,
             make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),

@@ -20,6 +20,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -174,6 +175,7 @@ def evaluate_site(
     matchup = Matchup(
         scenario=scenario,
         policies=policies,
+        rules=build_owner_rules(scenario, profile),
         make_system=connect,
         simulated_policies=policies,
         make_simulator=lambda: EventSystem(scenario, profile, split=SPLIT),

@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.agents.policy import Policy
+from drlctl.envs.cost.owner_rules import OwnerRules
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import System
 from drlctl.experiments.results.columns import tabulate_arms
@@ -30,6 +31,8 @@ class Matchup(msgspec.Struct, frozen=True, kw_only=True):
     scenario: Scenario
     """The scenario, with the episode length that `adapt_for_evaluation` sets."""
     policies: Mapping[str, EvaluatedPolicy]
+    rules: OwnerRules | None
+    """They replace forbidden decisions, live and in the simulator."""
     make_system: Callable[[], System]
     simulated_policies: Mapping[str, EvaluatedPolicy] = {}
     """The same policies for the simulator.  They decide in this process, also the one that the device runs live."""
@@ -49,7 +52,9 @@ def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_pro
     """
     info = replace(folder.load_info(), best_heuristic=matchup.best_heuristic)
     write_json(folder.info, info)
-    run = partial(evaluate, matchup.scenario, seeds=info.seeds, run=info.name, fallback=matchup.fallback, progress=progress)
+    run = partial(
+        evaluate, matchup.scenario, seeds=info.seeds, run=info.name, fallback=matchup.fallback, rules=matchup.rules, progress=progress
+    )
     with RecordWriter(folder.records) as writer:
         failures = run(matchup.make_system, matchup.policies, sources=matchup.sources, writer=writer).failures
     if matchup.make_simulator is not None:

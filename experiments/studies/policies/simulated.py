@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from drlctl.agents.policy import BatchPolicy, NoDecision, Policy, TauRule
 from drlctl.agents.tuning.clairvoyant import find_clairvoyant_actions
 from drlctl.agents.tuning.queue_factors import add_queue_factors
+from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.objective import TRAINING_TERM
 from drlctl.envs.observation_batch import JOB_ROW, FloatArray, RawState
 from drlctl.envs.scenario import Scenario
@@ -132,10 +133,11 @@ def _run_event_driven(
 ) -> Results:
     system = EventSystem(scenario, profile, split=SPLIT)
     annotator = Annotator("", scenario, "simulated", RecordSources(exit_ends=profile.exit_ends))
+    rules = build_owner_rules(scenario, profile)
     results = []
     for seed, part in divide_progress(progress, seeds):
         part(f"event-driven simulator: {policy.name}", 0.0)
-        episode = run_on_all_devices(system, policy, seed, num_requests=scenario.num_requests, fallback=fallback)
+        episode = run_on_all_devices(system, policy, seed, num_requests=scenario.num_requests, fallback=fallback, rules=rules)
         results.append(tabulate_records(annotator.make_records(episode)))
     return join_episodes(results)
 
@@ -154,7 +156,8 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
     # A training job may run beside the requests.  `tau` says how its local steps per round are set, and `rule` decides them.
     decider, tau, rule = (evaluated.policy, evaluated.tau, evaluated.rule) if isinstance(evaluated, WithTau) else (evaluated, None, None)
     policy = cast(BatchPolicy, decider)
-    sim = VectorSim(scenario, profile, len(seeds), split=SPLIT, decisions=policy.decisions, pool_size=len(seeds))
+    rules = build_owner_rules(scenario, profile, policy.decisions)
+    sim = VectorSim(scenario, profile, len(seeds), split=SPLIT, decisions=rules.choices.decisions, pool_size=len(seeds))
     job = sim.cost_model.job
     if rule is None and isinstance(policy, TauRule) and tau is not None and tau.rule == "decided":
         rule = policy  # it decides the taus too
@@ -171,9 +174,11 @@ def _run_together(scenario: Scenario, profile: Profile, seeds: Sequence[int], ev
         if number % STEPS_PER_REPORT == 0:
             progress(f"compiled simulator: {evaluated.name}", number / sim.num_requests)
         columns["arrival_s"][0, np.arange(len(seeds)), sim.request_ids] = sim.arrival_s
-        actions = policy.choose(raw)
+        chosen = policy.choose(raw)
+        actions = rules.enforce(raw, chosen)
+        columns["replaced"][0, np.arange(len(seeds)), sim.request_ids] = actions != chosen
         tau_rows = job.find_rows(rule.choose_taus(raw)) if job is not None and rule is not None else None
-        decision = policy.decisions[actions[0]]
+        decision = sim.decisions[actions[0]]
         if job is not None and tau_rows is not None and raw.job is not None and raw.job[JOB_ROW["tau_due"], 0]:
             decision = replace(decision, tau=job.taus[tau_rows[0]])
         first_actions[int(sim.request_ids[0])] = ChosenAction(decision, describe_placement(decision, profile.exit_ends))

@@ -35,13 +35,13 @@ def test_the_file_decides_as_the_agent_in_its_environment(tmp_path: Path, algori
     make = import_policies([path])[path]
     reordered = env.cost_model.restrict(env.cost_model.decisions[::-1])
     policy = make(reordered, reordered)
-    features, info = env.reset(seed=1)
+    features, _ = env.reset(seed=1)
     taus = set()
-    while info["observation"] is not None:
-        decision = policy.decide(info["observation"])
+    while env.observed is not None:
+        decision = policy.decide(env.observed)
         masks = {"action_masks": env.action_masks()} if algorithm == "maskable" else {}
-        features, *_, info = env.step(agent.predict(features, deterministic=True, **masks)[0])
-        assert decision == info["decision"]
+        features, *_ = env.step(agent.predict(features, deterministic=True, **masks)[0])
+        assert decision == env.decision
         taus.add(decision.tau)
     assert (taus != {None}) == has_job
     with pytest.raises(InvalidInput, match="not allowed here"):

@@ -55,14 +55,14 @@ def test_infos_have_what_the_rewards_consist_of() -> None:
 
 @pytest.mark.slow
 def test_an_episode_ends_as_stable_baselines_expects() -> None:
-    """The last info has the last observation of the ended episode, and the others are empty."""
+    """The last info has the last observation of the ended episode."""
     env = _make()
     env.reset()
     before: Any = None
     for _ in range(NUM_REQUESTS):
         last = before
         before, _, _, infos = env.step(np.zeros(NUM_ENVS, dtype=np.int64))
-    assert [sorted(info) for info in infos] == [["TimeLimit.truncated", "terminal_observation"]] * NUM_ENVS
+    assert [sorted(info) for info in infos] == [["TimeLimit.truncated", "is_replaced", "terminal_observation"]] * NUM_ENVS
     np.testing.assert_array_equal(infos[2]["terminal_observation"]["state"], last["state"][2])
 
 

@@ -57,10 +57,12 @@ def play_with_a_late_agent(site: Path) -> None:
     with gymnasium.make("drlctl/OffloadLive-v1", site=site, device="pi") as env:
         late = env.reset(seed=3)[1]["request_id"]
         threading.Event().wait(1.2)
-        infos = [env.step(0)[4] for _ in range(10)]
-    assert infos[0]["waited_s"] >= 1.2
-    outcomes = [outcome for info in infos for outcome in info["outcomes"] if outcome.request_id == late]
-    assert [(one.decided_by, one.decision) for one in outcomes] == [("client", infos[0]["decision"])]
+        steps = [(env.step(0)[4], env.unwrapped.decision, env.unwrapped.outcomes) for _ in range(10)]
+    info, decision, _ = steps[0]
+    assert info["waited_s"] >= 1.2
+    assert info["reward_terms"]["slow_agent"] < 0
+    outcomes = [outcome for *_, ended in steps for outcome in ended if outcome.request_id == late]
+    assert [(one.decided_by, one.decision) for one in outcomes] == [("client", decision)]
 
 
 def ask_until(stop: threading.Event, client: Client) -> int:

@@ -34,6 +34,7 @@ class Play:
         """Index and decider of each request that counts."""
         self.latencies_s: list[float] = []
         self.waited_s = 0.0
+        self.num_late = 0
         self._running: dict[int, tuple[float, str]] = {}
         self._sent_ids: set[int] = set()
         answers_at_s = at_s = 0.0
@@ -46,6 +47,7 @@ class Play:
             if not self.episode.awaits_decision and (observation := self.episode.ask(at_s)) is not None:
                 answers_at_s = at_s + thinking_s[observation.request_id]
             self.waited_s += self.episode.take_waited_s()
+            self.num_late += self.episode.take_num_late()
 
     def _send(self, at_s: float) -> None:
         self.episode.resume(at_s)
@@ -65,7 +67,7 @@ class Play:
     def _end(self, at_s: float) -> None:
         for wire_id in [wire_id for wire_id, (ends_at_s, _) in self._running.items() if ends_at_s <= at_s]:
             _, decider = self._running.pop(wire_id)
-            if (index := self.episode.end_request(wire_id, at_s)) is not None:
+            if (index := self.episode.end_request(wire_id, at_s, "fallback" if decider == "fallback" else "controller")) is not None:
                 self.deciders.append((index, decider))
                 self.latencies_s.append(at_s - self.episode.get_arrival_s(index))
 
@@ -78,18 +80,38 @@ def test_a_workload_that_waits_lets_the_agent_decide_every_request_once(thinking
     assert max(play.latencies_s) <= BUDGET_S + WORK_S + 2 * TICK_S
     assert play.waited_s == pytest.approx(play.episode.zero_s)
     assert play.waited_s >= 0.5 * thinking_s.count(0.5)
+    assert play.num_late >= thinking_s.count(0.5)
 
 
 def test_a_prompt_agent_is_not_waited_for() -> None:
     """Its episode runs in real time."""
-    assert Play([0.0] * 8, waits=True).waited_s == 0.0
+    play = Play([0.0] * 8, waits=True)
+    assert (play.waited_s, play.num_late) == (0.0, 0)
+
+
+def test_a_pause_counts_all_unfinished_requests_as_late_but_a_failover_does_not() -> None:
+    episode = LiveEpisode(SCENARIO, 1, 7, REQUESTS, waits=True)
+    at_s = episode.get_arrival_s(3)
+    for index in range(4):
+        assert episode.take_request(at_s) is not None
+        episode.add_observation(make_observation(request_id=episode.make_wire_id(index)), at_s)
+    for _ in range(3):
+        episode.ask(at_s)
+        episode.decide(DECISION, at_s)
+
+    episode.end_request(episode.make_wire_id(0), at_s, "fallback")
+    assert episode.take_num_late() == 0
+
+    episode.ask(at_s)
+    episode.decide(DECISION, at_s + 1.0)
+    assert episode.take_num_late() == 3
 
 
 def test_a_workload_that_does_not_wait_leaves_requests_to_the_fallback() -> None:
     """They count, and the clock does not move."""
     play = Play([0.0, 0.5, *[0.0] * 6], waits=False)
     assert sorted(play.deciders) == [(0, "agent"), *((index, "fallback") for index in range(1, 8))]
-    assert play.waited_s == 0.0
+    assert (play.waited_s, play.num_late) == (0.0, 7)
 
 
 def test_the_background_load_waits_too() -> None:

@@ -183,7 +183,7 @@ def test_each_device_has_an_environment_of_its_own(digits_model: Path) -> None:
         while not over:
             _, _, over, truncated, info = env.step(np.int64(env.action_masks().argmax()))
             assert not truncated, info["error"]
-            num_ended += len(info["outcomes"])
+            num_ended += info["num_ended"]
         return num_ended
 
     try:

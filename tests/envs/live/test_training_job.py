@@ -77,9 +77,9 @@ def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
         counts.append(float(features["state"][STEPS_DONE]))
         features, _, terminated, truncated, info = env.step(np.array([0, 1]))
         assert not truncated, info.get("error")
-        outcomes += info["outcomes"]
+        outcomes += env.outcomes
         training += info["reward_terms"][TRAINING_TERM]
-        taus += [info["decision"].tau] if info["decision"].tau is not None else []
+        taus += [env.decision.tau] if env.decision.tau is not None else []
         if terminated:
             break
     assert sorted(outcome.request_id for outcome in outcomes) == list(range(NUM_REQUESTS))

@@ -124,9 +124,9 @@ def test_single_and_compiled_environments_agree() -> None:
     for row in actions:
         _, reward, done, _, info = env.step(row)
         rewards.append(reward)
-        outcomes += info["outcomes"]
+        outcomes += env.outcomes
         training += info["reward_terms"][TRAINING_TERM]
-        assert (info["decision"].tau is None) or info["decision"].tau in BESIDE.taus
+        assert (env.decision.tau is None) or env.decision.tau in BESIDE.taus
     assert done
     assert len(outcomes) == 120
     assert training == pytest.approx(3.0 * sum(step.loss_drop[0] for step in vector))

@@ -33,6 +33,7 @@ def make_matchup(**changes: object) -> Matchup:
     matchup = Matchup(
         scenario=SCENARIO,
         policies={**toy_policies(), "learned": OnDevice(name="bundle")},
+        rules=None,
         make_system=lambda: QueueSystem(SCENARIO, released=ShortestQueue()),
         simulated_policies=toy_policies(),
         make_simulator=lambda: QueueSystem(SCENARIO, 1.1),

@@ -13,6 +13,7 @@ from drlctl.agents.heuristics.tau_rules import DecreasingTau, ThresholdTau
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
 from drlctl.envs.objective import TRAINING_TERM, Objective
 from drlctl.envs.scenario import EvaluationConfig, Scenario, load_scenario
@@ -62,6 +63,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     matchup = Matchup(
         scenario=scenario,
         policies=policies,
+        rules=build_owner_rules(scenario, profile),
         make_system=lambda: EventSystem(scenario, profile, split="test"),
         sources=RecordSources(num_examples=NUM_EXAMPLES, replayer=EventSystem(scenario, profile, split="test")),
     )

@@ -8,6 +8,7 @@ import pytest
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.envs.cost.catalogue import build_catalogue
 from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.scenario import EvaluationConfig
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.experiments.results.records import Record, read_records
@@ -33,6 +34,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     matchup = Matchup(
         scenario=scenario,
         policies=policies,
+        rules=build_owner_rules(scenario, profile),
         make_system=lambda: EventSystem(scenario, profile, split="test"),
         simulated_policies=policies,
         make_simulator=lambda: EventSystem(scenario, profile, split="test"),
