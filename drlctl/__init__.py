@@ -25,7 +25,8 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from drlctl.agents.policy import NoDecision, Policy
-    from drlctl.api import add_model, evaluate, fit, load_policy, load_summary, simulate, train, up
+    from drlctl.agents.wrappers.function import as_policy
+    from drlctl.api import add_model, evaluate, fit, load_policy, load_summary, simulate, sweep, train, up
     from drlctl.client.answers import Answer, DeadlineMissed, Overloaded, RequestFailed
     from drlctl.client.client import AsyncClient, Client
     from drlctl.client.onnx.session import InferenceSession, patch_onnxruntime
@@ -40,7 +41,8 @@ if TYPE_CHECKING:
 __version__ = "0.4.0.dev0"
 
 __all__ = [
-    "add_model", "up", "train", "evaluate", "simulate", "fit", "load_scenario", "load_policy", "load_summary", "Scenario",
+    "add_model", "up", "train", "evaluate", "sweep", "simulate", "as_policy", "fit",
+    "load_scenario", "load_policy", "load_summary", "Scenario",
     "make_sb3_vec", "make_live_devices", "make_pettingzoo",
     "InferenceSession", "patch_onnxruntime",
     "Client", "AsyncClient", "Answer", "RequestFailed", "DeadlineMissed", "Overloaded",
@@ -50,7 +52,8 @@ __all__ = [
 
 _MODULES = {
     "drlctl.agents.policy": ("NoDecision", "Policy"),
-    "drlctl.api": ("add_model", "evaluate", "fit", "load_policy", "load_summary", "simulate", "train", "up"),
+    "drlctl.agents.wrappers.function": ("as_policy",),
+    "drlctl.api": ("add_model", "evaluate", "fit", "load_policy", "load_summary", "simulate", "sweep", "train", "up"),
     "drlctl.envs.cost.model": ("CostModel",),
     "drlctl.envs.cost.predictor": ("Predictor",),
     "drlctl.envs.features.encoder": ("Encoder",),

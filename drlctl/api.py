@@ -7,17 +7,17 @@ of a profile; by default the one that the scenario names, or else the shipped on
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
+from drlctl.agents.own_policies import OwnPolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.configs import Algorithm
 from drlctl.client.client import Client
@@ -33,16 +33,19 @@ from drlctl.experiments.studies.fit.run import FitRun
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.policies.summary import Summary
+from drlctl.experiments.studies.policies.sweep import read_sweep
+from drlctl.experiments.studies.reports import write_report
 from drlctl.operate.local_site import launch_site
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.config import decode_config
-from drlctl.runtime.extras import require
+from drlctl.runtime.extras import is_installed, require
 from drlctl.runtime.host.platforms import require_posix
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.progress import ignore_progress
 from drlctl.workflows.comparison.policies import LEARNED
 from drlctl.workflows.comparison.simulation import SimulatedPart, check_bundles, evaluate_simulated, make_part_policies
+from drlctl.workflows.comparison.sweep import evaluate_sweep
 from drlctl.workflows.environments import load_pair
 from drlctl.workflows.jobs import fitting
 from drlctl.workflows.modelling import building
@@ -113,8 +116,8 @@ def evaluate(
     policies: Sequence[str] = (),
     *,
     model: str = "",
-    own: Mapping[str, HeuristicFactory] | None = None,
-    bundle: str | Path | None = None,
+    own: Mapping[str, OwnPolicy | Sequence[OwnPolicy]] | None = None,
+    bundle: str | Path | Sequence[str | Path] | None = None,
     reference: str | None = None,
     episodes: int = 200,
     profile: AnyProfile = None,
@@ -122,16 +125,19 @@ def evaluate(
 ) -> Summary:
     """Compare policies on the same simulated episodes, as `drlctl evaluate --simulated` does.
 
-    `policies`: names of heuristics, by default all fast ones.  `own`: name -> a custom `Policy` class.
-    `bundle`: the folder of a trained policy, which takes part as `learned`.  `model`: as for `train`.
+    `policies`: names of heuristics, by default all fast ones.  `model`: as for `train`.
+    `own`: name -> a custom `Policy` class, the result of `as_policy`, the path "AGENT.zip", or a function from one observation of the
+    scenario's default environment to its action.  A list of them is one policy with several training seeds.
+    `bundle`: the folder of a trained policy, which takes part as `learned`, or a list.  Those that differ only in their seed are one row.
     `reference`: the policy with which the others are compared; by default the tuned queue price, else greedy, else the first.
-    The run gets a folder in `out`, for `drlctl report`.  Raises InvalidInput for an unknown name, InvalidBundle, and what `train` raises.
+    The run gets a folder in `out`, with episodes.csv, and for `drlctl report`.
+    Raises InvalidInput for an unknown name or seeds with different settings, InvalidBundle, and what `train` raises.
     """
     _, summary = evaluate_simulated(
         *load_pair(scenario, profile, model),
         names=policies,
-        own=own or {},
-        bundles=[] if bundle is None else [Path(bundle)],
+        own=_list_trainings(own),
+        bundles=list(map(Path, _as_list(bundle))),
         reference=reference,
         num_episodes=episodes,
         root=Path(out),
@@ -140,10 +146,57 @@ def evaluate(
     return summary
 
 
-def simulate(scenario: AnyScenario, policy: str | Path | HeuristicFactory, *, seed: int = 0, profile: AnyProfile = None) -> list[Record]:
+def sweep(
+    scenario: AnyScenario,
+    key: str,
+    values: Sequence[float | str],
+    policies: Sequence[str] = (),
+    *,
+    model: str = "",
+    own: Mapping[str, OwnPolicy | Sequence[OwnPolicy]] | None = None,
+    bundle: str | Path | Sequence[str | Path] | None = None,
+    reference: str | None = None,
+    episodes: int = 200,
+    profile: AnyProfile = None,
+    out: str | Path = "runs",
+) -> dict[str, Summary]:
+    """Run `evaluate` for each value of a scenario's key, as `drlctl evaluate --sweep` does.  Returns each value, as text, with its summary.
+
+    `values`: numbers, or texts as for `--set`, like "300ms".  The run in `out` gets the table, and with the extra `report` the plot.
+    Raises InvalidConfig for the key or a value, InvalidInput unless the values give different scenarios, and what `evaluate` raises.
+    """
+    folder = evaluate_sweep(
+        scenario if isinstance(scenario, Scenario) else load_scenario(scenario),
+        key,
+        [str(value).lower() if isinstance(value, bool) else str(value) for value in values],
+        lambda swept: load_pair(swept, profile, model),
+        names=policies,
+        own=_list_trainings(own),
+        bundles=list(map(Path, _as_list(bundle))),
+        reference=reference,
+        num_episodes=episodes,
+        root=Path(out),
+        progress=ignore_progress,
+    )
+    write_report(folder, html=is_installed("report"))
+    return read_sweep(folder)[1]
+
+
+def _list_trainings(own: Mapping[str, Any] | None) -> dict[str, list[OwnPolicy]]:
+    return {name: [each if callable(each) else str(each) for each in _as_list(given)] for name, given in (own or {}).items()}
+
+
+def _as_list(given: Any) -> list[Any]:
+    if given is None:
+        return []
+    return list(given) if isinstance(given, list | tuple) else [given]
+
+
+def simulate(scenario: AnyScenario, policy: str | Path | Callable[..., Any], *, seed: int = 0, profile: AnyProfile = None) -> list[Record]:
     """Run one episode in the event-driven simulator, and return a record of each request in the order of their arrival.
 
-    `policy`: the name of a heuristic, the Path of a bundle, or a custom policy class.  The same seed gives all policies the same requests.
+    `policy`: the name of a heuristic, the Path of a bundle, or a class or function as for `evaluate`.
+    The same seed gives all policies the same requests.
     Raises as `evaluate`.
     """
     chosen, measured = resolve(scenario, profile)
@@ -156,7 +209,7 @@ def simulate(scenario: AnyScenario, policy: str | Path | HeuristicFactory, *, se
         profile=measured,
         names=(name,),
         bundles={str(policy): load_bundle(policy)} if isinstance(policy, Path) else {},
-        own={name: policy} if callable(policy) else {},
+        own={name: [policy]} if callable(policy) else {},
         seeds=range(seed, seed + 1),
     )
     check_bundles(part)

@@ -25,8 +25,9 @@ figure.savefig(arguments.run / "cost.pdf")
 
 lines = [r"\begin{tabular}{lrrrrr}", r"policy & cost & 95\,\% interval & p95 (ms) & missed (\%) & accuracy (\%) \\ \hline"]
 for name, policy in summary.policies.items():
-    values = (policy.cost_mean, *policy.cost_ci95, policy.latency_p95_s * 1e3, policy.miss_fraction * 100, (policy.accuracy or 0) * 100)
-    lines.append("{} & {:.3f} & {:.3f} to {:.3f} & {:.0f} & {:.1f} & {:.1f} \\\\".format(name, *values))
+    p95_ms = "$>$SLO" if policy.latency_p95_s is None else f"{policy.latency_p95_s * 1e3:.0f}"
+    values = (policy.cost_mean, *policy.cost_ci95, p95_ms, policy.miss_fraction * 100, (policy.accuracy or 0) * 100)
+    lines.append("{} & {:.3f} & {:.3f} to {:.3f} & {} & {:.1f} & {:.1f} \\\\".format(name, *values))
 table = "\n".join([*lines, r"\end{tabular}", ""])
 (arguments.run / "table.tex").write_text(table, encoding="utf-8")
 print(table)

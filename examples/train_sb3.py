@@ -1,4 +1,4 @@
-"""Train an algorithm of Stable-Baselines3 on many simulated devices, and save the agent for examples/own_agent.py.
+"""Train an algorithm of Stable-Baselines3 on many simulated devices, and save the agent for `drlctl evaluate --policy`.
 
 `--algo maskable` is MaskablePPO, which needs `pip install sb3-contrib`.
 """

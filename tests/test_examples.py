@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+import drlctl
 from drlctl.runtime.models.datasets.arrays import read_arrays
 from tests.drlctl.processes import up
 from tests.runtime.models.datasets.writers import write_cifar, write_idx
@@ -68,10 +69,14 @@ def test_gym_loop() -> None:
 
 
 def test_train_sb3(tmp_path: Path) -> None:
-    """The saved agent then decides as a policy."""
     agent = str(tmp_path / "agent.zip")
     assert "mean cost of a request" in run_example("train_sb3", "--timesteps", "64", "--num-envs", "2", "--out", agent)
-    assert run_example("own_agent", agent).startswith("300 requests, mean cost ")
+    assert len(drlctl.simulate("congested", agent)) == 300
+
+
+def test_own_agent(tmp_path: Path) -> None:
+    printed = run_example("own_agent", "--timesteps", "64", "--num-envs", "2", "--episodes", "2", "--out", str(tmp_path))
+    assert "20 requests/s: ppo against greedy: +" in printed
 
 
 def test_search_settings(tmp_path: Path) -> None:

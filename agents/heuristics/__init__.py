@@ -19,6 +19,7 @@ from drlctl.agents.heuristics.overflow import OffloadUnlessFull
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.random_choice import RandomChoice
 from drlctl.agents.heuristics.receding_horizon import RecedingHorizon
+from drlctl.agents.heuristics.selection import Server
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel, remove_tuning
 
@@ -45,3 +46,11 @@ HEURISTICS: dict[str, HeuristicFactory] = {
     "receding-horizon": lambda _, catalogue: RecedingHorizon(catalogue),
 }
 """Name -> factory.  The published methods choose among all partition points, also those outside the catalogue."""
+
+ONE_SERVER: dict[str, Callable[[CostModel, Server], Policy]] = {
+    "dads": Dads,
+    "edgent": Edgent,
+    "mu-linucb": MuLinUCB,
+    "neurosurgeon": Neurosurgeon,
+}
+"""The published methods that know one server.  HEURISTICS gives them the edge, and a comparison gives them their best one."""

@@ -10,7 +10,7 @@ where A is the ridge plus the sum of x x' so far.  They subtract the uncertainty
 
 Sources: Li, Chu, Langford, Schapire, "A contextual-bandit approach to personalized news article recommendation", WWW 2010 (LinUCB);
 Zhang, Chen, Xu, "Autodidactic Neurosurgeon" (ANS), WWW 2021 (muLinUCB).  ANS describes the part after the cut by its operations, here it
-is described by its edge seconds, number of stages and bytes.  ANS explores less on key frames of a video; here no request is a key frame.
+is described by its server time, number of stages and bytes.  ANS explores less on key frames of a video; here no request is a key frame.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import math
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Cuts
-from drlctl.agents.heuristics.selection import select_device_to_edge
+from drlctl.agents.heuristics.selection import Server, select_single_cuts
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
@@ -122,13 +122,13 @@ class MuLinUCB(Bandit):
     IMPORTANCE = 0.2
     """L in the formula above: the weight of a frame, which is the same for all requests here."""
 
-    def __init__(self, decisions: CostModel) -> None:
+    def __init__(self, decisions: CostModel, server: Server = "edge") -> None:
         last = len(decisions.exit_ends) - 1
-        model = select_device_to_edge(decisions, (last,), "mu-linucb (fp32, cuts (j, end))")
+        model = select_single_cuts(decisions, (last,), server, "mu-linucb")
         cuts = Cuts(model)
         sent = model.mean("uplink_bytes")
         stages = np.array([model.exit_ends[decision.exit] - decision.cuts[0] for decision in model.decisions])
-        described = np.stack([cuts.edge_s[:, 0], stages, sent, cuts.leaves_device[:, 0]], axis=1)
+        described = np.column_stack([cuts.edge_s + cuts.cloud_s, stages, sent, cuts.leaves_device])
         self._xs = described / np.maximum(described.max(axis=0), 1e-12) / math.sqrt(described.shape[1])  # lengths up to 1
         self._device = cuts.device_s[:, 0] / model.deadline_s
         self._leaves = cuts.leaves_device[:, 0]

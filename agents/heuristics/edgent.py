@@ -3,7 +3,7 @@
 Source: Li, Zhou, Chen, "Edge Intelligence: On-Demand Deep Learning Model Co-Inference with Device-Edge
 Synergy", MECOMM 2018, algorithm 1 (static configuration).  For exits i from the deepest to the first
 
-    p* = argmin_p A_{i,p};  if A_{i,p*} <= t_req: take (i, p*)          A = T_device + T_edge + D_p / B
+    p* = argmin_p A_{i,p};  if A_{i,p*} <= t_req: take (i, p*)          A = T_device + T_server + D_p / B
 
 and if no exit meets t_req, the least A of all (the paper returns nothing).  Layers before the partition point run on the device here,
 and on the edge in the paper.  As in the paper, A is computed from measured layer times and bandwidth, without queues.
@@ -17,7 +17,7 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Cuts, Rule
-from drlctl.agents.heuristics.selection import select_device_to_edge
+from drlctl.agents.heuristics.selection import Server, select_single_cuts
 from drlctl.envs.cost.latency import MAX_SECONDS
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -26,16 +26,15 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 class Edgent(Rule):
     """The paper's static configuration, computed for every request."""
 
-    def __init__(self, decisions: CostModel) -> None:
+    def __init__(self, decisions: CostModel, server: Server = "edge") -> None:
         exits = range(len(decisions.exit_ends))
-        super().__init__("edgent", select_device_to_edge(decisions, exits, "edgent (fp32, cuts (j, end))"))
+        super().__init__("edgent", select_single_cuts(decisions, exits, server, "edgent"))
         self._cuts = Cuts(self.cost_model)
         self._exits_after = np.array([[exits[-1] - decision.exit] for decision in self.decisions])
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for each deeper exit."""
-        device_s, edge_s = self._cuts.estimate_computing_s(raw)
-        latency_s = device_s + edge_s + self._cuts.estimate_sending_s(raw)
+        latency_s = self._cuts.estimate_stages_s(raw).sum(axis=0)
         return rank_in_time_first(latency_s, raw.deadline_s, self._exits_after)
 
 

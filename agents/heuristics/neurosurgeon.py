@@ -5,7 +5,7 @@ on the server, N: all on the device)
 
     j* = argmin_j  sum_{i<=j} TM_i  +  TU_j  +  sum_{i>j} TC_i(K)        TU_j = D_j / B,  TU_N = 0
 
-with B the current bandwidth and K the server's load, which it reports in reply to periodic pings.  Here the server is the edge, a FIFO
+with B the current bandwidth and K the server's load, which it reports in reply to periodic pings.  Here the server is a FIFO
 queue, and K is its backlog in seconds: sum TC_i(K) = K + sum TC_i.
 As in the paper, only the full model is used, and the device's queue, the link's queue and round trips are ignored.
 
@@ -19,7 +19,7 @@ import numpy as np
 
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.rule import Cuts, Rule
-from drlctl.agents.heuristics.selection import select_device_to_edge
+from drlctl.agents.heuristics.selection import Server, select_single_cuts
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import ROW, FloatArray, RawState
 
@@ -30,16 +30,16 @@ IGNORED = ("device_backlog_s", "uplink_outstanding_bytes", "wan_outstanding_byte
 class Neurosurgeon(Rule):
     """The paper's latency mode."""
 
-    def __init__(self, decisions: CostModel) -> None:
+    def __init__(self, decisions: CostModel, server: Server = "edge") -> None:
         last = len(decisions.exit_ends) - 1
-        super().__init__("neurosurgeon", select_device_to_edge(decisions, (last,), "neurosurgeon (fp32, cuts (j, end))"))
+        super().__init__("neurosurgeon", select_single_cuts(decisions, (last,), server, "neurosurgeon"))
         self._cuts = Cuts(self.cost_model)
+        self._backlog_row = ROW[f"{server}_backlog_s"]
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted latencies."""
         cuts = self._cuts
-        device_s, edge_s = cuts.estimate_computing_s(raw)
-        return device_s + edge_s + cuts.estimate_sending_s(raw) + cuts.leaves_device * raw.edge_backlog_s
+        return cuts.estimate_stages_s(raw).sum(axis=0) + cuts.leaves_device * raw.matrix[self._backlog_row]
 
 
 class NeurosurgeonExtended(Greedy):

@@ -14,7 +14,7 @@ from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.runtime.messages import Decision, Observation
+from drlctl.runtime.messages import TIERS, Decision, Observation
 
 
 class Rule(ABC):
@@ -52,33 +52,36 @@ class Rule(ABC):
 
 
 class Cuts:
-    """Simple estimates for baselines such as Neurosurgeon: each decision's mean time on device, edge and uplink, without queues."""
+    """Simple estimates for baselines such as Neurosurgeon: each decision's mean time on the machines and links, without queues."""
 
     def __init__(self, cost_model: CostModel) -> None:
-        self.device_s, self.edge_s = (cost_model.mean(name)[:, None] for name in ("device_s", "edge_s"))
+        self.device_s, self.edge_s, self.cloud_s = (cost_model.mean(f"{tier}_s")[:, None] for tier in TIERS)
         """[D, 1]"""
         self.leaves_device = np.array([[d.cuts[0] < cost_model.exit_ends[d.exit]] for d in cost_model.decisions])
         """bool [D, 1]"""
-        self._uplink_bytes = cost_model.mean("uplink_bytes")[:, None]
-        self._per_file_byte = (cost_model.mixture @ cost_model.per_file_byte["uplink_bytes"])[:, None]
-        """[D, 1] further bytes on the uplink for each byte by which a picture file is larger than the mean."""
+        links = ("uplink_bytes", "wan_bytes")
+        self._bytes = np.array([cost_model.mean(link) for link in links])[:, :, None]
+        self._per_file_byte = np.array([cost_model.mixture @ cost_model.per_file_byte[link] for link in links])[:, :, None]
+        """[2, D, 1] further bytes on each link for each byte by which a picture file is larger than the mean."""
         self._mean_file_bytes = cost_model.mean_input_bytes
 
-    def estimate_computing_s(self, raw: RawState) -> tuple[FloatArray, FloatArray]:
-        """`device_s` and `edge_s` on the machines of N requests, [D, N] or [D, 1] each."""
+    def estimate_stages_s(self, raw: RawState) -> FloatArray:
+        """[5, D, N] the times on device, edge, cloud, uplink and WAN."""
         edge_factor, device_factor = raw.machines[:2] if raw.machines is not None else (1.0, 1.0)
         scale = 1.0 if raw.input_scale is None else raw.input_scale
-        return self.device_s * (device_factor * scale), self.edge_s * (edge_factor * scale)
+        computing_s = self.device_s * (device_factor * scale), self.edge_s * (edge_factor * scale), self.cloud_s * scale
+        return np.stack(np.broadcast_arrays(*computing_s, *self._estimate_sending_s(raw)))
 
-    def estimate_sending_s(self, raw: RawState) -> FloatArray:
-        """[D, N] time to send each decision's data at the uplink's estimated rate.  A picture file counts with its actual size."""
+    def _estimate_sending_s(self, raw: RawState) -> FloatArray:
+        """[2, D, N] the times on uplink and WAN at their estimated rates.  A picture file counts with its actual size."""
         scale = 1.0 if raw.input_scale is None else raw.input_scale
         input_bytes = raw.input_bytes
         if input_bytes is None:
             more_bytes = 0.0
         else:
             more_bytes = self._per_file_byte * (input_bytes - scale * self._mean_file_bytes) * (input_bytes > 0)
-        return (scale * self._uplink_bytes + more_bytes) / np.maximum(raw.uplink_rate_bytes_per_s, SLOWEST_BYTES_PER_S)
+        rates_bytes_per_s = np.array([[raw.uplink_rate_bytes_per_s], [raw.wan_rate_bytes_per_s]])
+        return (scale * self._bytes + more_bytes) / np.maximum(rates_bytes_per_s, SLOWEST_BYTES_PER_S)
 
 
 SLOWEST_BYTES_PER_S = 1.0

@@ -7,6 +7,7 @@ from p to q on the edge, and the rest in the cloud.  Its `exit` says where the n
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import Literal
 
 import numpy as np
 from msgspec.structs import replace
@@ -18,6 +19,8 @@ from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.transport.codecs import is_for_pictures
 
+Server = Literal["edge", "cloud"]
+"""The one server that a published heuristic uses."""
 FULL_VARIANT = "fp32"
 """The only variant that the published heuristics and the static policies use."""
 MAX_ACCURACY_LOSS = 0.01
@@ -55,12 +58,17 @@ def select(cost_model: CostModel, keep: Callable[[Decision, int], bool], what: s
     return found
 
 
-def select_device_to_edge(cost_model: CostModel, exits: Sequence[int], what: str) -> CostModel:
-    """The cost model restricted to fp32 decisions for these exits with cuts (j, end), j = 0..end: a single cut, between device and edge.
+def select_single_cuts(cost_model: CostModel, exits: Sequence[int], server: Server, name: str) -> CostModel:
+    """The cost model restricted to fp32 decisions for these exits with a single cut, between the device and `server`.
 
-    A picture can be sent in every accurate format.
+    A picture can be sent in every accurate format.  Raises InvalidDecision, with the policy's `name`, if there is no such decision.
     """
-    found = select(cost_model, lambda d, end: is_plain(d) and d.exit in exits and d.cuts[1] == end, what)
+
+    def is_suitable(decision: Decision, end: int) -> bool:
+        edge_stop = end if server == "edge" else decision.cuts[0]
+        return is_plain(decision) and decision.exit in exits and decision.cuts[1] == edge_stop
+
+    found = select(cost_model, is_suitable, f"{name} (fp32, one cut between device and {server})")
     return cost_model.restrict([each for decision in found for each in list_accurate_formats(cost_model, decision)])
 
 

@@ -63,6 +63,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True):
     """Package -> version."""
     hardware: Hardware = Hardware()
     """The machines and links that the policy was trained for."""
+    settings_digest: str = ""
+    """SHA-256 of the scenario, the hyperparameters and the other arguments of the training, except its seed; empty: unknown."""
 
 
 class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):

@@ -166,15 +166,16 @@ def train(
     job = cost_model.job
     fixed_tau = make_fixed_tau_network(cost_model) if job is not None else None
     tau_steps = 0 if job is None else int(timesteps * tau_share)
-    manifest = _build_manifest(agent, bundle_cost_model, _build_provenance(scenario, profile, seed, timesteps), scores, fixed_tau)
+    request = RunRequest(
+        scenario=scenario, algo=algo, seed=seed, timesteps=timesteps, num_envs=num_envs, config=settings, fine_tune=fine_tune
+    )
+    provenance = _build_provenance(request, profile, (tau_steps, num_evaluations, num_held_out))
+    manifest = _build_manifest(agent, bundle_cost_model, provenance, scores, fixed_tau)
     folder = TrainingFolder(out_dir)
     tau_arrays = {TAU_PREFIX + name: array for name, array in fixed_tau.arrays.items()} if fixed_tau else {}
     request_phase = TrainingPhase(prefix="", others=tau_arrays, num_steps=timesteps - tau_steps)
     eval_callback = EvalCallback(
         held_out, manifest, folder, request_phase, num_evaluations if job is None else max(1, num_evaluations // 2), progress
-    )
-    request = RunRequest(
-        scenario=scenario, algo=algo, seed=seed, timesteps=timesteps, num_envs=num_envs, config=settings, fine_tune=fine_tune
     )
     _open_folder(folder, request, resume=resume)
     logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else Logger(None, [])
@@ -297,13 +298,18 @@ def _build_manifest(
     )
 
 
-def _build_provenance(scenario: Scenario, profile: Profile, seed: int, timesteps: int) -> Provenance:
+def _build_provenance(request: RunRequest, profile: Profile, other_settings: tuple[int, ...]) -> Provenance:
     return Provenance(
-        scenario=scenario.name,
-        seed=seed,
-        timesteps=timesteps,
-        profile_digest=hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest(),
+        scenario=request.scenario.name,
+        seed=request.seed,
+        timesteps=request.timesteps,
+        profile_digest=_hash_json(profile),
         created_at=datetime.now(UTC).isoformat(timespec="seconds"),
         versions={package: version(package) for package in _PACKAGES},
-        hardware=derive_hardware(scenario, profile),
+        hardware=derive_hardware(request.scenario, profile),
+        settings_digest=_hash_json((replace(request, seed=0), other_settings)),
     )
+
+
+def _hash_json(value: object) -> str:
+    return hashlib.sha256(msgspec.json.encode(value, order="deterministic")).hexdigest()

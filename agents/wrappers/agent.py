@@ -1,25 +1,32 @@
 """A saved agent of Stable-Baselines3 as a policy.
 
 The file is pickle, so loading it runs its code.  Only a command line or a device's own list of allowed policies may name it.
-The agent's action space records the decisions and the view of observations that it was trained with (envs/offload.py).
+It has no wrappers, but their traces: the agent's observation space, and the last observations of its training.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
 import numpy as np
-from msgspec.structs import replace
+from gymnasium import spaces
 from stable_baselines3.common.save_util import load_from_zip_file
 
+from drlctl.agents.wrappers.function import FunctionPolicy
+from drlctl.agents.wrappers.replay import take_row
 from drlctl.envs.cost.model import CostModel
-from drlctl.envs.features.encoder import Encoder
-from drlctl.envs.features.view import make_view
-from drlctl.envs.observation_batch import RawState
-from drlctl.runtime.errors import InvalidDecision, InvalidInput
-from drlctl.runtime.messages import Decision, Observation
+from drlctl.envs.features.encoder import Features
+from drlctl.runtime.errors import InvalidInput
+
+NOT_HYPERPARAMETERS = frozenset({
+    "action_space", "ep_info_buffer", "ep_success_buffer", "exploration_rate", "num_timesteps", "observation_space", "seed", "start_time",
+    "tensorboard_log", "verbose",
+})  # fmt: skip
+"""The public entries of an agent's file in which the training seeds of one policy may differ."""
+USE_A_FUNCTION = "its file has no wrappers, so give `drlctl.as_policy` a function and the wrapped environment (examples/own_agent.py)"
 
 
 def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
@@ -35,48 +42,83 @@ def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
         raise InvalidInput(f"cannot load {path} as an agent of Stable-Baselines3: {type(exc).__name__}: {exc}") from exc
     if not hasattr(network.action_space, "meaning"):
         raise InvalidInput(
-            f"{path} does not tell the decisions of its actions: train it in an environment of this drlctl, or wrap it in a class as"
+            f"{path} does not tell the decisions of its actions: train it in an environment of this drlctl, or call it in a function as"
             " examples/own_agent.py does"
         )
-    return partial(AgentPolicy, network)
+    return partial(AgentPolicy, network, data)
 
 
-class AgentPolicy:
-    """Encodes an observation as the environment did, and takes the network's best action."""
+class AgentPolicy(FunctionPolicy):
+    """Takes the network's best action.  Of the wrappers, it reproduces `FlattenObservation` and `FilterObservation`."""
 
-    def __init__(self, network: Any, decisions: CostModel, _catalogue: CostModel) -> None:
-        """Raises InvalidDecision if the agent has an action that is not among the allowed `decisions`."""
-        trained, self._job, view = network.action_space.meaning
-        if forbidden := [decision for decision in trained if decision not in decisions]:
-            raise InvalidDecision(
-                f"the agent has actions that are not allowed here, such as {forbidden[0].label()} of {forbidden[0].model!r}; train it with"
-                " this model, these techniques and these allowed losses"
-            )
-        self._candidates = replace(decisions.restrict(trained), job=self._job)
-        self._encoder = Encoder(self._candidates)
-        self._view = make_view(self._candidates, view)
+    def __init__(self, network: Any, data: Mapping[str, Any], decisions: CostModel, _catalogue: CostModel) -> None:
+        """`data`: the entries of the agent's file.
+
+        Raises InvalidDecision if the agent has an action that is not allowed, and InvalidInput if it was trained on other observations.
+        """
+        super().__init__(network.predict, network.action_space.meaning, (), decisions)
         self._network = network
         self._memory = None
         """The state of a recurrent network."""
+        self.training_settings = {**self.training_settings, **_list_hyperparameters(data), "observations": network.observation_space}
+
+        trained = network.observation_space
+        if not _is_part_or_flat(trained, self._view.space):
+            raise InvalidInput(
+                f"the agent was trained on observations in {_abbreviate(trained)}, but its view gives {_abbreviate(self._view.space)}."
+                f" If it is of an older drlctl, train it again. Otherwise {USE_A_FUNCTION}"
+            )
+        if _seems_normalised(data, getattr(self._view, "exact_space", trained)):
+            raise InvalidInput(f"the agent was trained behind VecNormalize or another wrapper that changes observations; {USE_A_FUNCTION}")
 
     def reset(self, seed: int) -> None:
         """Start an episode."""
         self._memory = None
 
-    def decide(self, observation: Observation) -> Decision:
-        """The decision of the agent's action, with its tau if it has one and that is due."""
-        raw = RawState.from_observation(observation)
-        features = self._encoder.encode(raw)
-        seen = self._view(raw, features)
-        if isinstance(seen, dict):
+    def _choose(self, seen: Any, features: Features) -> Any:
+        if isinstance(self._network.observation_space, spaces.Dict):
             seen = {name: seen[name] for name in self._network.observation_space}
-        decides_tau = bool(self._network.action_space.shape)  # an action is then a pair: decision, index of tau
+        elif self._network.observation_space != self._view.space:
+            seen = spaces.flatten(self._view.space, seen)
+
         options = {}
         if "action_masks" in self._network.predict.__code__.co_varnames:  # as in MaskablePPO of sb3-contrib
-            masks: Any = [features.mask, features.tau_mask] if decides_tau else [features.mask]
+            masks: Any = [features.mask] if features.tau_mask is None else [features.mask, features.tau_mask]
             options["action_masks"] = np.hstack(masks)
-        actions, self._memory = self._network.predict(seen, self._memory, deterministic=True, **options)
-        decision = self._candidates.decisions[int(actions.flat[0])]
-        if decides_tau and observation.job is not None and observation.job.tau_due:
-            return replace(decision, tau=self._job.taus[actions.flat[1]])
-        return decision
+        action, self._memory = self._network.predict(seen, self._memory, deterministic=True, **options)
+        return action
+
+
+def _is_part_or_flat(trained: spaces.Space[Any], whole: spaces.Space[Any]) -> bool:
+    if isinstance(trained, spaces.Dict) and isinstance(whole, spaces.Dict):
+        return all(whole.spaces.get(name) == part for name, part in trained.items())
+    return trained in (whole, spaces.flatten_space(whole))
+
+
+def _seems_normalised(data: Mapping[str, Any], space: spaces.Space[Any]) -> bool:
+    """Whether the last observations of the training may have been changed by a wrapper that keeps the observation space."""
+    last = data.get("_last_obs")
+    if last is None:  # the agent is untrained
+        return False
+
+    # On-policy algorithms keep original observations only behind VecNormalize.  It may scale just the rewards, which the bounds of
+    # the default features can tell, but not those of every view.
+    is_on_policy = "gae_lambda" in data
+    if is_on_policy and data["_last_original_obs"] is not None and not isinstance(space, spaces.Dict):
+        return True
+
+    bounds: Any = spaces.flatten_space(space)
+    rows = np.array([spaces.flatten(space, take_row(last, index)) for index in range(data["n_envs"])])
+    return bool(((rows < bounds.low) | (rows > bounds.high)).any())
+
+
+def _list_hyperparameters(data: Mapping[str, Any]) -> dict[str, str]:
+    """Name -> value as text, without memory addresses."""
+    names = [name for name in data if not name.startswith("_") and name not in NOT_HYPERPARAMETERS]
+    return {name: re.sub(r" at 0x\w+", "", repr(data[name])) for name in (*names, "_total_timesteps")}
+
+
+def _abbreviate(space: spaces.Space[Any]) -> str:
+    if isinstance(space, spaces.Dict):
+        return f"Dict({', '.join(f'{name}: {part.shape}' for name, part in space.items())})"
+    return f"{type(space).__name__}{space.shape}"

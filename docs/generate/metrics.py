@@ -16,7 +16,7 @@ JOB_QUANTITIES = {"loss": "Minus the loss reduction of the training job that run
 
 METRICS_TEXT = """\
 `drlctl evaluate`, `report`, `demo` and `techniques` compute these metrics for each policy. Tables use the units below. `summary.json`
-in the folder of a run has the metrics under their keys, in SI units. There, a failed request has a latency of at least its deadline."""
+in the folder of a run has the metrics under their keys, in SI units. A latency percentile among the SLO misses is `null` there."""
 
 
 def metrics_page() -> str:

@@ -59,7 +59,17 @@ scenario = drlctl.load_scenario("congested", settings=["workload.deadline_s=0.3"
 summary = drlctl.evaluate(scenario, ["greedy", "cloud-only"], episodes=20)
 print(summary.policies["cloud-only"].difference.phrase)
 """,
-        (drlctl.train, drlctl.evaluate, drlctl.simulate, drlctl.fit, drlctl.load_scenario, drlctl.load_policy, drlctl.load_summary),
+        (
+            drlctl.train,
+            drlctl.evaluate,
+            drlctl.sweep,
+            drlctl.simulate,
+            drlctl.as_policy,
+            drlctl.fit,
+            drlctl.load_scenario,
+            drlctl.load_policy,
+            drlctl.load_summary,
+        ),
     ),
     Section(
         "Environments",

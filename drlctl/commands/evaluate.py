@@ -2,14 +2,16 @@
 
 --site        in the simulator of a site, and on its machines unless --simulated is given too (on_site.py)
 by default    live, on new nodes on this host (evaluation.py)
---simulated   in the simulator, for one scenario or several (simulation.py)
+--simulated   in the simulator, for one scenario or several (simulation.py), or for several values of a key (sweep.py)
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -29,6 +31,8 @@ from drlctl.console.completion import complete_bundle, complete_policy, complete
 from drlctl.console.output import ProgressLine, note, show
 
 if TYPE_CHECKING:
+    from drlctl.envs.pairing import Pair
+    from drlctl.envs.scenario import Scenario
     from drlctl.experiments.results.runs import RunFolder
     from drlctl.experiments.studies.policies.summary import Summary
     from drlctl.workflows.comparison.on_site import SiteComparison
@@ -77,7 +81,8 @@ def command(
         list[str] | None,
         typer.Option(
             "--policy",
-            help="Policy to run: a heuristic, `learned`, or your own as module:Class or FILE.py:Class; may be repeated."
+            help="Policy to run: a heuristic, `learned`, or your own class or function as module:NAME or FILE.py:NAME, or AGENT.zip; may be"
+            " repeated. With --simulated, NAME=A,B,C makes A, B and C the training seeds of one policy."
             " Beside a training job also with a rule for tau, like 'greedy, tau 5'; the rules 'best fixed tau', 'adaptive tau',"
             " 'decreasing tau' and 'threshold tau' are tuned in the simulator"
             " [default: eight live ones, with --simulated nearly all; beside a job, queue-price with these four].",
@@ -92,6 +97,12 @@ def command(
             autocompletion=complete_policy,
         ),
     ] = None,
+    sweep: Annotated[
+        str,
+        typer.Option(
+            metavar="KEY=A,B,C", help="With --simulated: compare the policies at each value of a scenario's key, in one table and one plot."
+        ),
+    ] = "",
     seeds: Annotated[str, typer.Option(help="Seeds, separated by commas [default: the scenario's].")] = "",
     requests: Annotated[int | None, typer.Option(min=1, help="Requests per seed and policy [default: the scenario's].")] = None,
     out: OutOption = Path("runs"),
@@ -101,8 +112,8 @@ def command(
 ) -> None:
     """Compare policies live or in the simulator.
 
-    summary.json, tables/, report.html and plots/ go into the run's folder, and a live run adds its records.  A model
-    without a profile is measured first.  Exit code 1 if an episode failed.
+    summary.json, episodes.csv, tables/, report.html and plots/ go into the run's folder, and a live run adds its records.
+    A model without a profile is measured first.  Exit code 1 if an episode failed.
     A model that stretches the default scenario runs live with three baselines on three short episodes, unless you choose others.
     With --simulated, all policies run in the same simulator: the compiled one if it can run them all, else the slower event-driven one.
 
@@ -110,12 +121,14 @@ def command(
     runs on the site's devices, as do the best heuristic, each tier alone, and each --policy.  Applications go on being served.
     """
     bundles = bundle or []
-    names = policy or []
+    names, own = _split_trainings(policy or [])
     scenarios = scenario or [_find_scenario(bundles)]
     if simulated and seeds:
         raise typer.BadParameter("--simulated draws its own seeds; give --episodes", param_hint="--seeds")
     if not (simulated or site) and (episodes or ray):
         raise typer.BadParameter("--episodes and --ray need --simulated or --site; a live evaluation has one episode for each of --seeds")
+    if (sweep or own) and (site or not simulated):
+        raise typer.BadParameter("--sweep and --policy NAME=A,B,C need --simulated, without --site")
     if site:
         _check_site_options(profile, max(len(scenarios), len(bundles)), [] if simulated else settings or [])
     if not simulated and (len(scenarios) > 1 or len(bundles) > 1):
@@ -125,7 +138,6 @@ def command(
     from drlctl.runtime.extras import require
     from drlctl.workflows.comparison.evaluation import evaluate_live, override_evaluation, plan_live
     from drlctl.workflows.comparison.policies import read_bundled_model
-    from drlctl.workflows.comparison.simulation import evaluate_simulated
     from drlctl.workflows.profiles.profiling import ensure_pair
 
     if ray:
@@ -156,24 +168,63 @@ def command(
         show_run(folder, wide=wide, as_json=as_json)
         raise typer.Exit(1 if summary.failures else 0)
 
-    shared = out / name if name is not None and len(chosen) > 1 else None
+    chosen = [override_evaluation(each, (), requests) for each in chosen]
+    make_pair = partial(ensure_pair, model=model, path=profile)
+    options = {"bundles": bundles, "names": names, "own": own, "reference": reference, "ray": ray}
+    if sweep:
+        show_run(_run_sweep(chosen, sweep, make_pair, episodes, root=out, name=name, **options), wide=wide, as_json=as_json)
+    else:
+        _compare_simulated(list(map(make_pair, chosen)), episodes, out, name, options, wide=wide, as_json=as_json)
+
+
+def _run_sweep(
+    scenarios: list[Scenario], sweep: str, make_pair: Callable[[Scenario], Pair], episodes: int | None, **options: Any
+) -> RunFolder:
+    from drlctl.workflows.comparison.sweep import evaluate_sweep, parse_sweep
+
+    scenario, *others = scenarios
+    if others:
+        raise typer.BadParameter(f"it takes one scenario, got {len(scenarios)}", param_hint="--sweep")
+    num_episodes = episodes or scenario.scale_episodes(NUM_EPISODES)
+    with ProgressLine() as progress:
+        return evaluate_sweep(scenario, *parse_sweep(sweep), make_pair, num_episodes=num_episodes, progress=progress, **options)
+
+
+def _compare_simulated(
+    pairs: list[Pair], episodes: int | None, out: Path, name: str | None, options: dict[str, Any], *, wide: bool, as_json: bool
+) -> None:
+    """Run and show a comparison for each scenario.  `options`: further arguments of `evaluate_simulated`."""
+    from drlctl.workflows.comparison.simulation import evaluate_simulated
+
+    shared = out / name if name is not None and len(pairs) > 1 else None
     summaries = []
-    for pair in [ensure_pair(override_evaluation(each, (), requests), model, profile) for each in chosen]:
+    for pair in pairs:
         with ProgressLine() as progress:
             folder, summary = evaluate_simulated(
                 *pair,
-                bundles=bundles,
-                names=names,
-                reference=reference,
                 num_episodes=episodes or pair.scenario.scale_episodes(NUM_EPISODES),
                 root=shared or out,
                 name=None if shared else name,
-                ray=ray,
                 progress=progress,
+                **options,
             )
         show_run(folder, wide=wide, as_json=as_json, quiet=as_json)
         summaries.append(summary)
     _show_simulated(summaries, shared, wide=wide, as_json=as_json)
+
+
+def _split_trainings(policies: list[str]) -> tuple[list[str], dict[str, list[str]]]:
+    """The names of the policies, and the training seeds of those that are given as NAME=A,B,C."""
+    names = []
+    own: dict[str, list[str]] = {}
+    for text in policies:
+        found = re.fullmatch(r"([\w.-]+)=(.+)", text)
+        if found is None or Path(text).exists():
+            names.append(text)
+        else:
+            names.append(found[1])
+            own.setdefault(found[1], []).extend(target.strip() for target in found[2].split(","))
+    return names, own
 
 
 def _check_site_options(profile: Path | None, num_given: int, live_settings: list[str]) -> None:

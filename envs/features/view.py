@@ -66,6 +66,11 @@ class FlatFeatures:
         self._candidate = [index for index, name in enumerate(of_candidate) if not names or name in names]
         size = len(self._state) + cost_model.num_decisions * len(self._candidate)
         self.space = spaces.Box(-BOUND, BOUND, (size,), dtype=np.float32)
+        candidate_fields = [CANDIDATE_FIELDS[index] for index in self._candidate]
+        fields = [list_state_fields(cost_model)[index] for index in self._state] + candidate_fields * cost_model.num_decisions
+        low, high = np.array([(field.low, field.high) for field in fields], np.float32).T
+        self.exact_space = spaces.Box(low, high)
+        """The range of each feature.  A saved agent whose observations lie outside was trained behind a wrapper."""
 
     def __call__(self, raw: RawState, features: Features) -> npt.NDArray[np.float32]:
         """The chosen features of N observations, float32 [N, size]."""

@@ -18,6 +18,7 @@ from typing import Any, Literal, get_args
 
 import msgspec
 import numpy as np
+from msgspec.structs import force_setattr
 
 from drlctl.experiments.results.columns import Results
 
@@ -56,13 +57,16 @@ MB = Unit(symbol="MB", per_si=1e-6)
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
-    """The metrics of a group of requests, in SI units; `METRICS` defines them.  None: not known."""
+    """The metrics of a group of requests, in SI units; `METRICS` defines them.  None: not known.
+
+    A latency percentile is None if it lies among the SLO misses, because a request without a response has no latency.
+    """
 
     requests: int
     failed: int | None
     cost_mean: float
-    latency_p50_s: float
-    latency_p95_s: float
+    latency_p50_s: float | None
+    latency_p95_s: float | None
     miss_fraction: float
     accuracy: float | None
     energy_joules_mean: float
@@ -75,6 +79,12 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     fallbacks: int | None
     worst_device_cost: float | None = None
     latency_p99_s: float | None = None
+
+    def __post_init__(self) -> None:
+        """Remove the percentiles among the misses, also from stored summaries."""
+        for metric in METRICS:
+            if metric.is_beyond_slo(self):
+                force_setattr(self, metric.key, None)
 
 
 class Metric(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,10 +120,10 @@ class Metric(msgspec.Struct, frozen=True, kw_only=True):
     def format_cell(self, figures: Figures) -> str:
         """The value as a table shows it; empty if it is not known.  Counts are out of all requests."""
         value = getattr(figures, self.key)
-        if value is None:
-            return ""
         if self.is_beyond_slo(figures):
             return ">SLO"
+        if value is None:
+            return ""
         if self.unit is COUNT:
             return f"{value}/{figures.requests}"
         return self.unit.write(value)
@@ -157,20 +167,30 @@ def _make_count(column: str) -> Callable[[Results], float | None]:
     return _make_reducer(column, np.sum, int)
 
 
+def _compute_percentile_s(percent: int, results: Results) -> float | None:
+    """A latency percentile of all requests, never interpolated towards a miss.  `Figures` removes it if it lies among the misses."""
+    on_time_s = results.columns["latency_s"][results.columns["miss"] == 0]
+    if not len(on_time_s):
+        return None
+    return float(min(np.percentile(results.get_known("latency_s"), percent), on_time_s.max()))
+
+
 def _make_percentile(percent: int, shown_in: tuple[Place, ...], meaning: str = "") -> Metric:
     return Metric(
         key=f"latency_p{percent}_s",
         column=f"p{percent}",
         name=f"p{percent} latency",
         unit=MS,
-        compute=_make_reducer("latency_s", partial(np.percentile, q=percent)),
+        compute=partial(_compute_percentile_s, percent),
         meaning=meaning,
         shown_in=shown_in,
         tail=(100 - percent) / 100,
     )
 
 
-P50 = _make_percentile(50, EVERYWHERE, "median latency; >SLO: that percentile is a late or failed request")
+P50 = _make_percentile(
+    50, EVERYWHERE, "median latency; >SLO: that percentile is a late or failed request, and has no value in JSON and CSV"
+)
 P99 = _make_percentile(99, ("policies",))
 METRICS: tuple[Metric, ...] = (
     Metric(key="requests", name="requests", compute=lambda results: len(results.get_known("cost")), better="neither", shown_in=()),

@@ -5,6 +5,8 @@ scenario.toml           the scenario with all defaults
 profile.json            measurements of the model and the nodes
 records.jsonl           one line per request and policy; not in a simulated run
 simulated.jsonl         the same policies and seeds in the simulator
+episodes.csv            one line per policy, training seed and episode
+sweep.json, value-N/    of a sweep: its values, and the run of each
 traces.json             of a simulated run: the requests that the report plots
 live/                   the run of the demo's live check
 world/                  of a site: the simulated run in its recorded world
@@ -81,6 +83,7 @@ class RunFolder:
         self.profile = path / "profile.json"
         self.records = path / "records.jsonl"
         self.simulated = path / "simulated.jsonl"
+        self.episodes = path / "episodes.csv"
         self.traces = path / "traces.json"
         self.live = path / "live"
         self.world = path / "world"

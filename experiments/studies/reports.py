@@ -13,6 +13,7 @@ from drlctl.experiments.studies.fit.run import read_fit_run
 from drlctl.experiments.studies.levels.report import LevelsRun, make_level_report
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.report import make_run_report
+from drlctl.experiments.studies.policies.sweep import SWEEP_NAME, make_sweep_report, read_sweep
 from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect
 from drlctl.experiments.studies.techniques.report import make_technique_report
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, make_video_report
@@ -41,6 +42,9 @@ def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
     if (path := folder.path / VIDEO_NAME).exists():
         video = read_json(path, VideoRun, WHAT)
         return video, make_video_report(video)
+    if (folder.path / SWEEP_NAME).exists():
+        key, summaries = read_sweep(folder)
+        return summaries, make_sweep_report(key, summaries)
     if (folder.path / "replay.json").exists():
         raise InvalidInput(f"this run is the replay of a paper; in a clone of drlctl, `python -m benchmarks.replay {folder.path}` shows it")
     if (folder.path / JOBS_NAME).exists():

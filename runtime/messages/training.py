@@ -207,7 +207,7 @@ class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
     tau_by: Literal["", "configuration", "adaptive", "policy"] = ""
     """Who chose `tau`. Empty in records of older versions."""
     serving_s: float | None = None
-    """The 95th percentile of the inference latency during the round, on the client where it was highest. None without requests."""
+    """The 95th percentile of the responses' latency during the round, on the client where it was highest. None without responses."""
 
 
 class FitReport(Tagged, kw_only=True):

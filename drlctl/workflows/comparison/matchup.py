@@ -10,9 +10,11 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
-from drlctl.agents.heuristics import HEURISTICS
+from drlctl.agents.heuristics import HEURISTICS, ONE_SERVER
 from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.heuristics.selection import is_plain
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.learned.policy import BundlePolicy
@@ -41,6 +43,8 @@ from drlctl.workflows.comparison.policies import LEARNED, attach_tau_rules, make
 
 CHOICE_SEEDS = range(600_000, 600_064)
 """Seeds of the episodes in which the best heuristic is found.  No evaluation uses them."""
+NUM_SLOW_CHOICE_EPISODES = 8
+"""Number of those episodes in which the event-driven simulator finds a heuristic's best server."""
 
 
 @contextlib.contextmanager
@@ -128,12 +132,40 @@ def make_policies(
     policies: dict[str, Policy] = {}
     for name in sorted(names):
         try:
-            policies[name] = TUNED[name](scenario, profile, catalogue) if name in TUNED else factories[name](all_decisions, catalogue)
+            if name in ONE_SERVER:
+                policies[name] = _give_best_server(name, scenario, profile, all_decisions)
+            elif name in TUNED:
+                policies[name] = TUNED[name](scenario, profile, catalogue)
+            else:
+                policies[name] = factories[name](all_decisions, catalogue)
         except InvalidDecision:
             if scenario.workload.max_similarity >= 1:
                 raise
             note(f"{name} does not take part, because its decisions exceed workload.max_similarity, {scenario.workload.max_similarity:g}")
     return policies
+
+
+def _give_best_server(name: str, scenario: Scenario, profile: Profile, all_decisions: CostModel) -> Policy:
+    """A heuristic of ONE_SERVER with the edge or the cloud, whichever costs less in other episodes than those of the evaluation."""
+    with_edge = ONE_SERVER[name](all_decisions, "edge")
+    if not profile.has_cloud or not any(_skips_edge(decision, all_decisions) for decision in all_decisions.decisions):
+        return with_edge
+
+    with_cloud: Any = ONE_SERVER[name](all_decisions, "cloud")
+    with_cloud.name = f"{name} cloud"  # a site's device makes the policy from this name
+    num_episodes = len(CHOICE_SEEDS) if choose_simulator(scenario, [with_edge]) == "compiled" else NUM_SLOW_CHOICE_EPISODES
+    seeds = CHOICE_SEEDS[: scenario.scale_episodes(num_episodes)]
+    policies = {"edge": [with_edge], "cloud": [with_cloud]}
+    results = simulate(scenario, profile, policies, seeds, QueuePrice(all_decisions)).results
+
+    server = min(results, key=lambda each: results[each].get_known("cost").mean())
+    note(f"{name} offloads to the {server}, its best server in other episodes")
+    return policies[server][0]
+
+
+def _skips_edge(decision: Decision, cost_model: CostModel) -> bool:
+    """Whether the device offloads an fp32 decision straight to the cloud."""
+    return is_plain(decision) and decision.cuts[0] == decision.cuts[1] < cost_model.exit_ends[decision.exit]
 
 
 def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from drlctl.agents.heuristics import ONE_SERVER
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle, save_bundle
 from drlctl.agents.tuning.queue_factors import add_queue_factors
@@ -106,6 +107,8 @@ def _find_chooser(chooser: str, names: Sequence[str]) -> str:
 
     A release has only the name and the hash of a file.  So the file must be among `names`, or in the current folder.
     """
+    if chooser in ONE_SERVER:
+        return f"{chooser} edge"  # by its name alone, a comparison would choose the server
     name = chooser.rpartition("@")[0] or chooser
     is_here = name == chooser or Path(name.partition(":")[0]).is_file()
     for target in [*names, name] if is_here else names:

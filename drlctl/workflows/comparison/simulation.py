@@ -18,12 +18,12 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics import HeuristicFactory
 from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.agents.own_policies import CheckedPolicy
+from drlctl.agents.own_policies import OwnPolicy, make_trainings
+from drlctl.agents.policy import Policy
 from drlctl.console.output import note
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.cost.model import CostModel, build_cost_model
@@ -32,12 +32,14 @@ from drlctl.experiments.results.columns import join_episodes
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.running.rollout import EvaluatedPolicy
+from drlctl.experiments.studies.policies.episodes import write_episodes
 from drlctl.experiments.studies.policies.goals import check_goals
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyant, Simulated, simulate
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
 from drlctl.experiments.studies.policies.traces import collect_traces
 from drlctl.policy.generalist import keep_learned
+from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.files import write_json
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.progress import Progress, ignore_progress
@@ -69,8 +71,8 @@ class SimulatedPart(msgspec.Struct, frozen=True, kw_only=True):
     bundles: dict[str, Bundle] = {}
     """Path -> bundle."""
     names: tuple[str, ...]
-    own: dict[str, HeuristicFactory] = {}
-    """Name -> factory, for the policies in `names` that are the caller's own classes."""
+    own: dict[str, Sequence[OwnPolicy]] = {}
+    """Name -> the policy of each training seed, for the caller's own policies in `names`."""
     seeds: range
     event_driven: bool = False
     """Whether to use the event-driven simulator even if the compiled one could run the episodes."""
@@ -82,7 +84,7 @@ def evaluate_simulated(
     *,
     bundles: Sequence[Path] = (),
     names: Sequence[str] = (),
-    own: Mapping[str, HeuristicFactory] = MappingProxyType({}),
+    own: Mapping[str, Sequence[OwnPolicy]] = MappingProxyType({}),
     reference: str | None = None,
     num_episodes: int,
     root: Path,
@@ -101,7 +103,7 @@ def evaluate_simulated(
     evaluated = adapt_for_evaluation(scenario)
     has_cloud = profile.has_cloud and profile.variants[profile.full_variant].can_run((0, 0), profile.num_stages)
     by_default = [name for name in get_default_simulated_names(evaluated) if name != "cloud-only" or has_cloud]
-    names = (*(names or by_default), *own)
+    names = tuple(dict.fromkeys([*(names or by_default), *own]))
     whole = SimulatedPart(
         scenario=evaluated,
         profile=profile,
@@ -127,7 +129,19 @@ def evaluate_simulated(
         summary = replace(summary, goals=tuple(check_goals(evaluated, profile, make_policy, progress)))
     write_json(folder.summary, summary)
     write_json(folder.traces, collect_traces(results))
+    write_episodes(folder.episodes, results, _list_training_seeds(whole))
     return folder, summary
+
+
+def _list_training_seeds(whole: SimulatedPart) -> dict[str, Sequence[int]]:
+    """Name in the results -> its training seeds.  Those of the caller's own policies are numbered from 0."""
+    seeds: dict[str, Sequence[int]] = {}
+    for name in whole.names:
+        if trainings := whole.own.get(name.partition(", ")[0]):
+            seeds[name] = range(len(trainings))
+    for name, (_, bundles) in _name_bundles(whole).items():
+        seeds[name] = [bundle.manifest.provenance.seed for bundle in bundles]
+    return seeds
 
 
 def _make_released_policy(bundle: Bundle | None, profile: Profile, scenario: Scenario) -> BundlePolicy:
@@ -202,14 +216,17 @@ def make_part_policies(part: SimulatedPart, decisions: CostModel) -> dict[str, l
     """Name -> the policy for each of its training seeds."""
     scenario = part.scenario
     catalogue = choose_candidates(decisions, list(part.bundles.values()))
-    made = make_policies(_find_heuristics(part), scenario, part.profile, decisions, catalogue)
-    made |= {name: CheckedPolicy(name, factory, decisions, catalogue) for name, factory in part.own.items()}
+    made: dict[str, Sequence[Policy]] = {name: make_trainings(name, targets, decisions, catalogue) for name, targets in part.own.items()}
+    made |= {name: [policy] for name, policy in make_policies(_find_heuristics(part), scenario, part.profile, decisions, catalogue).items()}
     if CLAIRVOYANT in part.names:
-        made[CLAIRVOYANT] = Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)
-    # `made` has no bundles.  The loop below adds them.
-    names = [name for name in part.names if name.partition(", ")[0] in made]
+        made[CLAIRVOYANT] = [Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)]
+
     rules = make_tau_rules(part.names, scenario, part.profile)
-    policies: dict[str, list[EvaluatedPolicy]] = {name: [policy] for name, policy in attach_tau_rules(names, made, rules).items()}
+    policies: dict[str, list[EvaluatedPolicy]] = {}
+    for name in part.names:
+        decider = name.partition(", ")[0]
+        if decider in made:
+            policies[name] = [attach_tau_rules([name], {decider: policy}, rules)[name] for policy in made[decider]]
     for label, (name, trainings) in _name_bundles(part).items():
         policies[label] = [
             attach_tau_rules([name], {LEARNED: BundlePolicy(bundle)}, rules, make_learned_rule(bundle, scenario))[name]
@@ -219,11 +236,20 @@ def make_part_policies(part: SimulatedPart, decisions: CostModel) -> dict[str, l
 
 
 def _group_bundles(bundles: Mapping[str, Bundle]) -> dict[str, list[Bundle]]:
-    """Group the bundles that differ only in their training seed.  A single group is named `learned`, several by their first paths."""
-    groups: dict[bytes, list[str]] = {}
+    """Group the bundles that differ only in their training seed.  A single group is named `learned`, several by their first paths.
+
+    A bundle that does not record its settings stays alone.  Raises InvalidInput if a group has a seed twice.
+    """
+    groups: dict[bytes | str, dict[int, str]] = {}
     for path, bundle in bundles.items():
         manifest = bundle.manifest
         origin = replace(manifest.provenance, seed=0, created_at="")
         alike = replace(manifest, provenance=origin, weights_sha256="", scores={}, digest="")
-        groups.setdefault(msgspec.json.encode(alike), []).append(path)
-    return {LEARNED if len(groups) == 1 else paths[0]: [bundles[path] for path in paths] for paths in groups.values()}
+        group = groups.setdefault(msgspec.json.encode(alike) if origin.settings_digest else path, {})
+        seed = manifest.provenance.seed
+        if seed in group:
+            raise InvalidInput(f"{group[seed]} and {path} have the same settings and the same training seed, {seed}; give only one of them")
+        group[seed] = path
+
+    paths_by_group = [list(group.values()) for group in groups.values()]
+    return {LEARNED if len(groups) == 1 else paths[0]: [bundles[path] for path in paths] for paths in paths_by_group}

@@ -53,8 +53,8 @@ class LevelSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The stages that each tier ran for the first request: `edge [0,2) cloud [2,3)`.  Empty if that request has no decision."""
     training: Measures
     inference: Measures
-    latency_s: float
-    """Median latency.  A request without an answer counts with at least its deadline."""
+    latency_s: float | None
+    """Median latency; None if most requests missed their deadline."""
     requests: int
     failed: int
     served_accuracy: float

@@ -18,6 +18,7 @@ from drlctl.experiments.running.evaluate import EpisodeFailure, evaluate
 from drlctl.experiments.running.make_records import RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy
 from drlctl.experiments.running.sim_to_live import compare_sim_to_live
+from drlctl.experiments.studies.policies.episodes import write_episodes
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_failures, load_summary
 from drlctl.runtime.files import write_json
@@ -42,7 +43,7 @@ class Matchup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def compare(matchup: Matchup, folder: RunFolder, progress: Progress = ignore_progress) -> Summary:
-    """Evaluate all policies on the run's seeds, and write records.jsonl, simulated.jsonl and summary.json into its folder.
+    """Evaluate all policies on the run's seeds, and write records.jsonl, simulated.jsonl, episodes.csv and summary.json into its folder.
 
     Failed episodes are in `Summary.failures`.  Raises InvalidInput if all failed, OSError if the folder cannot be written, and the
     exceptions of the first call of `make_system`.
@@ -75,6 +76,8 @@ def summarise_run(folder: RunFolder) -> Summary:
 def _sum_up(folder: RunFolder, failures: tuple[EpisodeFailure, ...]) -> Summary:
     records = read_records(folder.records)
     gap = compare_sim_to_live(records, tabulate_arms(read_records(folder.simulated)) if folder.simulated.exists() else {})
-    summary = summarise(folder.load_info(), folder.load_scenario(), tabulate_arms(records), records=records, gap=gap, failures=failures)
+    results = tabulate_arms(records)
+    summary = summarise(folder.load_info(), folder.load_scenario(), results, records=records, gap=gap, failures=failures)
     write_json(folder.summary, summary)
+    write_episodes(folder.episodes, results, {})
     return summary

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from drlctl.experiments.results.difference import TOO_FEW
-from drlctl.experiments.results.metrics import P50
 from drlctl.experiments.studies.policies.summary import PolicySummary, Summary
 
 RIVALS = {"the device alone": ("device-only",), "always offloading": ("edge-only", "cloud-only")}
@@ -49,5 +48,5 @@ def _describe_saving(rival: PolicySummary) -> str:
 
 
 def _describe_service(policy: PolicySummary) -> str:
-    median = "beyond the SLO" if P50.is_beyond_slo(policy) else f"of {policy.latency_p50_s * 1e3:.1f} ms"
+    median = "beyond the SLO" if policy.latency_p50_s is None else f"of {policy.latency_p50_s * 1e3:.1f} ms"
     return f"{1 - policy.miss_fraction:.1%} on time and a median {median}"

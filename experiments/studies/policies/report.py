@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
-
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.supported import describe_unmodelled
 from drlctl.experiments.output.report import Block, Facts, Plot, Report, Section, Sheet, Text
@@ -26,6 +24,7 @@ from drlctl.experiments.studies.policies.conclusions import (
     write_headline,
 )
 from drlctl.experiments.studies.policies.cost_terms import format_cost_definition
+from drlctl.experiments.studies.policies.episodes import make_row
 from drlctl.experiments.studies.policies.gains import describe_gains
 from drlctl.experiments.studies.policies.goals import report_goals
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
@@ -70,7 +69,7 @@ def make_policies_report(
     summary: Summary, scenario: Scenario, records: Sequence[Record] = (), plots: Sequence[Plot] = (), live: Summary | None = None
 ) -> Report:
     """The report of a summary.  `live`: the demo's live check of a simulated comparison."""
-    sheets = [Sheet("policies", [{"policy": name, **msgspec.to_builtins(policy)} for name, policy in summary.policies.items()])]
+    sheets = [Sheet("policies", [{"policy": name, **make_row(policy)} for name, policy in summary.policies.items()])]
     meaning = f"difference: cost of the policy in the row compared with that of {summary.reference}"
     setting = [summary.description, f"{_describe_episodes(summary)}. All policies had the same arrivals, inputs and links."]
     jobs = make_job_grid(live or summary)
@@ -165,6 +164,7 @@ def _describe_files(summary: Summary, live: Summary | None) -> list[Block]:
     facts = [
         ("plots/", "the figures as PNG, PDF and SVG: sized for a two-column paper, fonts embedded"),
         ("tables/", "the tables as CSV and LaTeX"),
+        ("episodes.csv", "one line per policy, training seed and episode"),
         ("summary.json", "all numbers of this page"),
         *([("records.jsonl", "one line per request and policy"), ("simulated.jsonl", "the same in the simulator")] if is_live else []),
         *([("live/", "the run of the live check, with its records")] if live else []),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
-from drlctl.runtime.messages import Outcome, Routed, TrainingMessage
+from drlctl.runtime.messages import ANSWERED, Outcome, Routed, TrainingMessage
 from drlctl.runtime.node.plugins import Extension, Faulted, Notice, RequestHook
 from drlctl.runtime.protocol.clients import KnownClient
 from drlctl.runtime.protocol.events import Instruction, Received, Tick, TrainerDone, Undelivered
@@ -42,5 +42,5 @@ class Training(Extension, RequestHook[Request]):
 
     def on_outcome(self, caller: KnownClient, outcome: Outcome, request: Request | None) -> None:
         """Note the latency of a request that was served while this device takes part in a job."""
-        if isinstance(client := self.participant.role, FederatedClient) and request is not None:
+        if isinstance(client := self.participant.role, FederatedClient) and request is not None and outcome.status in ANSWERED:
             client.latencies_s.append(outcome.latency_s)

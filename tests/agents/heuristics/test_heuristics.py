@@ -11,6 +11,7 @@ import pytest
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.bandwidth_threshold import BandwidthThreshold
 from drlctl.agents.heuristics.receding_horizon import NUM_LATER, RecedingHorizon
+from drlctl.agents.own_policies import find_factory
 from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
@@ -75,6 +76,16 @@ def test_neurosurgeon_takes_the_fastest_cut_of_the_full_model() -> None:
         assert _neurosurgeon_latency_s(observation, decision.cuts[0]) == pytest.approx(best_s)
         cuts_taken.add(decision.cuts[0])
     assert {0, END} <= cuts_taken
+
+
+@pytest.mark.parametrize("name", ["neurosurgeon", "edgent", "dads"])
+def test_with_the_cloud_as_the_server_the_wan_counts(name: str) -> None:
+    policy = find_factory(f"{name} cloud")(*cost_models())
+    fast = {"uplink__rate_bytes_per_s": 1e8, "wan__rate_bytes_per_s": 1e8}
+    assert policy.decide(make_observation(**fast)).cuts == (0, 0)
+    assert policy.values(RawState.from_observation(make_observation(**fast | {"wan__rate_bytes_per_s": 1e2}))).argmin() == next(
+        index for index, decision in enumerate(policy.decisions) if decision.cuts == (END, END)
+    )
 
 
 def test_neurosurgeon_ignores_what_the_paper_ignores() -> None:

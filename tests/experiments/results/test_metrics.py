@@ -46,6 +46,7 @@ def test_an_old_run_keeps_its_keys_and_values(tmp_path: Path) -> None:
     comparison = old["comparison"]
     comparison |= {"policy": comparison.pop("learned"), "reference": comparison.pop("best_heuristic")}
     del old["by_load"]
+    old["policies"]["device-only"]["latency_p95_s"] = None  # 7 % of its requests are misses
     for policy in old["policies"].values():
         del policy["to_reference"]
         if opposite := policy.pop("of_learned", None):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import itertools
 import json
 import pickle
 from collections.abc import Iterator
@@ -10,8 +12,10 @@ from pathlib import Path
 import msgspec
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
-from drlctl.agents.heuristics import HEURISTICS
+import drlctl
+from drlctl.agents.heuristics import HEURISTICS, ONE_SERVER
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.agents.policy import NoDecision
@@ -23,6 +27,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.progress import Progress, ignore_progress
 from drlctl.workflows.comparison import simulation
 from drlctl.workflows.comparison.simulation import evaluate_simulated
+from drlctl.workflows.comparison.sweep import parse_sweep
 from drlctl.workflows.spread import Function, Part
 from tests.agents.bundles import make_bundle
 from tests.drlctl.conftest import RunHere
@@ -30,26 +35,112 @@ from tests.drlctl.conftest import RunHere
 pytestmark = pytest.mark.slow
 
 
-def test_bundles_that_differ_in_their_seed_are_one_policy(tmp_path: Path) -> None:
-    """Two trainings are one row, and one with other settings is another."""
-    scenario, profile = resolve("congested", None)
-    longer = make_bundle(seed=3)
-    provenance = msgspec.structs.replace(longer.manifest.provenance, timesteps=9)
-    longer = msgspec.structs.replace(longer, manifest=msgspec.structs.replace(longer.manifest, provenance=provenance))
-    paths = [tmp_path / name for name in ("first", "second", "longer")]
-    for path, bundle in zip(paths, (make_bundle(seed=1), make_bundle(seed=2), longer), strict=True):
-        save_bundle(bundle, path)
-    few = msgspec.structs.replace(scenario, evaluation=msgspec.structs.replace(scenario.evaluation, num_requests=20))
+SHORT = ["evaluation.num_requests=20", "workload.num_requests=20"]
 
-    def trainings(bundles: list[Path]) -> dict[str, int]:
-        _, summary = evaluate_simulated(
-            few, profile, bundles=bundles, names=["greedy"], num_episodes=4, root=tmp_path, progress=ignore_progress
-        )
-        assert summary.reference == "greedy"
-        return {name: policy.trainings for name, policy in summary.policies.items()}
 
-    assert trainings(paths[:2]) == {"greedy": 1, "learned": 2}
-    assert trainings(paths) == {"greedy": 1, str(paths[0]): 2, str(paths[2]): 1}
+def _read_csv(path: Path) -> list[dict[str, str]]:
+    return list(csv.DictReader(path.read_text().splitlines()))
+
+
+def test_bundles_that_differ_only_in_their_seed_are_one_policy(tmp_path: Path) -> None:
+    """Other settings give another row, and so do unknown ones."""
+    for name, seed, digest in (
+        ("first", 4, "a"),
+        ("second", 7, "a"),
+        ("copy", 7, "a"),
+        ("other", 3, "b"),
+        ("old", 1, ""),
+        ("older", 2, ""),
+    ):
+        bundle = make_bundle(seed=seed)
+        provenance = replace(bundle.manifest.provenance, seed=seed, settings_digest=digest)
+        save_bundle(replace(bundle, manifest=replace(bundle.manifest, provenance=provenance)), tmp_path / name)
+    scenario = drlctl.load_scenario("congested", settings=SHORT)
+
+    def count_trainings(*names: str) -> dict[str, int]:
+        summary = drlctl.evaluate(scenario, ["greedy"], bundle=[tmp_path / name for name in names], episodes=2, out=tmp_path / "runs")
+        return {Path(name).name: policy.trainings for name, policy in summary.policies.items()}
+
+    assert count_trainings("first", "second") == {"greedy": 1, "learned": 2}
+    assert [row["training_seed"] for row in _read_csv(next(tmp_path.glob("runs/*/episodes.csv")))] == ["", "", "4", "4", "7", "7"]
+    assert count_trainings("first", "second", "other", "old", "older") == {"greedy": 1, "first": 2, "other": 1, "old": 1, "older": 1}
+    with pytest.raises(InvalidInput, match="same training seed, 7"):
+        count_trainings("second", "copy")
+
+
+def test_a_training_records_all_its_settings_but_the_seed(tmp_path: Path) -> None:
+    def train(seed: int, *settings: str) -> str:
+        scenario = drlctl.load_scenario("congested", settings=[*SHORT, "training.num_envs=4", "training.varied_share=0", *settings])
+        return drlctl.train(scenario, timesteps=96, seed=seed, out=tmp_path).bundle.manifest.provenance.settings_digest
+
+    assert train(0) == train(1) != train(0, "training.settings.gamma=0.5")
+
+
+@pytest.mark.parametrize("name", ONE_SERVER)
+@pytest.mark.parametrize(("best", "slow"), [("edge", "cloud"), ("cloud", "edge")])
+def test_a_published_baseline_gets_its_best_server(name: str, best: str, slow: str, tmp_path: Path) -> None:
+    speeds = ["topology.device.full_model_s=0.2", f"topology.{slow}.full_model_s=0.15"]
+    scenario = drlctl.load_scenario("calm", settings=[*SHORT, *speeds, "workload.deadline_s=2"])
+    found = drlctl.evaluate(scenario, [name, f"{name} {best}", f"{name} {slow}"], episodes=2, out=tmp_path).policies
+    assert found[name].cost_mean == found[f"{name} {best}"].cost_mean < found[f"{name} {slow}"].cost_mean
+
+
+def test_no_file_has_a_percentile_among_the_misses(run_here: RunHere, tmp_path: Path) -> None:
+    """The columns stay, and a summary that was stored with such a value loses it."""
+    run_here("evaluate", "--simulated", "--policy", "device-only", "--episodes", "2", "--name", "one", cwd=tmp_path)
+    run = tmp_path / "runs" / "one"
+    stored = json.loads((run / "summary.json").read_text())
+    assert stored["policies"]["device-only"]["latency_p99_s"] is None
+    assert {row["latency_p99_s"] for name in ("episodes.csv", "tables/policies.csv") for row in _read_csv(run / name)} == {""}
+    assert ">SLO" in (run / "tables/policies.tex").read_text()
+
+    stored["policies"]["device-only"]["latency_p99_s"] = 0.3
+    (run / "summary.json").write_text(json.dumps(stored))
+    assert drlctl.load_summary(run).policies["device-only"].latency_p99_s is None
+
+
+FUNCTIONS = """
+def cheapest(observation):
+    return observation["candidates"][:, 0].argmin()
+
+def first(observation):
+    return 0
+"""
+
+
+def test_functions_as_training_seeds_in_a_sweep(run_here: RunHere, tmp_path: Path) -> None:
+    """Each value has the costs of a plain evaluation with that setting, and episodes.csv has the parts of their mean."""
+    (tmp_path / "own.py").write_text(FUNCTIONS)
+    policies = ("--policy", "greedy", "--policy", "mine=own.py:cheapest,own.py:first")
+    arguments = ("evaluate", "--simulated", *policies, "--episodes", "2", "--requests", "20", "--json")
+    done = run_here(*arguments, "--sweep", "workload.deadline_s=100ms,400ms", "--name", "swept", cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    (plain,) = json.loads(run_here(*arguments, "--set", "workload.deadline_s=400ms", cwd=tmp_path).stdout)
+
+    run = tmp_path / "runs" / "swept"
+    costs = {(row["workload.deadline_s"], row["policy"]): float(row["cost_mean"]) for row in _read_csv(run / "tables/sweep.csv")}
+    assert costs["400ms", "mine"] == plain["policies"]["mine"]["cost_mean"] != costs["100ms", "mine"]
+    assert (run / "plots/sweep.pdf").exists()
+
+    rows = [row for row in _read_csv(run / "value-2/episodes.csv") if row["policy"] == "mine"]
+    assert [(row["training_seed"], row["episode_seed"]) for row in rows] == list(itertools.product("01", ("700000", "700001")))
+    assert len({row["cost_mean"] for row in rows}) == 4
+    assert np.mean([float(row["cost_mean"]) for row in rows]) == pytest.approx(costs["400ms", "mine"])
+
+
+@pytest.mark.parametrize(
+    ("sweep", "reason"),
+    [
+        ("workload.rate_per_s=5", "at least two values"),
+        ("workload.num_requests=10,20", "same scenario twice"),
+        ("queue_factors=[1,1,1],[1.0,1,1]", "same scenario twice"),
+        ("objective.error=0,50", "changes the action set"),
+    ],
+)
+def test_a_misleading_sweep_is_refused(sweep: str, reason: str, tmp_path: Path) -> None:
+    with pytest.raises(InvalidInput, match=reason):
+        drlctl.sweep("congested", *parse_sweep(sweep), ["greedy"], own={"first": lambda observation: 0}, episodes=2, out=tmp_path)
+    assert not any(tmp_path.iterdir())
 
 
 @pytest.mark.long

@@ -68,7 +68,8 @@ def test_figures_by_hand() -> None:
     assert policy.uplink_bytes_mean == 25
     assert (policy.wan_bytes_mean, policy.downlink_bytes_mean, policy.leakage_mean) == (10, 2, 0.25)
     assert policy.exits == pytest.approx({"0": 1 / 3, "2": 2 / 3})
-    assert policy.latency_p50_s == pytest.approx(0.25)  # 0.1 0.2 0.3 0.4; the refused request counts with its deadline
+    assert policy.latency_p50_s == pytest.approx(0.2)  # 0.1, 0.2 and two misses, whose deadline does not count
+    assert policy.latency_p95_s is None
     assert policy.decision_p50_s == pytest.approx(0.003)
     assert policy.thinking_p50_s is None
     assert policy.statuses == {"ok": 3, "overload": 1}

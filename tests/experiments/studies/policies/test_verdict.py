@@ -30,6 +30,6 @@ def test_the_tables_fit_a_screen_and_the_conditions_follow(monkeypatch: pytest.M
     assert text.count("on time p50 ms p99 ms accuracy kB sent cost learned 97.5% 100 >SLO 97.5% 0 1.050") == 2
     assert "live cost: -10%" in text
     assert "neurosurgeon-extended 100.0% 100 100 100.0%" in text
-    assert live.policies["learned"].latency_p99_s == 2
+    assert live.policies["learned"].latency_p99_s is None
     assert "The live run had failed episodes" in text
     assert "Emulated speeds: device, uplink." in text
