@@ -100,7 +100,8 @@ def command(
     sweep: Annotated[
         str,
         typer.Option(
-            metavar="KEY=A,B,C", help="With --simulated: compare the policies at each value of a scenario's key, in one table and one plot."
+            metavar="KEY=A,B,C",
+            help="With --simulated: compare the policies at each value of a scenario's key, in one table and one plot [default: none].",
         ),
     ] = "",
     seeds: Annotated[str, typer.Option(help="Seeds, separated by commas [default: the scenario's].")] = "",

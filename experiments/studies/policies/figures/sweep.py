@@ -28,7 +28,7 @@ def draw_sweep(key: str, summaries: Mapping[str, Summary], names: Sequence[str])
     first = next(iter(summaries.values()))
     trained = {first.learned, *(name for name, policy in first.policies.items() if policy.trainings > 1)}
     drawn = sorted(names, key=lambda name: name not in trained)[: len(MARKERS)]
-    reserved = {**POLICIES, first.learned: LEARNED}
+    reserved = {**POLICIES, first.learned or "": LEARNED}
     free_colours = (colour for owner, colour in reserved.items() if owner not in drawn)
     points = sorted(zip(positions, summaries.values(), strict=True), key=lambda point: point[0])
     for name, marker in zip(drawn, MARKERS, strict=False):

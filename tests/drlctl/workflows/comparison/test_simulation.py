@@ -26,6 +26,7 @@ from drlctl.experiments.studies.policies.summary import PolicySummary
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.progress import Progress, ignore_progress
 from drlctl.workflows.comparison import simulation
+from drlctl.workflows.comparison.on_site import _find_chooser
 from drlctl.workflows.comparison.simulation import evaluate_simulated
 from drlctl.workflows.comparison.sweep import parse_sweep
 from drlctl.workflows.spread import Function, Part
@@ -83,6 +84,10 @@ def test_a_published_baseline_gets_its_best_server(name: str, best: str, slow: s
     scenario = drlctl.load_scenario("calm", settings=[*SHORT, *speeds, "workload.deadline_s=2"])
     found = drlctl.evaluate(scenario, [name, f"{name} {best}", f"{name} {slow}"], episodes=2, out=tmp_path).policies
     assert found[name].cost_mean == found[f"{name} {best}"].cost_mean < found[f"{name} {slow}"].cost_mean
+
+
+def test_a_site_is_evaluated_with_the_server_that_it_uses() -> None:
+    assert [_find_chooser(chooser, ()) for chooser in ("dads", "dads cloud")] == ["dads edge", "dads cloud"]
 
 
 def test_no_file_has_a_percentile_among_the_misses(run_here: RunHere, tmp_path: Path) -> None:
