@@ -2,13 +2,12 @@
 
 A *detour* computes or encodes on the device, although sending the plain input is faster and costs no more in other respects.
 A *blocking* decision occupies a busy device on which every request must begin, so that the link and the server run idle.
-An *overloading* decision lets the queue grow until requests are shed, although a less accurate one would keep up.
 A *hopeless* decision is far more likely to miss its deadline than the cheapest one.
 
 All arrays are [D, N], for D decisions and N requests.
 
 Source of the rule against blocking: the heavy-load mode in Hu et al., "Dynamic adaptive DNN surgery for inference acceleration on the
-edge", INFOCOM 2019. The constants were set by hand, on 32 simulated scenarios and the rows `private` and `3x` of benchmarks.busy_site.
+edge", INFOCOM 2019. The constants were set by hand, on 32 simulated scenarios and the row `private` of benchmarks.busy_site.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ from functools import lru_cache
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.degradation import DegradationMask
 from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
 from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -68,8 +66,7 @@ class Pruning:
             can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (raw.deadline_s + raw.waited_s)
             in_misses = np.where(sensible & can_be_on_time, other_cost / self._predictor.price_of_miss, np.nan)
             sensible &= ~self._find_blocking(timeline, link_s, in_misses)
-        if self._predictor.degradation is not None:
-            sensible = drop_overloading(self._predictor.degradation, sensible, timeline, link_s)
+        sensible = self._predictor.drop_overloading(sensible, timeline)
 
         cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
         sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
@@ -103,18 +100,6 @@ class Pruning:
         is_own = (state.mean_neighbours_load < MAX_OTHERS_LOAD) & ((state["edge_num_own"] > 0) | (state["edge_left"] == 0))
         blocks: BoolArray = is_long & is_own & ~np.isnan(other_cost)
         return blocks
-
-
-def drop_overloading(contract: DegradationMask, allowed: BoolArray, timeline: Timeline, link_s: FloatArray) -> BoolArray:
-    """`allowed` without the decisions that leave the next requests too little time, if a less accurate one leaves more."""
-    deadline_s = timeline.inputs.deadline_s
-    is_on_time = allowed & (timeline.latency_s <= deadline_s)
-    reserve_s = contract.find_reserve_s(timeline.inputs, timeline.latency_s, timeline.wait_s, link_s)
-    needed_s = np.where(is_on_time, timeline.latency_s + reserve_s, np.inf)
-
-    keeps_up: BoolArray = is_on_time & (needed_s <= np.maximum(deadline_s, needed_s.min(axis=0)))
-    has_no_alternative: BoolArray = contract.errors >= np.where(keeps_up, contract.errors, -1.0).max(axis=0)
-    return keeps_up | (allowed & has_no_alternative)
 
 
 @lru_cache(maxsize=32)

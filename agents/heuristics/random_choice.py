@@ -25,4 +25,5 @@ class RandomChoice(Rule):
         return self._rng.random((len(raw), len(self.decisions))).T
 
     def _mask_values(self, raw: RawState) -> FloatArray:
-        return np.where(self.predictor.find_allowed(raw).T, self.values(raw), np.inf)  # with pruning, it would be a heuristic
+        """Only the owner's rules apply. With any rule of thumb, it would be a heuristic."""
+        return np.where(self.predictor.find_allowed(raw).T, self.values(raw), np.inf)

@@ -87,7 +87,8 @@ def play_row(row: str, seed: int, name: str, system: System, machines: Machines,
 
 def play_rows(given: argparse.Namespace, machines: Machines, photos: Photos) -> None:
     systems: dict[str, System] = {
-        "drlctl": Site(machines, WITH_DEGRADATION),
+        "cascades": Site(machines, WITH_DEGRADATION),
+        "degrade": Site(machines, "--degrade"),
         "haproxy-overflow": RivalSystem("haproxy-overflow", machines),
     }
     if given.checkout:

@@ -1,6 +1,8 @@
 """Train the generalist (agents/heuristics/generalist.py): python -m benchmarks.train_generalist [--traces FOLDER] [--rounds N]
 
-The network first imitates the queue price. Then PPO improves it in ever new random worlds, without any rule of thumb in the mask.
+The network first imitates the queue price. Then PPO improves it in ever new random worlds.
+The shipped weights come from three runs, each with --start from the last: 15, 12 and 36 million decisions. The worlds and the
+ways to explore were improved between them, and only the last run had their present form. None had `drop_overloading` in its mask.
 The last weights are written into the package.  Other random worlds only show the progress, since one rare miss can dominate their mean.
 """
 
@@ -9,9 +11,12 @@ from __future__ import annotations
 import argparse
 import itertools
 import logging
+import multiprocessing
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,7 +25,7 @@ import torch
 from safetensors.numpy import load_file, save_file
 
 from benchmarks.train_generalist.imitation import demonstrate, imitate
-from benchmarks.train_generalist.improvement import Improver
+from benchmarks.train_generalist.improvement import WORLDS_PER_ROUND, Improver
 from benchmarks.train_generalist.worlds import World, draw_worlds, write_uplinks
 from drlctl.agents.heuristics.generalist import WEIGHTS
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -41,7 +46,7 @@ log = logging.getLogger(__name__)
 SHAPE = NetworkShape(state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=NetworkConfig().hidden_size)
 NUM_JUDGED_STEPS, NUM_JUDGED_STEPS_SLOW = 4000, 300
 """The requests of each world on which the queue price and the weights are compared, in the compiled and the event-driven simulator."""
-NUM_CHECKPOINTS = 10
+NUM_CHECKPOINTS = 4
 UPDATES_PER_WORLD = 12
 """Of the imitation."""
 FIRST_WORLD = 1_000_000
@@ -102,10 +107,11 @@ def train_generalist(
     torch.set_flush_denormal(True)  # the gradients of unlikely candidates are denormal, which is slow
     torch.manual_seed(seed)
     rng = np.random.default_rng(seed)
-    worlds = draw_worlds(profiles, FIRST_WORLD * (1 + seed), measured)
+    draw = partial(draw_worlds, profiles, measured=measured)
+    first_seed = FIRST_WORLD * (1 + seed)
 
     scorer = CandidateScorer(SHAPE)
-    shown = demonstrate(itertools.islice(worlds, num_shown), rng)
+    shown = demonstrate(itertools.islice(draw(first_seed), num_shown), rng)
     standardise(scorer, shown)
     if start:
         scorer.load(load_file(start))
@@ -113,22 +119,22 @@ def train_generalist(
     if not start:
         imitate(scorer, shown, UPDATES_PER_WORLD * num_shown)
 
-    judged = list(itertools.islice(select_judged(draw_worlds(profiles, 0, measured)), num_judged))
-    improver = Improver(scorer, rng)
-    started_at_s = time.process_time()
-    for number in range(num_rounds + 1):
-        if number > 0:
-            improver.play_round(worlds, number / num_rounds)
-        if number % max(1, num_rounds // NUM_CHECKPOINTS) == 0 or number == num_rounds:
-            minutes = (time.process_time() - started_at_s) / 60
-            log.info("round %d, %d decisions, %.1f CPU-minutes: %s", number, improver.num_steps, minutes, describe_progress(scorer, judged))
+    judged = list(itertools.islice(select_judged(draw(0)), num_judged))
+    started_at_s = time.perf_counter()
+    with ProcessPoolExecutor(mp_context=multiprocessing.get_context("fork")) as pool:
+        improver = Improver(scorer, draw, pool)
+        for number in range(1, num_rounds + 1):
+            improver.play_round(first_seed + num_shown + number * WORLDS_PER_ROUND, number / num_rounds)
             save_file(scorer.arrays(), path)
+            if number % max(1, num_rounds // NUM_CHECKPOINTS) == 0:
+                minutes = (time.perf_counter() - started_at_s) / 60
+                log.info("round %d, %d decisions, %.1f min: %s", number, improver.num_steps, minutes, describe_progress(scorer, judged))
 
 
 def main() -> None:
     """Run the training from the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=600, help="number of PPO's rounds, each in a dozen new worlds")
+    parser.add_argument("--rounds", type=int, default=400, help="number of PPO's rounds, each in new worlds")
     parser.add_argument("--shown", type=int, default=300, help="number of worlds in which the queue price is imitated")
     parser.add_argument("--judged", type=int, default=60, help="number of other worlds that show the progress")
     parser.add_argument("--seed", type=int, default=0)

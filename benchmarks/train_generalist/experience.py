@@ -4,9 +4,10 @@ With *sampled actions*, groups of environments play the same episode, and each d
 An action's advantage is relative to its group, so that bursts and outages add little noise.
 Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.
 
-In a fleet, one decision's effect on the others is lost among hundreds of their steps. So with *varied prices*, each environment
-multiplies the network's prices by random factors for a whole episode. Its advantage is the true cost of all devices, relative to that of
-the others. Source: Sehnke et al., "Parameter-exploring policy gradients", Neural Networks 2010.
+In a fleet or a long queue, one decision's effect on the others is lost among their many steps.
+So with *varied prices*, each environment multiplies the network's prices by random factors for a whole episode.
+Its advantage is the true cost of all devices, relative to that in the other environments.
+Source: Sehnke et al., "Parameter-exploring policy gradients", Neural Networks 2010.
 
 Neither leaves a deep local optimum, such as computing everything on an overloaded device under a privacy limit. So the queue price
 *competes* with the network, which imitates it only in the worlds where the rule wins.
@@ -16,7 +17,7 @@ In shapes, T is the number of steps, N that of environments, and K is NUM_BEST.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -31,16 +32,21 @@ from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder
 from drlctl.envs.objective import price_miss
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.supported import list_event_driven_features
+from drlctl.envs.workload import compute_mean_rate_per_s
 
+LARGE_FLEET, MANY_ARRIVALS = 4, 25
+"""Prices are varied in fleets of at least this size, and in half of the other worlds with so many arrivals within a deadline."""
+SLOW_SHARE = 0.3
+"""The share of the event-driven worlds that are played. Each takes as long as ten others."""
 NUM_BEST = 5
 """Only the candidates with the highest scores are explored and stored, which makes an update several times faster."""
-NUM_SAMPLING, GROUP_SIZE = 64, 8
-GAMMA, GAE_LAMBDA = 0.98, 0.9
+NUM_SAMPLING, GROUP_SIZE = 48, 8
+GAMMA, GAE_LAMBDA = 0.985, 0.93
 PRICE_SPREAD = 0.6
 """The standard deviation of the logarithms of the factors."""
 NUM_VARIED, NUM_VARIED_SLOW = 32, 6
 """Environments with varied prices for each episode, in the compiled and in the event-driven simulator."""
-MAX_SHIFTED = 1500
+MAX_SHIFTED = 3000
 """The samples of one episode share their noise, so more of them would outweigh the other worlds."""
 NUM_RACES, FULL_LEAD = 6, 0.1
 """The episodes that rule and network both play, and the rule's relative lead at which it is imitated with the full weight."""
@@ -58,6 +64,23 @@ class Experience(NamedTuple):
     returns: ObsTensors | None
     """Observations for the critic, with their `target`. Adjacent rows belong to a group."""
     num_steps: int
+
+
+def explore(world: World, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Iterator[Experience | None]:
+    """The experience of a world, in the ways that suit it."""
+    scenario = world.scenario
+    if list_event_driven_features(scenario):
+        if rng.random() < SLOW_SHARE:
+            yield vary_prices(world, network, rng)
+        return
+
+    is_fleet = scenario.topology.num_devices >= LARGE_FLEET
+    arrivals = scenario.topology.num_devices * compute_mean_rate_per_s(scenario.workload) * scenario.workload.deadline_s
+    yield compete_with_rule(world, network, rng)
+    if is_fleet or rng.random() < arrivals / (arrivals + MANY_ARRIVALS):
+        yield vary_prices(world, network, rng)
+    else:
+        yield sample_actions(world, network, critic, rng)
 
 
 def sample_actions(world: World, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Experience | None:
@@ -117,7 +140,7 @@ def vary_prices(world: World, network: ScoringNetwork, rng: np.random.Generator)
         features = encoder.encode(raw)
         terms = network.price_features(features.state, features.candidates, features.mask)
         varied = _sum_terms(terms * factors[features.mask.nonzero()[0], 0], features.mask)
-        if rng.random() < 4 * MAX_SHIFTED / (num_envs * sim.num_requests):
+        if rng.random() < 3 * MAX_SHIFTED / (num_envs * sim.num_requests):
             logits = _sum_terms(terms, features.mask)
             best = _rank(np.maximum(log_softmax(logits, axis=1), log_softmax(varied, axis=1)))
             steps.append((features.state, *(each[envs[:, None], best] for each in (features.candidates, logits, varied))))

@@ -66,7 +66,7 @@ def draw_network(profile: Profile, number: int) -> Network:
         objective=Objective(error=draw_log(rng, 2, 20)),
     )
 
-    has_cloud = rng.random() < 0.5
+    has_cloud = rng.random() < 0.6
     allowed = [
         each
         for each in list_allowed_decisions(changed, rules)

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 from msgspec.structs import replace
+from scipy.optimize import linprog
 
 from benchmarks.goals import read_uplinks
 from benchmarks.train_generalist.networks import Network, draw_log, draw_network
@@ -37,15 +38,15 @@ from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, Rate
 
 USUAL_UPLINK_BYTES_PER_S = 200_000
 """About the median rate of measured mobile uplinks."""
-NUM_NETWORKS = 700
-"""Later worlds reuse the networks, because a network takes longer to draw than a world."""
-FLEET_SHARE, MAX_DEVICES = 0.25, 80
+FLEET_SHARE, MAX_DEVICES = 0.3, 100
 SOFT_SLO_SHARE, BATCHING_SHARE = 0.04, 0.02
 """Few worlds have these, because they need the slow event-driven simulator."""
-MAX_STEPS, MAX_STEPS_SLOW = 2400, 160
+MAX_STEPS, MAX_STEPS_SLOW = 3200, 160
 """The requests of all devices in an episode, in the compiled and in the event-driven simulator."""
 MIN_DEADLINES = 4
 """An episode lasts at least so many deadlines, so that an overload shows."""
+SATURATED_SHARE = 0.5
+"""The share of the worlds whose load is near their capacity, where a wrong decision costs other requests most."""
 MAX_LOAD = 2.0
 """No world has a higher mean load, relative to what its cheapest actions can serve."""
 
@@ -65,17 +66,11 @@ def write_uplinks(folder: Path, path: Path) -> TraceRate:
 
 
 def draw_worlds(profiles: Sequence[Profile], first_seed: int, measured: TraceRate | None = None) -> Iterator[World]:
-    """Endless worlds with a choice. Their networks depend on `first_seed` too.
-
-    Some replay the `measured` uplinks, at another scale.
-    """
-    networks: dict[int, Network] = {}
-    for index in itertools.count():
-        number = first_seed + index % NUM_NETWORKS
-        if number not in networks:
-            networks[number] = draw_network(profiles[number % len(profiles)], number)
-        if len(networks[number].decisions) > 1:
-            yield draw_world(networks[number], np.random.default_rng(first_seed + index), measured)
+    """Endless worlds with a choice, each from the next seed. Some replay the `measured` uplinks, at another scale."""
+    for seed in itertools.count(first_seed):
+        network = draw_network(profiles[seed % len(profiles)], seed)
+        if len(network.decisions) > 1:
+            yield draw_world(network, np.random.default_rng(seed), measured)
 
 
 def draw_world(network: Network, rng: np.random.Generator, measured: TraceRate | None = None) -> World:
@@ -83,6 +78,7 @@ def draw_world(network: Network, rng: np.random.Generator, measured: TraceRate |
     num_devices = int(draw_log(rng, 2, MAX_DEVICES)) if rng.random() < FLEET_SHARE else 1
     has_soft_slo = rng.random() < SOFT_SLO_SHARE
     max_batch = 8 if rng.random() < BATCHING_SHARE else 1
+    is_saturated = rng.random() < SATURATED_SHARE
     if has_soft_slo or max_batch > 1:
         num_devices = min(num_devices, 4)
 
@@ -93,7 +89,7 @@ def draw_world(network: Network, rng: np.random.Generator, measured: TraceRate |
             world = World(*pair(scenario, profile), network.decisions)
         except InvalidConfig:  # no decision can meet the deadline
             continue
-        if (workload := _draw_load(world, rng)) is not None:
+        if (workload := _draw_load(world, rng, is_saturated=is_saturated)) is not None:
             return world._replace(scenario=replace(world.scenario, workload=workload))
 
 
@@ -176,7 +172,7 @@ def _draw_objective(deadline_s: float, device_s: float, input_bytes: float, rng:
     )
 
 
-def _draw_load(world: World, rng: np.random.Generator) -> WorkloadConfig | None:
+def _draw_load(world: World, rng: np.random.Generator, *, is_saturated: bool) -> WorkloadConfig | None:
     """Arrivals for several deadlines; None if the world cannot serve them, or if an episode would be too long."""
     scenario = world.scenario
     deadline_s = scenario.workload.deadline_s
@@ -185,14 +181,17 @@ def _draw_load(world: World, rng: np.random.Generator) -> WorkloadConfig | None:
     if not capacity_per_s:
         return None
 
-    if rng.random() < 0.75:
-        rate_per_s = capacity_per_s * draw_log(rng, 0.25, 1.6)
+    burst_factor = 1.0 if rng.random() < 0.35 else draw_log(rng, 1, 4)
+    if is_saturated:
+        rate_per_s = capacity_per_s * rng.uniform(0.45, 1.05) / math.sqrt(burst_factor)
+    elif rng.random() < 0.6:
+        rate_per_s = capacity_per_s * draw_log(rng, 0.15, 1.5)
     else:
         rate_per_s = draw_log(rng, 0.15, 4) / max(scenario.topology.device.full_model_s or 0.0, deadline_s / 8)
     workload = replace(
         scenario.workload,
         rate_per_s=rate_per_s,
-        burst_rate_per_s=rate_per_s * (1.0 if rng.random() < 0.3 else draw_log(rng, 1, 4)),
+        burst_rate_per_s=rate_per_s * burst_factor,
         calm_s=deadline_s * draw_log(rng, 2, 20),
         burst_s=deadline_s * draw_log(rng, 1, 8),
     )
@@ -208,18 +207,20 @@ def _draw_load(world: World, rng: np.random.Generator) -> WorkloadConfig | None:
 
 
 def estimate_capacity_per_s(world: World) -> float:
-    """Roughly the requests of one device that can be on time: those of its best action, and local ones in the device's spare time."""
+    """Roughly the requests of one device that can be on time, with the best mixture of its actions."""
     topology = world.scenario.topology
     costs = build_cost_model(world.profile, world.scenario, world.decisions)
     device_s, edge_s, cloud_s = (costs.mean(f"{tier}_s") for tier in ("device", "edge", "cloud"))
     link_s = costs.mean("uplink_bytes") / compute_median_rate(topology.uplink, world.profile.uplink, "uplink")
     is_in_time = device_s + edge_s + cloud_s + link_s < 0.7 * costs.deadline_s
 
-    device_s = device_s / (topology.device.cores or 1)
-    server_s = topology.num_devices * np.maximum(edge_s / (topology.edge.cores or 1), cloud_s)
-    alone_per_s = is_in_time / np.max([device_s, link_s, server_s], axis=0)
-    local_per_s = np.max(alone_per_s * (link_s == 0))
-    return float(np.max(alone_per_s + (1 - alone_per_s * device_s) * local_per_s))
+    if not is_in_time.any():
+        return 0.0
+
+    shared_s = topology.num_devices * np.array([edge_s / (topology.edge.cores or 1), cloud_s])
+    occupied_s = np.array([device_s / (topology.device.cores or 1), link_s, *shared_s])[:, is_in_time]
+    best = linprog(-np.ones(occupied_s.shape[1]), A_ub=occupied_s, b_ub=np.ones(len(occupied_s)))
+    return float(-best.fun)
 
 
 def _draw_speeds(deadline_s: float, rng: np.random.Generator) -> SpeedTrace:

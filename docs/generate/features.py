@@ -10,7 +10,7 @@ from drlctl.envs.features.job import JOB_FIELDS, TAU_FIELDS
 INTRODUCTION = """\
 The observation of the Gymnasium environments has these features, and so has the input of learned policies. Each feature is divided by
 its unit and clipped to its range. T is the deadline of the workload. The key `mask` is 0 for a decision whose server is
-unreachable, or that the owner's rules forbid."""
+unreachable, that the owner's rules forbid, or that would overload a site with graceful degradation."""
 
 
 def features_page() -> str:

@@ -34,7 +34,7 @@ The cost model of a network for pictures describes a file of mean size.  `_FileE
 Such a network may also get tensors.  They are not decoded, and are so much larger that their correction needs the square of the size.
 All compute times and payload sizes are proportional to a request's `input_scale`.
 
-`compute_queue_cost` adds what a decision costs other requests, and `find_allowed` is the action mask.
+`compute_queue_cost` adds what a decision costs other requests, and `find_allowed` applies the owner's rules.
 
 Arrays inside are [term, V or D, N], so that rows of states are contiguous.  So are those of a Timeline.  A Prediction has [N, D].
 """
@@ -193,7 +193,7 @@ class Predictor:
         objective = cost_model.objective
         self.price_of_miss = price_miss(objective, cost_model.deadline_s)
         self._loss_levels = np.array(cost_model.loss_levels or [LossLevel.EXACT])[:, None]
-        self.degradation = DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
+        self._degradation = DegradationMask(cost_model) if LossLevel.DEGRADED in cost_model.loss_levels else None
         self._fleet = FleetPrice(cost_model, dtype)
         self._crowd_factors = np.array(CROWD_QUEUE_FACTORS, dtype)[:, None]
         self._without_uplink, self._without_wan = _find_unused_links(cost_model)
@@ -341,12 +341,19 @@ class Predictor:
             allowed &= self.cost_model.known_similarity[:, None] <= raw.max_similarity
         if raw.max_loss is not None:
             allowed &= self._loss_levels <= raw.max_loss
-        if self.degradation is not None:
+        if self._degradation is not None:
             timeline = timeline or self.run(raw)
             risk = timeline.miss if raw.prices is None else timeline.miss + self._price_budgets(self._exit_paths[len(raw)])
             link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
-            allowed = self.degradation.apply(allowed, timeline.inputs, risk, timeline.latency_s, timeline.wait_s, link_s)
+            allowed = self._degradation.apply(allowed, timeline.inputs, risk, timeline.latency_s, timeline.wait_s, link_s)
         return allowed.T
+
+    def drop_overloading(self, allowed: BoolArray, timeline: Timeline) -> BoolArray:
+        """Under graceful degradation, `allowed` [D, N] without the decisions that let the queue grow, if a less accurate one keeps up."""
+        if self._degradation is None:
+            return allowed
+        link_s = np.maximum(timeline.uplink_s, timeline.wan_s)
+        return self._degradation.drop_overloading(allowed, timeline.inputs, timeline.latency_s, timeline.wait_s, link_s)
 
     def _price_budgets(self, exit_paths: Timeline) -> FloatArray:
         """[D, N] the price of each decision's bytes and joules, in misses."""

@@ -86,12 +86,12 @@ STATE_FIELDS = (
     Field("local_load", "their least `device_load`", "log", 0, BOUND),
     Field("offloaded_extra_cost", "least `extra_cost` of the other allowed candidates", "log", 0, BOUND),
     Field("offloaded_load", "their least load on the busiest of device, uplink and edge", "log", 0, BOUND),
-    Field("degraded_load", "the same among all candidates, also those that are masked now", "log", 0, BOUND),
+    Field("degraded_load", "the same among all candidates, also those that are not allowed now", "log", 0, BOUND),
     Field("degraded_error", "largest `error` of all candidates", "log", 0, BOUND),
 )
 CANDIDATE_FIELDS = (
-    Field("extra_cost", "predicted cost above the least allowed one; 5 where masked", "2 (that least cost + M/100)", 0, BOUND),
-    Field("cost", "predicted cost; 5 where masked", "M/4", 0, BOUND),
+    Field("extra_cost", "predicted cost above the least allowed one; 5 where not allowed", "2 (that least cost + M/100)", 0, BOUND),
+    Field("cost", "predicted cost; 5 where not allowed", "M/4", 0, BOUND),
     Field("miss", "predicted probability of a miss", "1", 0, 1),
     Field("error", "expected error", "1", 0, 1),
     Field("contention_miss", "further probability of a miss, through other devices' requests since the last report", "1", 0, 1),
@@ -139,7 +139,7 @@ class Features(NamedTuple):
     candidates: Float32Array
     """[N, K, F]"""
     mask: BoolArray
-    """[N, K] whether the candidate's servers are reachable, and the owner's rules allow it (`Predictor.find_allowed`)."""
+    """[N, K] whether the candidate is allowed (`Predictor.find_allowed`), and does not overload a site that may degrade."""
     taus: Float32Array | None = None
     """[N, number of taus, len(TAU_FIELDS)] features of each tau; None without a training job."""
     tau_mask: BoolArray | None = None
@@ -268,11 +268,12 @@ class Encoder:
     def _encode(self, raw: RawState, state: Float32Array, candidates: Float32Array, mask: BoolArray) -> None:
         """Fill the three arrays."""
         timeline = self._predictor.run(raw)
-        mask[...] = self._predictor.find_allowed(raw, timeline)
+        allowed = self._predictor.find_allowed(raw, timeline).T
+        mask[...] = self._predictor.drop_overloading(allowed, timeline).T
         deadline_s = timeline.inputs.deadline_s + timeline.inputs.waited_s + _SHORTEST_S
         longer_s = deadline_s - self.cost_model.deadline_s
         miss_cost = self._predictor.price_of_miss + self.cost_model.objective.latency_per_s * longer_s + timeline.goal_prices[0]
-        cost = np.where(mask.T, timeline.cost, _MASKED_COST)
+        cost = np.where(allowed, timeline.cost, _MASKED_COST)
         least = np.minimum.reduce(cost)
         cost_unit = (least + LEAST_RISK * miss_cost) / USUAL_COST
 
@@ -283,7 +284,7 @@ class Encoder:
 
         of_state = self._encode_state(raw, timeline, deadline_s, miss_cost)
         of_state[STATE["log_stakes"]] = np.log(miss_cost / cost_unit) / 2
-        self._summarise(fields, mask.T, of_state)
+        self._summarise(fields, allowed, of_state)
         np.minimum(np.maximum(of_state, -BOUND), BOUND, out=state.T)
 
     def _summarise(self, candidates: Float32Array, allowed: BoolArray, state: Float32Array) -> None:

@@ -33,7 +33,7 @@ class Wrong(Fixed):
     cuts = (0, 9)
 
 def nothing(decisions, catalogue): return None
-def broken(decisions): return None
+def broken(decisions, catalogue, more): return None
 """
 
 

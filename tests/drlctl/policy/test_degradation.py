@@ -10,10 +10,9 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.pruning import drop_overloading
 from drlctl.envs.cost.degradation import DegradationMask
 from drlctl.envs.cost.latency import INPUT, Inputs
-from drlctl.envs.cost.predictor import Predictor, Timeline
+from drlctl.envs.cost.predictor import Predictor
 from drlctl.policy.device_policy import PolicyLoader
 from drlctl.policy.generalist import build_all_decisions, make_general_policy
 from drlctl.policy.model_policy import pack_policy
@@ -179,8 +178,5 @@ def test_the_full_model_must_leave_time_for_half_of_the_requests_that_arrive_whi
     state.deadline_s = 11 + 20 * spare_share
     wait_s = np.ones((2, 1))
     link_s = np.array([[10.0], [1.0]])
-    timeline = Timeline(2, 1, np.float64, state)
-    timeline.latency_s[:] = wait_s + link_s
-    timeline.wait_s[:] = wait_s
-    kept = drop_overloading(DegradationMask(model), np.ones((2, 1), bool), timeline, link_s)
+    kept = DegradationMask(model).drop_overloading(np.ones((2, 1), bool), state, wait_s + link_s, wait_s, link_s)
     assert kept[:, 0].tolist() == [is_kept, True]

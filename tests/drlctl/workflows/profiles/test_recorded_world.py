@@ -153,7 +153,10 @@ def test_a_kept_world_can_be_moved_and_both_simulators_have_its_outage_and_no_cl
     keep_world(world, tmp_path / "run")
     env = make_sim((tmp_path / "run").rename(tmp_path / "moved") / "scenario.toml")
     env.reset(seed=0)
-    views = [env.step(0)[4]["observation"].nodes for _ in range(70)]
+    views = []
+    for _ in range(70):
+        env.step(0)
+        views.append(env.observed.nodes)
     assert {(edge.reachable, cloud.reachable) for _, edge, cloud in views} == {(True, False), (False, False)}
 
 
