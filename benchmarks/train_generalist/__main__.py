@@ -2,7 +2,8 @@
 
 The network first imitates the queue price. Then PPO improves it in ever new random worlds.
 The shipped weights come from three runs, each with --start from the last: 15, 12 and 36 million decisions. The worlds and the
-ways to explore were improved between them, and only the last run had their present form. None had `drop_overloading` in its mask.
+ways to explore were improved between them, and only the last run had their present form.
+None had the rules of envs/cost/advice.py in its mask.
 The last weights are written into the package.  Other random worlds only show the progress, since one rare miss can dominate their mean.
 """
 

@@ -7,7 +7,7 @@ as long as it does.  So under lasting overload the wait settles where the best v
 All decisions that are at least as accurate as the best sufficient one stay allowed, and the policy chooses among them.
 A server that sheds requests reports pressure, which calls for more reserve on all its devices.
 `drop_overloading` then removes those that would let the queue grow until requests are shed. That is advice, and no rule of the owner.
-It is the only advice in the action mask (docs/evaluate/results.md has its effect), and was developed on busy_site's row `3x`.
+It was developed on busy_site's row `3x`.
 The other constants are not tuned.  `python -m benchmarks.busy_site.simulated --degrade` shows their effect.
 """
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from drlctl.envs.cost.advice import Advice
 from drlctl.envs.cost.fleet_price import CROWD_QUEUE_FACTORS, FleetPrice, compute_margin, estimate_crowd
 from drlctl.envs.cost.latency import INPUT, INPUTS, MAX_COUNT
 from drlctl.envs.cost.model import CostModel, remove_tuning
@@ -139,7 +140,7 @@ class Features(NamedTuple):
     candidates: Float32Array
     """[N, K, F]"""
     mask: BoolArray
-    """[N, K] whether the candidate is allowed (`Predictor.find_allowed`), and does not overload a site that may degrade."""
+    """[N, K] whether the candidate is allowed (`Predictor.find_allowed`), and no rule of thumb removes it (envs/cost/advice.py)."""
     taus: Float32Array | None = None
     """[N, number of taus, len(TAU_FIELDS)] features of each tau; None without a training job."""
     tau_mask: BoolArray | None = None
@@ -208,6 +209,7 @@ class Encoder:
     def __init__(self, cost_model: CostModel) -> None:
         self.cost_model = cost_model
         self._predictor = Predictor(cost_model, np.float32)
+        self._advice = Advice(self._predictor)
         self._fleet = FleetPrice(remove_tuning(cost_model), np.float32)
         self._block = max(1, _BLOCK // cost_model.num_decisions)
         self._state_matrix = _build_state_matrix(cost_model)
@@ -269,7 +271,7 @@ class Encoder:
         """Fill the three arrays."""
         timeline = self._predictor.run(raw)
         allowed = self._predictor.find_allowed(raw, timeline).T
-        mask[...] = self._predictor.drop_overloading(allowed, timeline).T
+        mask[...] = self._advice.narrow(allowed, timeline).T
         deadline_s = timeline.inputs.deadline_s + timeline.inputs.waited_s + _SHORTEST_S
         longer_s = deadline_s - self.cost_model.deadline_s
         miss_cost = self._predictor.price_of_miss + self.cost_model.objective.latency_per_s * longer_s + timeline.goal_prices[0]

@@ -151,16 +151,17 @@ def estimate_agreement(model: JudgedModel, decision: Decision) -> float | None:
     """The share of a decision's predictions that equal the full model's; None for a cascade, and unless the build has measured it.
 
     A lossy choice gets half a disagreement more (Jeffreys' prior), so that none ranks with the full model.
+    A combination counts as no better than any of its techniques. It has fewer examples, so chance would often rank it above them.
     """
     if model.evidence is None or decision.first is not None:
         return None
     used = find_techniques(model, decision)
     if not used:
         return 1.0
-    evidence = model.evidence.get(name_choice(used))
-    if evidence is None:
+    if name_choice(used) not in model.evidence:
         return None
-    return 1 - (evidence.num_changed + 0.5) / (evidence.num_examples + 1)
+    measured = (model.evidence[name] for name in {name_choice(used), *used.values()} if name in model.evidence)
+    return min(1 - (each.num_changed + 0.5) / (each.num_examples + 1) for each in measured)
 
 
 def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.pruning import Pruning
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.predictor import Predictor
+from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import load_scenario
@@ -72,3 +73,10 @@ def test_a_dearer_encoding_is_allowed_only_if_the_link_is_the_bottleneck(link_sh
     timeline = predictor.run(raw)
     assert timeline.latency_s[1] < timeline.latency_s[0]
     assert Pruning(predictor).find_sensible(raw, timeline)[:, 0].tolist() == [True, is_allowed]
+    assert Encoder(predictor.cost_model).encode(raw).mask[0].tolist() == [True, is_allowed], "the action mask has this rule too"
+
+
+def test_the_action_mask_has_no_detour_but_leaves_late_decisions_to_the_agent() -> None:
+    mask = Encoder(MODEL).encode_one(make_observation(device__backlog_s=10.0, deadline_s=5.0)).mask[0]
+    local, detour = (MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=(cut, END), exit=2)) for cut in (END, 1))
+    assert (mask[local], mask[detour]) == (True, False)

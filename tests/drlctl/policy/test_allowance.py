@@ -17,7 +17,7 @@ from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.generalist import make_general_policy, pack_generalist
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
-from drlctl.runtime.artifacts.losses import Allowance, Evidence, find_techniques, name_choice
+from drlctl.runtime.artifacts.losses import Allowance, Evidence, estimate_agreement, find_techniques, name_choice
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decided, Decision
 from drlctl.runtime.node.config import NodeConfig
@@ -166,3 +166,10 @@ def test_a_rule_chooses_only_among_the_allowed_losses(allowance: Allowance, vari
     device = start_device(allowance, policy=policy, upstream=False)
     (run,) = runs(device.handle(submit(1, 1.0, deadline_s=2.0)))
     assert (run.variant, device.node.counters["fallbacks"]) == (variant, 0)
+
+
+@pytest.mark.parametrize(("num_changed", "agreement"), [(1, 0.945), (20, 0.795)])
+def test_a_combination_counts_as_no_better_than_its_parts(num_changed: int, agreement: float) -> None:
+    measured = replace(EVIDENCE, num_examples=99)
+    model = replace(OWN, evidence={"int8": replace(measured, num_changed=5), "int8, jpeg75": replace(measured, num_changed=num_changed)})
+    assert estimate_agreement(model, replace(INT8, codec="jpeg75")) == pytest.approx(agreement)

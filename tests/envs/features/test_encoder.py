@@ -259,11 +259,13 @@ def test_feature_names_are_unique() -> None:
 
 
 def test_the_state_summarises_the_alternatives() -> None:
-    features = ENCODER.encode(states(50, seed=5))
+    raw = states(50, seed=5)
+    features = ENCODER.encode(raw)
+    all_allowed = Predictor(MODEL).find_allowed(raw)
     is_local = MODEL.mean("uplink_bytes") == 0
-    assert not features.mask.all(axis=1).all()
+    assert not all_allowed.all()
 
-    for state, candidates, allowed in zip(*features[:3], strict=True):
+    for state, candidates, allowed in zip(features.state, features.candidates, all_allowed, strict=True):
         column = dict(zip(CANDIDATE, candidates.T, strict=True))
         bottleneck = np.max([column["device_load"], column["edge_load"], column["uplink_load"]], axis=0)
         values = {

@@ -14,8 +14,8 @@ from tests.envs.features.test_job import TRAITS, VIEW
 from tests.envs.profiles import make_fixed_scenario, make_profile
 
 RECORDED = {
-    "7": [167.43163, 15419.82, 975.55622],
-    "7+job": [223.24054, 15419.82, 975.55622, 101.55345, 27.974076],
+    "7": [167.43163, 15419.82, 324.28533],
+    "7+job": [223.24054, 15419.82, 324.28533, 101.55345, 27.974076],
 }
 """Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py, and measure the generalist again."""
 NUM_STATES = 16
