@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.agents.heuristics.rule import Rule
+from drlctl.envs.cost.advice import Advice
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
 
@@ -15,6 +16,7 @@ class RandomChoice(Rule):
     def __init__(self, catalogue: CostModel) -> None:
         super().__init__("random", catalogue)
         self._rng = np.random.default_rng(0)
+        self._advice = Advice(self.predictor)
 
     def reset(self, seed: int) -> None:
         """Seed the generator."""
@@ -25,5 +27,7 @@ class RandomChoice(Rule):
         return self._rng.random((len(raw), len(self.decisions))).T
 
     def _mask_values(self, raw: RawState) -> FloatArray:
-        """Only the owner's rules apply. With any rule of thumb, it would be a heuristic."""
-        return np.where(self.predictor.find_allowed(raw).T, self.values(raw), np.inf)
+        """The agent's action mask, without the further pruning of heuristics."""
+        timeline = self.predictor.run(raw)
+        mask = self._advice.narrow(self.predictor.find_allowed(raw, timeline).T, timeline)
+        return np.where(mask, self.values(raw), np.inf)

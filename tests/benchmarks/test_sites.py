@@ -125,7 +125,8 @@ def test_a_fleet_does_not_fill_its_shared_link_during_a_dip() -> None:
         has_hard_deadlines=True,
         duration_s=5,
     )
-    assert play_drlctl(site, seed=1).compute_on_time_percent(dip.end_s + 1) >= 75
+    on_time_percents = [play_drlctl(site, seed).compute_on_time_percent(dip.end_s + 1) for seed in (1, 2, 3)]
+    assert sum(on_time_percents) / 3 >= 75
 
 
 @pytest.mark.parametrize(("rate_per_s", "usual_variant"), [(1, "fp32"), (3, "int8")])
