@@ -14,7 +14,7 @@ from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario
-from tests.scorecard.episodes import DEGRADE, OVERLOAD, RESNET, SHORT
+from tests.scorecard.episodes import EXACT, RESNET
 
 pytestmark = pytest.mark.slow
 
@@ -40,8 +40,8 @@ def test_tuned_factors_cost_less_on_other_episodes() -> None:
 
 @pytest.mark.long
 def test_the_extended_rule_is_kept_where_it_saves_cost() -> None:
-    """ResNet-50 at three times the capacity: the plain rule degrades too late."""
-    scenario, profile = resolve(load_scenario(RESNET, settings=[DEGRADE, *OVERLOAD, SHORT]), None)
+    """ResNet-50 in bursts of more than twice its capacity."""
+    scenario, profile = resolve(load_scenario(RESNET, settings=[EXACT]), None)
     decisions = build_catalogue_costs(scenario, profile).decisions
     plain = tune_plain_rule(scenario, profile, decisions)
     extended = extend_rule(plain, profile, decisions)
