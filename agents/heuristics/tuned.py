@@ -25,7 +25,9 @@ def format_tuned(rule: BatchPolicy) -> str:
     """The text of a tuned rule, such as `best-fixed fp32 x2 d0-e7`."""
     if isinstance(rule, QueuePrice):
         model = rule.cost_model
-        factors = _Factors(model.queue_factors, model.fleet_factors, model.load_factors)
+        factors: list[object] = [model.queue_factors, model.fleet_factors]
+        if model.load_factors is not None:  # version 0.3.0 reads only the first two
+            factors.append(model.load_factors)
         return f"{rule.name} {msgspec.json.encode(factors).decode()}"
     return f"{rule.name} {rule.decisions[0].label()}"
 

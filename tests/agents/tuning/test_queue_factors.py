@@ -71,3 +71,8 @@ def test_factors_far_from_the_start_are_found() -> None:
     factors = np.array([tune_factors(scenario, profile, decisions), *((device, 0.5, edge) for device in (3, 5) for edge in (20, 60))])
     costs = simulate_mean_costs(scenario, profile, decisions, factors, range(64))
     assert costs[0] < 1.02 * costs[1:].min()
+
+
+def test_a_device_of_version_0_3_can_read_the_plain_rule() -> None:
+    text = format_tuned(QueuePrice(build_catalogue_costs(*_congested()), "queue-price-tuned"))
+    assert text == "queue-price-tuned [[1.3,0.25,3.0],null]"
