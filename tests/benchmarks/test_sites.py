@@ -97,6 +97,16 @@ def test_a_site_recovers_and_then_serves_its_late_work(disturbance: Disturbance)
     assert max(world.latencies_s) < math.inf
 
 
+def test_the_backlog_that_a_server_reports_after_a_stall_is_soon_tested_again() -> None:
+    """The edge's first report has a backlog of 1.1 s, and the next heartbeat is a second away."""
+    site = draw_site(130039)
+    assert site.disturbance is not None
+    world = play_drlctl(site, seed=1)
+    back_at_s = site.disturbance.end_s
+    latencies_s = [each for request, each in zip(world.requests, world.latencies_s, strict=True) if 0.3 < request.at_s - back_at_s < 0.8]
+    assert fmean(each <= site.slo_s for each in latencies_s) >= 0.4
+
+
 def test_an_overloaded_server_leaves_time_for_the_clients_of_a_fleet() -> None:
     """The server computes 100 of 130 requests a second. Clients see a response 10 ms later."""
     site = SiteSpec((16.25,) * 8, 0.15, SMALL_GPU, client_delay_s=0.01, num_cameras=0, duration_s=6)

@@ -214,7 +214,7 @@ def note_verdict(world: World, node: int, is_miss: bool) -> None:
         hop = world.hops[index]
         congestion.add_verdict(hop.estimate.congestion, is_miss)
         if is_miss and hop.first_attempt == NONE and not world.hops[hop.owner].num_transfers:
-            heartbeat.retest(hop.heartbeat, hop.estimate, world.env.now_s)
+            heartbeat.retest(hop.heartbeat, hop.estimate, hop.queue.backlog_s, world.env.now_s)
 
 
 def has_server(hop: Hop, tier: int) -> bool:

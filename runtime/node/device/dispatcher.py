@@ -159,7 +159,8 @@ class Dispatcher:
             up = peer.connection
             add_verdict(up.estimate.congestion, is_miss=True)
             if not peer.attempts and not up.list_transfers():
-                heartbeat.retest(up.heartbeat, up.estimate, at_s + ROUNDING_S)  # with the next Tick
+                backlog_s = next((server.backlog_s for server in up.servers.values()), 0.0)
+                heartbeat.retest(up.heartbeat, up.estimate, backlog_s, at_s + ROUNDING_S)  # with the next Tick
             elif _awaits_only_small_responses(peer):
                 doubt_downlink(up.estimate, at_s)
 

@@ -15,7 +15,7 @@ import math
 from dataclasses import dataclass
 
 from drlctl.runtime.messages import IDLE_PERIOD_S
-from drlctl.runtime.protocol.peers.link_estimate import PROBE_AFTER_S, LinkEstimate, doubt, needs_probe
+from drlctl.runtime.protocol.peers.link_estimate import PROBE_AFTER_S, RETEST_AFTER_S, LinkEstimate, doubt, needs_probe
 from drlctl.runtime.transport.tcp import PAUSE_S, RADIO_START_S
 
 QUIET_PERIODS, HURRIED = 2, 4
@@ -157,7 +157,13 @@ def hurry(beat: Heartbeat, at_s: float) -> None:
         beat.next_ping_at_s = min(beat.next_ping_at_s, at_s)
 
 
-def retest(beat: Heartbeat, link: LinkEstimate, at_s: float) -> None:
-    """A request has missed its deadline. If the link is unused, that may be due to an old estimate."""
-    if beat.is_reachable and doubt(link, at_s) and not beat.rest_s:
+def retest(beat: Heartbeat, link: LinkEstimate, backlog_s: float, at_s: float) -> None:
+    """A request has missed its deadline while the route was unused. Ping if that may be due to an old estimate.
+
+    `backlog_s` is what the peer has last reported. Just after a stall, it is as long as the stall, but it drains at once.
+    """
+    if not beat.is_reachable:
+        return
+    has_old_backlog = RETEST_AFTER_S < at_s - beat.heard_at_s < backlog_s
+    if (doubt(link, at_s) or has_old_backlog) and not beat.rest_s:
         beat.next_ping_at_s = min(beat.next_ping_at_s, at_s)
