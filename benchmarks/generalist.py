@@ -1,6 +1,6 @@
 """The pretrained policy against the queue price that was tuned for each of many generated scenarios.  SIMULATED.
 
-    python -m benchmarks.generalist [--traces FOLDER] [--scenarios 100] [--ray ADDRESS]
+    python -m benchmarks.generalist [--traces FOLDER] [--scenarios 100] [--fine-tune 100000] [--ray ADDRESS]
 
 Tuning and comparison use different episodes. The reference is the plain rule, as in version 0.3.0.
 Ray's workers need this repository, and the traces at the same path.
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import tempfile
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +20,9 @@ from benchmarks.train_generalist.worlds import draw_worlds, write_uplinks
 from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.overflow import OffloadUnlessFull
 from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import extend_rule, tune_plain_rule
 from drlctl.console.output import note
@@ -35,7 +38,7 @@ FIRST_EPISODE = 5000
 
 def compare(part: Part, progress: Progress) -> dict[str, float]:
     """Each policy's cost, in percent above that of the tuned plain rule."""
-    scenario, profile, decisions = part.argument
+    (scenario, profile, decisions), fine_tuning_steps = part.argument
     is_slow = bool(list_event_driven_features(scenario))
     num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if is_slow else NUM_EPISODES)
     episodes = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_EPISODE)
@@ -49,6 +52,11 @@ def compare(part: Part, progress: Progress) -> dict[str, float]:
         "`queue-price`, untuned": QueuePrice(catalogue),
         "`offload-unless-full`": OffloadUnlessFull(catalogue),
     }
+    if fine_tuning_steps:
+        with tempfile.TemporaryDirectory() as folder:
+            trained = train(scenario, profile, decisions=decisions, timesteps=fine_tuning_steps, fine_tune=True, out_dir=Path(folder))
+        policies["fine-tuned"] = BundlePolicy(trained.bundle)
+
     reference = episodes.evaluate_policy(QueuePrice(build_cost_model(profile, plain, decisions))).mean()
     return {name: 100 * (episodes.evaluate_policy(policy).mean() / reference - 1) for name, policy in policies.items()}
 
@@ -63,16 +71,20 @@ def main() -> None:
     parser.add_argument("--traces", type=Path, help="folder of measured traces, whose uplinks a third of the scenarios replay")
     parser.add_argument("--scenarios", type=int, default=100)
     parser.add_argument("--seed", type=int, default=50_000, help="of the first scenario; training uses those from 0 and from 1,000,000 on")
+    parser.add_argument("--fine-tune", type=int, default=0, metavar="STEPS", help="also fine-tune the policy with PPO in each scenario")
     parser.add_argument("--ray", default="", help="address of a Ray cluster")
     parser.add_argument("--out", type=Path, default=Path("runs/generalist"))
     given = parser.parse_args()
     given.out.mkdir(parents=True, exist_ok=True)
     measured = write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
     drawn = select_judged(draw_worlds(list(map(load_shipped_profile, list_shipped_profiles())), given.seed, measured))
-    parts = [Part(f"scenario {number}", each.world) for number, each in enumerate(itertools.islice(drawn, given.scenarios))]
+    parts = [
+        Part(f"scenario {number}", (each.world, given.fine_tune)) for number, each in enumerate(itertools.islice(drawn, given.scenarios))
+    ]
     results = []
     for part, percents in spread(compare, parts, ray=given.ray):
-        note(f"{part.name}, {part.argument.scenario.topology.num_devices} device(s): {np.round(list(percents.values()), 1).tolist()}")
+        num_devices = part.argument[0].scenario.topology.num_devices
+        note(f"{part.name}, {num_devices} device(s): {np.round(list(percents.values()), 1).tolist()}")
         results.append(percents)
 
     rows = {name: np.array([percents[name] for percents in results]) for name in results[0]}

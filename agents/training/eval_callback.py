@@ -17,7 +17,7 @@ from stable_baselines3.common.callbacks import BaseCallback
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import VARIED, Bundle, BundleManifest, load_bundle, save_bundle
-from drlctl.agents.learned.network import Float32, ScoringNetwork
+from drlctl.agents.learned.network import Float32, ScoringNetwork, Weights
 from drlctl.agents.training.algorithms import get_scorer
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
@@ -103,6 +103,11 @@ class EvalCallback(BaseCallback):
         self.best.check_catalogue(self._manifest.catalogue_digest)
         self.best.check_taus(self._manifest.cost_model.job)
         return self.best
+
+    def compute_relative_cost(self, weights: Weights) -> float:
+        """The cost of a network for requests, in the measure by which the best bundle is chosen."""
+        choose = make_network_chooser(ScoringNetwork(*weights))
+        return self._weight_costs([each.held_out.costs(choose) for each in self._episodes])
 
     def _on_training_start(self) -> None:
         if not self.curve:

@@ -39,6 +39,7 @@ from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.training.tau_agents import make_tau_agent
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut, evaluate_fixed_taus, evaluate_references
+from drlctl.agents.tuning.network_prices import tune_prices
 from drlctl.agents.tuning.tau_rules import TauTuner
 from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.request_env import RequestEnv
@@ -119,7 +120,8 @@ def train(
     episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
     has the network that costs least there.  By default the evaluations take about as many steps as the training.  The same arguments
     give the same network.  The share `training.varied_share` of the training for requests and of that comparison has other links and loads.
-    Under goals, rewards and scores include the prices of `fix_prices`.  `fine_tune`: start from the pretrained policy.
+    Under goals, rewards and scores include the prices of `fix_prices`.  `fine_tune`: start from the pretrained policy, after a search
+    of about `timesteps` further steps has fitted its prices to the scenario (agents/tuning/network_prices.py).
 
     `resume` continues from the folder's checkpoint, if there is one.  It needs the same arguments as before, and a folder that you
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
@@ -181,6 +183,10 @@ def train(
     )
     _open_folder(folder, request, resume=resume)
     logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else Logger(None, [])
+    if start is not None and not (resume and folder.can_resume(CHECKPOINT_NAME)):
+        progress("fitting the pretrained policy's prices", 0.0)
+        if (tuned := tune_prices(start, scenario, profile, chosen, request_phase.num_steps)) is not None:
+            _load_weights(agent, min(start, tuned, key=eval_callback.compute_relative_cost))
     # Phase 1 trains the policy for requests.  A checkpoint of phase 2 shows that it is over.
     if not (resume and folder.can_resume(TAUS_NAME)):
         learn(agent, eval_callback, folder if resume else None, logger)
@@ -189,26 +195,30 @@ def train(
         best = eval_callback.best or eval_callback.load()
         request_arrays = {name: array for name, array in best.arrays.items() if not name.startswith(TAU_PREFIX)}
         eval_callback.begin(TrainingPhase(TAU_PREFIX, request_arrays, tau_steps, TAUS_NAME, request_phase.num_steps))
-        # A run is one environment.  The runs of a group play the same episode, so that their rewards differ only by their decisions.
-        num_runs = GROUP_SIZE * max(1, min(num_envs // GROUP_SIZE, NUM_TAU_GROUPS))
-        runs = OffloadVectorEnv(
-            scenario,
-            profile,
-            num_runs,
-            decisions=chosen,
-            shaping=False,
-            autoreset_mode="SameStep",
-            pool_size=1,
-            varied_share=TAU_VARIED_SHARE,
-        )
-        imitated_rule = find_tau_rule().rule
-        assert imitated_rule is not None
-        tau_env = TauEnv(runs, make_network_chooser(best.build_network()), imitated_rule)
+        tau_env = _make_tau_env(held_out, profile, num_envs, best, find_tau_rule())
         learn(make_tau_agent(tau_env, algo, seed), eval_callback, folder if resume else None, logger)
     assert eval_callback.best is not None, "an evaluation precedes learning"
     return TrainResult(
         bundle=eval_callback.best, bundle_path=folder.bundle_path, curve=tuple(eval_callback.curve), seconds=eval_callback.seconds
     )
+
+
+def _make_tau_env(held_out: HeldOut, profile: Profile, num_envs: int, requests: Bundle, imitated: TauControl) -> TauEnv:
+    """The environment in which the policy for tau learns, while the bundle's network decides the requests."""
+    # A run is one environment.  The runs of a group play the same episode, so that their rewards differ only by their decisions.
+    num_runs = GROUP_SIZE * max(1, min(num_envs // GROUP_SIZE, NUM_TAU_GROUPS))
+    runs = OffloadVectorEnv(
+        held_out.scenario,
+        profile,
+        num_runs,
+        decisions=held_out.cost_model.decisions,
+        shaping=False,
+        autoreset_mode="SameStep",
+        pool_size=1,
+        varied_share=TAU_VARIED_SHARE,
+    )
+    assert imitated.rule is not None
+    return TauEnv(runs, make_network_chooser(requests.build_network()), imitated.rule)
 
 
 def _tune_tau_rule(scenario: Scenario, profile: Profile, num_episodes: int) -> TauControl:
@@ -267,10 +277,14 @@ def make_agent(env: SB3VecEnv, config: PPOConfig | DQNConfig, seed: int, start: 
     if start is not None:
         if start.shape != (shape := get_scorer(agent).shape):
             raise InvalidConfig(f"the pretrained network is {start.shape}, but the settings ask for {shape}; train from scratch")
-        for module in agent.policy.modules():  # DQN has a second scorer in its target network
-            if isinstance(module, CandidateScorer):
-                module.load(start.arrays)
+        _load_weights(agent, start)
     return agent
+
+
+def _load_weights(agent: BaseAlgorithm, weights: Weights) -> None:
+    for module in agent.policy.modules():  # DQN has a second scorer in its target network
+        if isinstance(module, CandidateScorer):
+            module.load(weights.arrays)
 
 
 def make_fixed_tau_network(cost_model: CostModel) -> Weights:

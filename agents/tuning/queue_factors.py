@@ -1,8 +1,7 @@
 """Find the factors of the queue price (agents/heuristics/queue_price.py) that cost least in simulated episodes.
 
 That rule adds to a request's cost the delay that it causes in the queues of device, uplink and edge.  Each of the three has a factor.
-The cross-entropy method draws factors from a log-normal distribution, keeps the best quarter, and fits the distribution to them.  All
-factors of a round are simulated at once, on the same episodes.  At the end the result is compared on other episodes with the usual factors,
+The cross-entropy method (cross_entropy.py) searches for them.  At the end the result is compared on other episodes with the usual factors,
 with factors 1 and 0, and with high prices of the edge.  So the tuned rule is not worse than any of them,
 up to the error of the simulation.  Few rounds can stop far from the best factors, so single factors are then changed in large steps, as
 long as that saves cost.
@@ -10,13 +9,11 @@ long as that saves cost.
 With several devices, the search includes the factors for fleets, and its result is compared with the usual factors.
 
 A second search then tunes the extended rule: the three factors again, and the seven LoadFactors. It is kept if it costs less.
-
-Source: Rubinstein, "The cross-entropy method for combinatorial and continuous optimization", 1999.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import msgspec
@@ -24,6 +21,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.tuning.cross_entropy import Effort, search_factors
 from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.observation_batch import FloatArray
@@ -33,8 +31,6 @@ from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 
-FIRST_SEED = 800_000
-"""Seed of the first episode.  Evaluations use others."""
 _SPREAD = 1.0
 """Standard deviation of the first round's logarithms."""
 
@@ -45,26 +41,14 @@ _LEAST_SAVING = 0.001
 _STEPS = np.array([(1, 1, 1), (2, 1, 1), (1 / 2, 1, 1), (1, 3, 1), (1, 1 / 3, 1), (1, 1, 3), (1, 1, 1 / 3)])
 """Multipliers of the factors in a step.  The first changes nothing."""
 
-
-class _Effort(msgspec.Struct, frozen=True):
-    num_rounds: int
-    num_factors: int
-    """Number of sets of factors in each round."""
-    num_episodes: int
-    """Number of episodes for each set."""
-    num_final: int
-    """Number of episodes of the comparison at the end, and of each step after it."""
-    max_steps: int
-
-
-_FAST, _SLOW = _Effort(3, 24, 16, 72, 5), _Effort(2, 8, 2, 6, 0)
+_FAST, _SLOW = Effort(3, 24, 16, 72, 5), Effort(2, 8, 2, 6, 0)
 """The search's effort in the compiled and in the event-driven simulator."""
 _FLEET_ROUNDS = 5
 """Rounds of the search for a fleet, which has eight factors in place of three."""
 _FLEET_SPREAD = 0.8
 _FIRST_MARGIN = 0.3
 """Initial `FleetFactors.first_margin` of the search.  Its default is 0, from which a search in logarithms cannot start."""
-_EXTENDED = _Effort(6, 32, 8, 72, 0)
+_EXTENDED = Effort(6, 32, 8, 72, 0)
 _LOAD_START, _LOAD_SPREAD = (0.03, 0.03, 0.03, 0.01, 0.01, 0.01, 1.0), (1.8, 1.8, 1.8, 1.8, 1.8, 1.8, 0.5)
 """The first distribution of LoadFactors. Their best values differ by orders of magnitude between scenarios."""
 _LEAST_FACTOR = 0.05
@@ -102,7 +86,7 @@ def extend_rule(tuned: Scenario, profile: Profile, decisions: Sequence[Decision]
         return simulate_mean_costs(tuned, profile, decisions, rows[:, :3], seeds, load_factors=rows[:, 3:])
 
     start = (*np.maximum(tuned.queue_factors, _LEAST_FACTOR), *_LOAD_START)
-    centre, seeds = _search(simulate, start, (_SPREAD,) * 3 + _LOAD_SPREAD, effort)
+    centre, seeds = search_factors(simulate, start, (_SPREAD,) * 3 + _LOAD_SPREAD, effort)
     if simulate(centre[None], seeds) >= simulate_mean_costs(tuned, profile, decisions, np.array([tuned.queue_factors]), seeds):
         return tuned
     rounded = tuple(_round_factors(centre))
@@ -113,7 +97,7 @@ def tune_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decis
     """The best factors found for device, uplink and edge.  The same arguments give the same factors."""
     effort = _SLOW if list_event_driven_features(scenario) else _FAST
     simulate = partial(simulate_mean_costs, scenario, profile, decisions)
-    centre, seeds = _search(simulate, USUAL_QUEUE_FACTORS, _SPREAD, effort)
+    centre, seeds = search_factors(simulate, USUAL_QUEUE_FACTORS, _SPREAD, effort)
     rivals = np.array([USUAL_QUEUE_FACTORS, centre, np.ones(3), np.zeros(3), *_AVOID_EDGE])
     found = rivals[simulate(rivals, seeds).argmin()]
     for _ in range(effort.max_steps):
@@ -136,28 +120,10 @@ def tune_fleet_factors(scenario: Scenario, profile: Profile, decisions: Sequence
     simulate = partial(simulate_mean_costs, scenario, profile, decisions)
     # A row has the three queue factors, then the five of FleetFactors.  The last two of those are safety margins before the deadline.
     usual = (*USUAL_QUEUE_FACTORS, *msgspec.structs.astuple(FleetFactors()))
-    centre, seeds = _search(simulate, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
+    centre, seeds = search_factors(simulate, (*usual[:-1], _FIRST_MARGIN), _FLEET_SPREAD, effort)
     rivals = np.array([usual, centre, (*centre[:-2], 0.0, 0.0)])
     device, uplink, edge, *of_fleet = _round_factors(rivals[simulate(rivals, seeds).argmin()])
     return (device, uplink, edge), FleetFactors(*of_fleet)
-
-
-def _search(
-    simulate: Callable[[FloatArray, range], FloatArray], start: Sequence[float], first_spread: float | Sequence[float], effort: _Effort
-) -> tuple[FloatArray, range]:
-    """The factors of the cross-entropy method, and the seeds of the comparison at the end."""
-    rng = np.random.default_rng(0)
-    seed = FIRST_SEED
-    centre = np.log(start)
-    spread = np.full(len(start), first_spread)
-    for _ in range(effort.num_rounds):
-        drawn = centre + spread * rng.standard_normal((effort.num_factors, len(start)))
-        costs = simulate(np.exp(drawn), range(seed, seed + effort.num_episodes))
-        best = drawn[costs.argsort()[: effort.num_factors // 4]]
-        centre = best.mean(axis=0)
-        spread = best.std(axis=0)
-        seed += effort.num_episodes
-    return np.exp(centre), range(seed, seed + effort.num_final)
 
 
 def _round_factors(factors: FloatArray) -> list[float]:

@@ -12,8 +12,9 @@ import numpy as np
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.tuning.cross_entropy import FIRST_SEED
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import FIRST_SEED, add_queue_factors
+from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import Scenario

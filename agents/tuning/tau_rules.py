@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import DecreasingTau, TauControl, ThresholdTau
+from drlctl.agents.tuning.cross_entropy import FIRST_SEED
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import FIRST_SEED
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
 from drlctl.envs.scenario import Scenario

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import DecreasingTau, TauControl, ThresholdTau
 from drlctl.agents.tuning import tau_rules
+from drlctl.agents.tuning.cross_entropy import FIRST_SEED
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.agents.tuning.queue_factors import FIRST_SEED
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner, coordinate_search
 from drlctl.envs.job_config import make_fixed_tau
 from drlctl.envs.observation_batch import JOB_ROW, RawState
