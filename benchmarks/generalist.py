@@ -16,7 +16,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.train_generalist.__main__ import select_judged
-from benchmarks.train_generalist.worlds import draw_worlds, write_uplinks
+from benchmarks.train_generalist.worlds import BASE_MODELS, draw_worlds, write_uplinks
 from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.overflow import OffloadUnlessFull
 from drlctl.agents.heuristics.queue_price import QueuePrice
@@ -27,7 +27,7 @@ from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import extend_rule, tune_plain_rule
 from drlctl.console.output import note
 from drlctl.envs.cost.model import build_cost_model
-from drlctl.envs.make import list_shipped_profiles, load_shipped_profile
+from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
@@ -77,7 +77,7 @@ def main() -> None:
     given = parser.parse_args()
     given.out.mkdir(parents=True, exist_ok=True)
     measured = write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None
-    drawn = select_judged(draw_worlds(list(map(load_shipped_profile, list_shipped_profiles())), given.seed, measured))
+    drawn = select_judged(draw_worlds(list(map(load_shipped_profile, BASE_MODELS)), given.seed, measured))
     parts = [
         Part(f"scenario {number}", (each.world, given.fine_tune)) for number, each in enumerate(itertools.islice(drawn, given.scenarios))
     ]

@@ -1,6 +1,6 @@
 """drlctl: a deep-RL controller that decides for each request where and how a neural network runs: on device, edge or cloud.
 
-Importing it registers the Gymnasium environments `drlctl/OffloadSim-v1` and `drlctl/OffloadLive-v1`:
+Importing it registers the Gymnasium environments `drlctl/OffloadSim-v1` and `drlctl/OffloadLive-v1`, and the benchmark's tasks:
 
     import drlctl, gymnasium
     env = gymnasium.make("drlctl/OffloadSim-v1", scenario="congested")
@@ -37,13 +37,14 @@ if TYPE_CHECKING:
     from drlctl.runtime.errors import DrlctlError, InvalidInput, PeerLost
     from drlctl.runtime.messages import Decision, Observation, Outcome
     from drlctl.workflows.environments import make_live_devices, make_pettingzoo, make_sb3_vec
+    from drlctl.workflows.tasks import score_task
 
 __version__ = "0.4.0.dev0"
 
 __all__ = [
     "add_model", "up", "train", "evaluate", "sweep", "simulate", "as_policy", "fit",
     "load_scenario", "load_policy", "load_summary", "Scenario",
-    "make_sb3_vec", "make_live_devices", "make_pettingzoo",
+    "make_sb3_vec", "make_live_devices", "make_pettingzoo", "score_task",
     "InferenceSession", "patch_onnxruntime",
     "Client", "AsyncClient", "Answer", "RequestFailed", "DeadlineMissed", "Overloaded",
     "Policy", "Observation", "Decision", "Outcome", "NoDecision", "CostModel", "Predictor", "Encoder",
@@ -58,6 +59,7 @@ _MODULES = {
     "drlctl.envs.cost.predictor": ("Predictor",),
     "drlctl.envs.features.encoder": ("Encoder",),
     "drlctl.workflows.environments": ("make_live_devices", "make_pettingzoo", "make_sb3_vec"),
+    "drlctl.workflows.tasks": ("score_task",),
     "drlctl.envs.scenario": ("Scenario", "load_scenario"),
     "drlctl.runtime.errors": ("DrlctlError", "InvalidInput", "PeerLost"),
     "drlctl.runtime.messages": ("Decision", "Observation", "Outcome"),

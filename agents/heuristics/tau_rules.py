@@ -63,8 +63,7 @@ class DecreasingTau:
         self._tau = np.where(is_over, np.where(by_loss < self._tau, by_loss, np.ceil(SHRINK * self._tau)), self._tau)
         self._waited_s = np.where(is_over, 0.0, waited_s)
         self._num_rounds = num_rounds.copy()
-        # The distances [N, taus] are ratios, so the nearest tau is found on a logarithmic scale.
-        return self._taus[np.abs(np.log(np.maximum(self._tau, 1)[:, None] / self._taus)).argmin(axis=1)]
+        return _round_taus(self._tau, self._taus)
 
     def __str__(self) -> str:
         return f"from {self._first_tau}, less every {self._interval_s:.3g} s"
@@ -94,3 +93,33 @@ class ThresholdTau(NamedTuple):
             f"{quiet}, and {busy} above {self.busy_per_s:.3g} requests/s;"
             f" below {self.slow_bytes_per_s * 8e-6:.2g} Mbit/s {quiet_slow} and {busy_slow}"
         )
+
+
+class RoundTimeTau(NamedTuple):
+    """A tau that grows with the time of a round, so it also follows the links of the other clients.
+
+    It is the one of `taus` that is nearest to factor * (time of a round / time of a local step) ^ power.
+    """
+
+    taus: tuple[int, ...]
+    step_s: float
+    factor: float
+    power: float
+
+    def reset(self, seed: int) -> None:
+        """Does nothing, because the rule has no memory."""
+
+    def choose_taus(self, raw: RawState) -> NDArray[np.int64]:
+        """The next tau of each of N episodes, [N].  The present round counts if it has already taken longer than the last."""
+        assert raw.job is not None, "a rule for tau needs a training job"
+        round_s = np.maximum(raw.job[JOB_ROW["last_round_s"]], raw.job[JOB_ROW["since_s"]])
+        return _round_taus(self.factor * (round_s / self.step_s) ** self.power, np.array(self.taus))
+
+    def __str__(self) -> str:
+        return f"{self.factor:.2g} x (steps that a round lasts) ^ {self.power:g}"
+
+
+def _round_taus(wanted: NDArray[np.float64], taus: NDArray[np.int64]) -> NDArray[np.int64]:
+    """The nearest of `taus` to each of `wanted` [N], on a logarithmic scale."""
+    nearest: NDArray[np.int64] = taus[np.abs(np.log(np.maximum(wanted, 1)[:, None] / taus)).argmin(axis=1)]
+    return nearest

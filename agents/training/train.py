@@ -127,7 +127,7 @@ def train(
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
 
     In a scenario with a training job, a search first finds the fixed tau that is best with the queue price.  The first steps train the
-    policy for requests at this tau.  The policy for tau then imitates the tuned threshold rule, and `algo` goes on from there
+    policy for requests at this tau.  The policy for tau then imitates the best tuned rule, and `algo` goes on from there
     (agents/training/tau_agents.py), for `tau_share` of the steps.  If that is 1, the initial network decides the requests.
     With an `executor`, that rule is tuned there during the first steps.
 
@@ -222,7 +222,7 @@ def _make_tau_env(held_out: HeldOut, profile: Profile, num_envs: int, requests: 
 
 
 def _tune_tau_rule(scenario: Scenario, profile: Profile, num_episodes: int) -> TauControl:
-    return TauTuner(scenario, profile, num_episodes, TAU_VARIED_SHARE).tune_threshold()
+    return TauTuner(scenario, profile, num_episodes, TAU_VARIED_SHARE).tune_best_reactive()
 
 
 def _count_held_out(scenario: Scenario, num_steps: int) -> int:

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.heuristics.tau_rules import DecreasingTau, TauControl, ThresholdTau
+from drlctl.agents.heuristics.tau_rules import DecreasingTau, RoundTimeTau, TauControl, ThresholdTau
 from drlctl.agents.tuning.cross_entropy import FIRST_SEED
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.ranges import compute_median_rate
@@ -27,6 +27,8 @@ NUM_EPISODES, NUM_EPISODES_SLOW = 128, 6
 """Number of tuning episodes in the compiled and in the event-driven simulator."""
 STEPS = (1, -1, 2, -2)
 """Moves along a row.  A move by two places can skip a value that costs about the same."""
+USUAL_ROUND_STEPS = 50
+"""The time of a usual round, in local steps."""
 PHIS = tuple(10.0**-power for power in (1, 2, 3, 4, 5, 6, 8, 10, 12, 15, 20, 25, 30, 40, 60, 100))
 """Values to try for phi, with which the adaptive rule (Wang et al., JSAC 2019) weighs the number of steps against client drift.
 
@@ -104,6 +106,24 @@ class TauTuner:
         busy_per_s = [load.rate_per_s + (load.burst_rate_per_s - load.rate_per_s) * share for share in (0, 0.15, 0.3, 0.5, 0.75)]
         return self._search(make_control, [*[self._job.taus] * 4, slow_bytes_per_s, busy_per_s], [*[self._best_index] * 4, 3, 2])
 
+    def tune_round_time(self) -> TauControl:
+        """The rule that follows the time of a round, with the best power and factor.  The first round has the job's first tau.
+
+        The factor is searched as the tau for a round of USUAL_ROUND_STEPS, which hardly depends on the power.
+        """
+        job = self._job
+
+        def make_control(usual_tau: float, power: float) -> TauControl:
+            rule = RoundTimeTau(job.taus, job.step_s, usual_tau / USUAL_ROUND_STEPS**power, power)
+            return TauControl(make_decided_tau(self._fit, job.tau), rule)
+
+        usual_taus = [2 ** (half / 2) for half in range(16)]
+        return self._search(make_control, [usual_taus, (0.25, 0.5, 0.75, 1.0, 1.25)], [8, 2])
+
+    def tune_best_reactive(self) -> TauControl:
+        """The better of the two rules that need only the present observation, so that a network can imitate it."""
+        return min(self.tune_threshold(), self.tune_round_time(), key=self._simulate_cost)
+
     @cached_property
     def _best_index(self) -> int:
         """The index of the cheapest fixed tau among the job's taus."""
@@ -122,5 +142,6 @@ TUNED_TAUS: dict[str, Callable[[TauTuner], TauControl]] = {
     "adaptive tau": TauTuner.tune_adaptive,
     "decreasing tau": TauTuner.tune_decreasing,
     "threshold tau": TauTuner.tune_threshold,
+    "round-time tau": TauTuner.tune_round_time,
 }
 """Name of a rule -> its tuning."""

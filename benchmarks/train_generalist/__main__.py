@@ -27,7 +27,7 @@ from safetensors.numpy import load_file, save_file
 
 from benchmarks.train_generalist.imitation import demonstrate, imitate
 from benchmarks.train_generalist.improvement import WORLDS_PER_ROUND, Improver
-from benchmarks.train_generalist.worlds import World, draw_worlds, write_uplinks
+from benchmarks.train_generalist.worlds import BASE_MODELS, World, draw_worlds, write_uplinks
 from drlctl.agents.heuristics.generalist import WEIGHTS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import NetworkShape, ScoringNetwork
@@ -36,7 +36,7 @@ from drlctl.agents.training.eval_callback import make_network_chooser
 from drlctl.agents.training.scoring import CandidateScorer, standardise
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
-from drlctl.envs.make import list_shipped_profiles, load_shipped_profile
+from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.objective import price_miss
 from drlctl.envs.simulation.supported import list_event_driven_features
 from drlctl.runtime.profiling.profile import Profile, load_profile
@@ -146,7 +146,7 @@ def main() -> None:
     given = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 
-    profiles = [*map(load_shipped_profile, list_shipped_profiles()), *map(load_profile, given.profile)]
+    profiles = [*map(load_shipped_profile, BASE_MODELS), *map(load_profile, given.profile)]
     with tempfile.TemporaryDirectory() as folder:
         measured = write_uplinks(given.traces, Path(folder, "uplinks")) if given.traces else None
         train_generalist(

@@ -36,6 +36,8 @@ from drlctl.runtime.profiling.profile import Overheads, Profile, SpeedTrace
 from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, RateConfig, TraceRate
 
+BASE_MODELS = ("digits-cnn", "grocery")
+"""The shipped profiles from which networks are drawn."""
 USUAL_UPLINK_BYTES_PER_S = 200_000
 """About the median rate of measured mobile uplinks."""
 FLEET_SHARE, MAX_DEVICES = 0.3, 100

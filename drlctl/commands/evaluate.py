@@ -84,8 +84,8 @@ def command(
             help="Policy to run: a heuristic, `learned`, or your own class or function as module:NAME or FILE.py:NAME, or AGENT.zip; may be"
             " repeated. With --simulated, NAME=A,B,C makes A, B and C the training seeds of one policy."
             " Beside a training job also with a rule for tau, like 'greedy, tau 5'; the rules 'best fixed tau', 'adaptive tau',"
-            " 'decreasing tau' and 'threshold tau' are tuned in the simulator"
-            " [default: eight live ones, with --simulated nearly all; beside a job, queue-price with these four].",
+            " 'decreasing tau', 'threshold tau' and 'round-time tau' are tuned in the simulator"
+            " [default: eight live ones, with --simulated nearly all; beside a job, queue-price with these five].",
             autocompletion=complete_policy,
         ),
     ] = None,

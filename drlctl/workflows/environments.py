@@ -7,21 +7,26 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+import gymnasium
+from gymnasium.vector import VectorEnv
 from gymnasium.wrappers.vector import TransformReward
 
 from drlctl.envs.cost.catalogue import build_catalogue_costs
-from drlctl.envs.cost.model import build_cost_model
+from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
 from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.make import AnyProfile, AnyScenario, load_shipped_profile, resolve
 from drlctl.envs.offload import OffloadEnv
+from drlctl.envs.only_tau import OnlyTau, OnlyTauVector
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
+from drlctl.envs.tasks import TASKS, get_task
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidInput, InvalidProfile, describe_unknown_name
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.profiling.profile import Profile
 from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import find_site_dir
 from drlctl.workflows.modelling.building import resolve_model
@@ -68,11 +73,41 @@ def make_sim_vec(
     return OffloadVectorEnv(*load_pair(scenario, profile, model), num_envs, **options)
 
 
+def make_task(task_id: str, scenario: AnyScenario | None = None, *, live: bool = False, **options: Any) -> gymnasium.Env[Any, Any]:
+    """Make the environment of a benchmark task, or its twin on live nodes.
+
+    `scenario` replaces the task's own, for example to replay measured traces. The actions and the observation stay the same.
+    Other arguments and errors as for `make_sim` and `make_live`.
+    """
+    scenario, profile, decisions = load_task(task_id, scenario)
+    make = make_live if live else make_sim
+    env = make(scenario, profile, decisions=decisions, view=get_task(task_id).measurements, **options)
+    return env if scenario.job is None else OnlyTau(env)
+
+
+def make_task_vec(num_envs: int = 1, *, task_id: str, scenario: AnyScenario | None = None, **options: Any) -> VectorEnv[Any, Any, Any]:
+    """Make the vector form of a benchmark task.  Arguments and errors as for `make_task` and OffloadVectorEnv."""
+    scenario, profile, decisions = load_task(task_id, scenario)
+    env = OffloadVectorEnv(scenario, profile, num_envs, decisions=decisions, view=get_task(task_id).measurements, **options)
+    return env if scenario.job is None else OnlyTauVector(env)
+
+
+def load_task(task_id: str, scenario: AnyScenario | None = None) -> tuple[Scenario, Profile, tuple[Decision, ...]]:
+    """A task's scenario, profile and decisions.  Raises InvalidInput if another `scenario` does not allow those."""
+    task = get_task(task_id)
+    scenario, profile = resolve(scenario or task.scenario, None)
+    allowed = {decision.label(): decision for decision in list_allowed_decisions(profile, scenario)}
+    if missing := [label for label in task.decisions if label not in allowed]:
+        raise InvalidInput(f"scenario {scenario.name!r} does not allow the action {missing[0]!r} of {task_id}; extend {task.scenario!r}")
+    return scenario, profile, tuple(allowed[label] for label in task.decisions)
+
+
 def make_sb3_vec(
     scenario: AnyScenario = "congested", num_envs: int = 64, *, reward_scale: float = 1.0, details: bool = False, **options: Any
 ) -> SB3VecEnv:
     """Make `num_envs` simulated environments, as a `VecEnv` for the algorithms of stable-baselines3 and sb3-contrib.
 
+    `scenario` may also be the id of a [benchmark task](../train/benchmark.md).
     Actions and rewards are those of `make_sim_vec`, the rewards times `reward_scale`.  Each info has `is_replaced`.
     `details`: also put these into each info, which takes time:
 
@@ -87,7 +122,11 @@ def make_sb3_vec(
     with needs_extra("train", "an environment of Stable-Baselines3"):
         from drlctl.agents.wrappers.vecenv import SB3VecEnv
 
-    env = make_sim_vec(num_envs, scenario, autoreset_mode="SameStep", **options)
+    env: VectorEnv[Any, Any, Any]
+    if isinstance(scenario, str) and scenario in TASKS:
+        env = make_task_vec(num_envs, task_id=scenario, autoreset_mode="SameStep", **options)
+    else:
+        env = make_sim_vec(num_envs, scenario, autoreset_mode="SameStep", **options)
     return SB3VecEnv(TransformReward(env, lambda rewards: rewards * reward_scale), details=details)
 
 

@@ -6,10 +6,11 @@ greedy, best fixed tau  the same, with the best of the job's taus
 greedy, adaptive tau    the same, with adaptive tau (Wang et al., JSAC 2019)
 greedy, decreasing tau  the same, with AdaComm (Wang and Joshi, MLSys 2019)
 greedy, threshold tau   the same, with a tau for each side of a threshold on the link and one on the load
+greedy, round-time tau  the same, with a tau that grows with the time of a round
 learned                 decides requests and tau
 learned, tau 5          decides requests only; the difference to `learned` is the value of its taus
 
-The four rules without a number are tuned in the simulator (agents/tuning/tau_rules.py).
+The five rules without a number are tuned in the simulator (agents/tuning/tau_rules.py).
 """
 
 from __future__ import annotations

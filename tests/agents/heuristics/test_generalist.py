@@ -13,21 +13,21 @@ from safetensors.numpy import load_file
 
 from benchmarks.train_generalist.__main__ import IGNORED, SHAPE, train_generalist
 from benchmarks.train_generalist.experience import vary_prices
-from benchmarks.train_generalist.worlds import World, draw_worlds
+from benchmarks.train_generalist.worlds import BASE_MODELS, World, draw_worlds
 from drlctl.agents.heuristics.generalist import WEIGHTS, make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork, price_first_feature
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.cost.catalogue import build_catalogue_costs, sample_states
 from drlctl.envs.features.encoder import CANDIDATE, STATE_FIELDS
-from drlctl.envs.make import list_shipped_profiles, load_shipped_profile, resolve
+from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
 
 pytestmark = pytest.mark.slow
 
 
 def draw_first(count: int) -> list[World]:
-    profiles = [load_shipped_profile(name) for name in list_shipped_profiles()]
+    profiles = [load_shipped_profile(name) for name in BASE_MODELS]
     return list(itertools.islice(draw_worlds(profiles, first_seed=0), count))
 
 
