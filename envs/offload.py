@@ -168,8 +168,13 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         except (SystemFailure, PeerError) as exc:  # truncate, so that training goes on with the next episode
             step = SystemStep(observation=None, outcomes=())
             info["error"] = str(exc)
-        if self._early is not None:
-            step = replace(step, outcomes=self._early.outcomes + step.outcomes, num_late=self._early.num_late + step.num_late)
+        if (early := self._early) is not None:
+            step = replace(
+                step,
+                outcomes=early.outcomes + step.outcomes,
+                num_late=early.num_late + step.num_late,
+                loss_drop=early.loss_drop + step.loss_drop,
+            )
             self._early = None
         self.observed = step.observation
         self.outcomes = step.outcomes

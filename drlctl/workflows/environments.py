@@ -23,9 +23,10 @@ from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.tasks import TASKS, get_task
 from drlctl.envs.vector_env import OffloadVectorEnv
-from drlctl.runtime.errors import InvalidInput, InvalidProfile, describe_unknown_name
+from drlctl.runtime.errors import InvalidInput, InvalidProfile, UnknownModel, describe_unknown_name
 from drlctl.runtime.extras import needs_extra
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.models.registry import find_folder
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.site.devices import SiteDevice, ask_status
 from drlctl.site.folder import find_site_dir
@@ -80,6 +81,9 @@ def make_task(task_id: str, scenario: AnyScenario | None = None, *, live: bool =
     Other arguments and errors as for `make_sim` and `make_live`.
     """
     scenario, profile, decisions = load_task(task_id, scenario)
+    if live and scenario.model == "grocery" and find_folder(scenario.model) is None:
+        raise UnknownModel("live nodes need the model 'grocery', which is not built; docs/train/write-a-scenario.md has the commands")
+
     make = make_live if live else make_sim
     env = make(scenario, profile, decisions=decisions, view=get_task(task_id).measurements, **options)
     return env if scenario.job is None else OnlyTau(env)

@@ -182,7 +182,7 @@ def tiny_worlds(run: Run) -> Callable[..., dict[str, Pair]]:
 
 def test_generalist(run: Run) -> None:
     tiny = SimpleNamespace(world=World(*resolve("tiny.toml", None), build_catalogue_costs(*resolve("tiny.toml", None)).decisions))
-    assert "| pretrained |" in run("generalist", select_judged=lambda _: [tiny], NUM_EPISODES=4)
+    assert "| fine-tuned |" in run("generalist --fine-tune 96", select_judged=lambda _: [tiny], NUM_EPISODES=4)
 
 
 def test_learning(run: Run) -> None:
@@ -190,8 +190,13 @@ def test_learning(run: Run) -> None:
     assert Path("runs/learning/curves.png").exists()
 
 
-def test_plain_ppo(run: Run) -> None:
-    assert "after 256 steps" in run("plain_ppo tiny.toml --timesteps 256", NUM_ENVS=8, NUM_EPISODES=4)
+def test_tasks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("drlctl.workflows.spread.count_usable_processors", lambda: 1)
+    line = "tasks drlctl/EarlyExit-v0 --seeds 1 --steps 256"
+    table = run(line, NUM_ENVS=4, CHECKPOINT_SHARES=(0.0,))
+    assert "| untrained PPO | PPO | DQN | A2C |" in table
+    assert Path("runs/tasks/curves.png").exists()
+    assert run(line, train_agent=None) == table
 
 
 def test_goals(run: Run, tiny_worlds: object, monkeypatch: pytest.MonkeyPatch) -> None:

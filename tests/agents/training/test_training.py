@@ -24,6 +24,8 @@ from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NA
 from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
 from drlctl.envs.cost.catalogue import hash_decisions
+from drlctl.envs.make import resolve
+from drlctl.envs.scenario import load_scenario
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, InvalidInput
 from drlctl.runtime.messages import Decision
@@ -106,6 +108,15 @@ def test_only_fine_tuning_starts_as_the_generalist(run: Run, tmp_path: Path) -> 
     pretrained = pytest.approx(held_out.evaluate_policy(make_generalist(held_out.cost_model)).mean())
     assert _train(tmp_path, run.algo, timesteps=128, fine_tune=True).curve[0].learned_cost == pretrained
     assert run.result.curve[0].learned_cost != pretrained
+
+
+@pytest.mark.long
+def test_fine_tuning_first_fits_the_prices_of_a_fleet(tmp_path: Path) -> None:
+    """The curve's first point is that of the network before any step of PPO."""
+    settings = ["topology.num_devices=16", "workload.num_requests=30", "workload.rate_per_s=12", "training.varied_share=0"]
+    scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
+    result = train(scenario, profile, timesteps=4096, fine_tune=True, num_held_out=8, num_evaluations=1, out_dir=tmp_path)
+    assert result.curve[0].learned_cost < 0.97 * result.bundle.manifest.scores["generalist"]
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.agents.heuristics.tau_rules import DecreasingTau, TauControl, ThresholdTau
+from drlctl.agents.heuristics.tau_rules import DecreasingTau, RoundTimeTau, TauControl, ThresholdTau
 from drlctl.agents.tuning import tau_rules
 from drlctl.agents.tuning.cross_entropy import FIRST_SEED
 from drlctl.agents.tuning.held_out import HeldOut
@@ -50,6 +50,15 @@ def test_the_search_follows_a_valley_and_tries_nothing_twice() -> None:
 
     assert coordinate_search(cost_of, [range(10), range(10)], [0, 9]) == [7, 3]
     assert len(tried) == len(set(tried))
+
+
+def test_the_round_time_rule_by_hand() -> None:
+    """Rounds of 4, 100 and 400 steps give 2 * root = 4, 20 and 40. The third round is still running."""
+    raw = RawState.empty(3)
+    raw.job = np.zeros((len(JOB_ROW), 3))
+    raw.job[JOB_ROW["last_round_s"]] = 0.04, 1.0, 1.0
+    raw.job[JOB_ROW["since_s"]] = 0.0, 0.5, 4.0
+    assert RoundTimeTau((2, 5, 20, 50), step_s=0.01, factor=2.0, power=0.5).choose_taus(raw).tolist() == [5, 20, 50]
 
 
 @pytest.mark.slow

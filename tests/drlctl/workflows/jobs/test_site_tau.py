@@ -107,7 +107,13 @@ def test_a_site_learns_tau_and_its_jobs_use_it(device: str, run_here: RunHere, t
     run("release --bundle runs/train/bundle --no-canary")
     run("evaluate --site --simulated --episodes 2 --policy greedy --name compared")
     compared = json.loads((tmp_path / "runs/compared/tau/summary.json").read_text())["policies"]
-    assert set(compared) == {"learned", "learned, best fixed tau", "learned, decreasing tau", "learned, threshold tau"}
+    assert set(compared) == {
+        "learned",
+        "learned, best fixed tau",
+        "learned, decreasing tau",
+        "learned, round-time tau",
+        "learned, threshold tau",
+    }
 
     learned = load_bundle(tmp_path / "runs/train/bundle").manifest.cost_model.job
     assert learned is not None
