@@ -311,6 +311,8 @@ def main() -> None:
             table.show(name, fixed if name == FIXED else ruled(rules[name]), note=str(rules[name]))
         if agents:
             table.show("learned", *[ruled(agent.tau) for agent in agents])
+        for number, agent in enumerate(agents if len(agents) > 1 else (), start=1):
+            table.show(f"learned {number}", ruled(agent.tau))
         return table
 
     if options.episodes:
@@ -328,7 +330,7 @@ def main() -> None:
         show_policies("tau, with real training", with_real_training(profile, new.fit), options.real, [FIXED, "threshold tau"])
         show_policies("the same episodes with the model", profile, options.real, [FIXED, "threshold tau"])
     if options.live:
-        live = rules | ({"learned": agents[0].tau} if agents else {})
+        live = rules | {f"learned {number}": agent.tau for number, agent in enumerate(agents, start=1)}
         show_live(adapt_for_evaluation(new), profile, live, options.live)
 
 

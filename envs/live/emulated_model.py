@@ -3,6 +3,7 @@
 An emulated tier takes a multiple of the times in the model's manifest, which this host has measured.  A profile from another host has
 other proportions: its int8 variant may be much faster, for example.  So live nodes get a copy of the model with the profile's.
 Under a privacy limit, that copy also has the profile's privacy measurements, unless the model has its own.  It serves only experiments.
+A shipped profile allows every lossy decision.  So its copy has no measured agreements, by which nodes would refuse the simulator's actions.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from drlctl.runtime.profiling.profile import Profile
 
 
 def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple[Path, ...]:
-    """The folders of the scenario's models.  A copy keeps its version, and the full model's time.  Raises like `ensure_models`."""
+    """The folders of the scenario's models.  Raises like `ensure_models`.
+
+    A copy keeps the full model's time.  It keeps the version too, unless it loses its measured agreements.
+    """
     source, *others = ensure_models(scenario.models)
     tier = next((tier for tier in TIERS if scenario.topology.tier(tier).emulated), None)
     if profile is None or tier is None:
@@ -41,9 +45,10 @@ def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple
             changed[name] = replace(own, stage_reference_s=stages_s, head_reference_s=heads_s)
         if scenario.workload.max_similarity < 1 and not own.reconstruction_ssim:
             changed[name] = replace(changed.get(name, own), reconstruction_ssim=info.reconstruction_ssim)
-    if not changed:
+    evidence = None if profile.evidence is None else manifest.evidence
+    if not changed and evidence == manifest.evidence:
         return source, *others
-    manifest = replace(manifest, variants=manifest.variants | changed)
+    manifest = replace(manifest, variants=manifest.variants | changed, evidence=evidence)
 
     def write(target: Path) -> None:
         shutil.copytree(source, target, dirs_exist_ok=True)

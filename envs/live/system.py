@@ -45,7 +45,6 @@ from drlctl.runtime.messages import (
     Submit,
     TauSpec,
 )
-from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.codecs import find_codec
@@ -462,7 +461,7 @@ def connect_live(
     """Connect a live system to the scenario's running nodes.  Closing it stops them.  `keys`: the keys for the first edge."""
     other_devices: list[LiveSystem] = []
     try:
-        model_dir = ensure_model(scenario.model)
+        model_dir, *_ = ensure_emulated_models(scenario, profile)
         manifest = load_manifest(model_dir)
         examples = load_sample(model_dir, split)
         alone = replace(scenario, background=BackgroundConfig())

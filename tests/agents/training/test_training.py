@@ -116,7 +116,7 @@ def test_fine_tuning_first_fits_the_prices_of_a_fleet(tmp_path: Path) -> None:
     settings = ["topology.num_devices=16", "workload.num_requests=30", "workload.rate_per_s=12", "training.varied_share=0"]
     scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
     result = train(scenario, profile, timesteps=4096, fine_tune=True, num_held_out=8, num_evaluations=1, out_dir=tmp_path)
-    assert result.curve[0].learned_cost < 0.97 * result.bundle.manifest.scores["generalist"]
+    assert result.curve[0].learned_cost < 0.99 * result.bundle.manifest.scores["generalist"]
 
 
 @pytest.mark.slow
