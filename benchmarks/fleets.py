@@ -26,7 +26,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.train import train
-from drlctl.agents.tuning.queue_factors import add_queue_factors
+from drlctl.agents.tuning.queue_factors import extend_rule, tune_plain_rule
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import FloatArray, RawState
@@ -75,19 +75,23 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
     return replace(scenario, topology=replace(scenario.topology, uplink=uplink))
 
 
-def policies_for(scenario: Scenario, profile: Profile, num_trainings: int) -> dict[str, Sequence[Policy]]:
-    """The tuned rule first."""
-    known = add_queue_factors(scenario, profile)
+def policies_for(scenario: Scenario, profile: Profile, num_trainings: int, *, fine_tune: bool) -> dict[str, Sequence[Policy]]:
+    """The reference first, which is the plain rule, tuned as in version 0.3.0."""
+    decisions = build_catalogue_costs(scenario, profile).decisions
+    known = tune_plain_rule(scenario, profile, decisions)
     model = build_catalogue_costs(known, profile)
     policies: dict[str, Sequence[Policy]] = {
         "tuned queue price": [QueuePrice(model)],
+        "with the extended rule": [QueuePrice(build_catalogue_costs(extend_rule(known, profile, decisions), profile))],
         "greedy": [Greedy(model)],
         "ignores the others": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
         "generalist": [make_generalist(model)],
     }
     if num_trainings:
         with tempfile.TemporaryDirectory() as folder:
-            trained = (train(known, profile, out_dir=Path(folder) / str(seed), seed=seed) for seed in range(num_trainings))
+            trained = (
+                train(known, profile, out_dir=Path(folder) / str(seed), seed=seed, fine_tune=fine_tune) for seed in range(num_trainings)
+            )
             policies["learned"] = [BundlePolicy(each.bundle) for each in trained]
     return policies
 
@@ -106,7 +110,7 @@ def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
         }
         extra = {}
     else:
-        policies = policies_for(on_traces(scenario, given.traces[0]), profile, given.trainings)
+        policies = policies_for(on_traces(scenario, given.traces[0]), profile, given.trainings, fine_tune=given.fine_tune)
         extra = {"preparing, s of a core": f"{time.process_time() - began_at_s:.0f}"}
         results = simulate(judged, profile, policies, seeds, policies["greedy"][0]).results
     (name, reference), *others = results.items()
@@ -128,6 +132,7 @@ def main() -> None:
     parser.add_argument("--loads", type=float, nargs="+", default=[1.0], help="factors on the rate of requests")
     parser.add_argument("--episodes", type=int, help="by default 200 over the root of the number of devices")
     parser.add_argument("--trainings", type=int, default=0, help="train so many policies, as `drlctl train` does")
+    parser.add_argument("--fine-tune", action="store_true", help="start these trainings from the pretrained policy")
     parser.add_argument("--routings", action="store_true", help="compare the rules for routes instead of the policies")
     parser.add_argument("--traces", type=Path, nargs=2, default=(None, None), metavar=("KNOWN", "OTHERS"))
     parser.add_argument("--table", nargs=2, metavar=("FILE", "MODEL"), help="a measured table in place of the scenario's profile")
