@@ -19,7 +19,7 @@ from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.experiments.results.records import Record
 from drlctl.experiments.studies.policies.summary import PolicySummary
-from drlctl.workflows.environments import make_live, make_sim, make_sim_vec
+from drlctl.workflows.environments import make_live, make_sim, make_sim_vec, make_task
 
 
 class Section(NamedTuple):
@@ -75,7 +75,8 @@ print(summary.policies["cloud-only"].difference.phrase)
         "Environments",
         "`import drlctl` registers two Gymnasium environments. `drlctl/OffloadSim-v1` is a simulator. `drlctl/OffloadLive-v1` starts the"
         " nodes of the scenario as processes and sends real requests. Both have the same spaces and rewards. `gymnasium.make` passes its"
-        " keyword arguments to `make_sim` and `make_live`, and `gymnasium.make_vec` to `make_sim_vec`.",
+        " keyword arguments to `make_sim` and `make_live`, and `gymnasium.make_vec` to `make_sim_vec`."
+        " It also registers [the benchmark's tasks](../train/benchmark.md), whose arguments go to `make_task`.",
         """\
 import drlctl
 import gymnasium
@@ -90,7 +91,17 @@ while not (ended or truncated):
 env.close()
 print(f"cost of the episode: {cost:.1f}")
 """,
-        (make_sim, make_live, drlctl.make_live_devices, drlctl.make_pettingzoo, make_sim_vec, OffloadEnv, OffloadVectorEnv),
+        (
+            make_sim,
+            make_live,
+            drlctl.make_live_devices,
+            drlctl.make_pettingzoo,
+            make_sim_vec,
+            make_task,
+            drlctl.score_task,
+            OffloadEnv,
+            OffloadVectorEnv,
+        ),
     ),
     Section(
         "Requests",
