@@ -2,9 +2,9 @@
 
     python -m benchmarks.tasks [TASK...] [--algos ppo dqn a2c] [--seeds 5] [--ray ADDRESS]
 
-It prints the table of docs/train/benchmark.md, and writes OUT/curves.png and OUT/scores.json.
+It prints the table of docs/train/benchmark.md, and writes OUT/curves.png. OUT/curves.json has the cost of every test episode.
 An algorithm has the same hyperparameters in all tasks. Its score is that of its last checkpoint, so the test episodes select nothing.
-Trainings that OUT has already are not repeated. Ray's workers need this repository.
+Ray's workers need this repository.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ import drlctl
 from drlctl.console.output import ProgressLine
 from drlctl.envs.tasks import TASKS
 from drlctl.experiments.results.stats import estimate_saving
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
@@ -97,15 +96,14 @@ def train_agent(part: Part, progress: Progress) -> Curve:
 def run_trainings(given: argparse.Namespace) -> dict[str, dict[str, list[Curve]]]:
     """Task -> algorithm -> the curve of each seed."""
     runs = [(task_id, algo, seed, given.steps) for task_id in given.tasks for algo in given.algos for seed in range(given.seeds)]
-    names = {run: "-".join(map(str, run)).removeprefix("drlctl/") for run in runs}
-    missing = [Part(name, run) for run, name in names.items() if not (given.out / f"{name}.json").exists()]
+    parts = [Part("{}, {}, seed {}".format(*run), run) for run in runs]
     with ProgressLine() as progress:
-        for part, curve in spread(train_agent, missing, ray=given.ray, progress=progress):
-            write_atomically(given.out / f"{part.name}.json", json.dumps(curve).encode())
+        finished = {part.argument: curve for part, curve in spread(train_agent, parts, ray=given.ray, progress=progress)}
 
     curves: dict[str, dict[str, list[Curve]]] = {task_id: defaultdict(list) for task_id in given.tasks}
-    for (task_id, algo, *_), name in names.items():
-        curves[task_id][algo].append(json.loads((given.out / f"{name}.json").read_text()))
+    for run in runs:
+        task_id, algo, *_ = run
+        curves[task_id][algo].append(finished[run])
     return curves
 
 
@@ -173,7 +171,9 @@ def main() -> None:
     if unknown := [task_id for task_id in given.tasks if task_id not in TASKS]:
         parser.error(f"expected tasks among {', '.join(TASKS)}, got {unknown[0]}")
 
+    given.out.mkdir(parents=True, exist_ok=True)
     curves = run_trainings(given)
+    (given.out / "curves.json").write_text(json.dumps({"version": SOFTWARE_VERSION, "curves": curves}))
     baselines = {task_id: score_baselines(task_id) for task_id in given.tasks}
     rows = {task_id: make_row(curves[task_id], baselines[task_id]) for task_id in given.tasks}
 
@@ -184,7 +184,6 @@ def main() -> None:
         print(f"| `{task_id.removeprefix('drlctl/')}` | {' | '.join(cells.values())} |")
 
     draw_curves(curves, baselines).savefig(given.out / "curves.png", dpi=110)
-    (given.out / "scores.json").write_text(json.dumps({"version": SOFTWARE_VERSION, "steps": given.steps, "tasks": rows}, indent=1))
 
 
 if __name__ == "__main__":

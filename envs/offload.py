@@ -161,7 +161,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         self.decision = self._decision([allowed, *tau_row], self.observed)
         request_id = self.observed.request_id
         info: dict[str, Any] = {"request_id": request_id, "is_replaced": allowed != chosen}
-        predicted = {request_id: self._rewards.predict_cost(self._raw, allowed)} if self._shaping else {}
+        predicted = {request_id: self._rewards.predict_costs(self._raw, np.array([allowed])).item()} if self._shaping else {}
 
         try:
             step = self._system.execute(self.decision)

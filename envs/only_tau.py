@@ -1,8 +1,8 @@
-"""Wrappers whose action is only the index of a training job's tau. Every request gets the environment's first decision."""
+"""Wrappers whose action is only the index of a training job's tau. Every request gets the environment's only decision."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import gymnasium
 import numpy as np
@@ -11,6 +11,7 @@ from gymnasium.vector import VectorActionWrapper, VectorEnv
 from gymnasium.vector.utils import batch_space
 
 from drlctl.envs.offload import check_action
+from drlctl.envs.vector_env import OffloadVectorEnv
 
 
 class OnlyTau(gymnasium.ActionWrapper[Any, Any, Any], gymnasium.utils.RecordConstructorArgs):
@@ -25,6 +26,10 @@ class OnlyTau(gymnasium.ActionWrapper[Any, Any, Any], gymnasium.utils.RecordCons
         """The pair for the wrapped environment. Raises InvalidDecision for an action outside the space."""
         return np.array([0, check_action(self.action_space, action)])
 
+    def action_masks(self) -> Any:
+        """The mask of valid taus, bool [T]."""
+        return self.env.get_wrapper_attr("action_masks")()[1:]
+
 
 class OnlyTauVector(VectorActionWrapper):
     """Wraps a vector environment."""
@@ -38,6 +43,10 @@ class OnlyTauVector(VectorActionWrapper):
         """The pairs [N, 2] for the wrapped environment. Raises InvalidDecision for actions outside the space."""
         taus = check_action(self.action_space, actions)
         return np.stack([np.zeros_like(taus), taus], axis=1)
+
+    def action_masks(self) -> Any:
+        """The masks of valid taus, bool [N, T]."""
+        return cast(OffloadVectorEnv, self.unwrapped).action_masks()[:, 1:]
 
 
 def _make_tau_space(pairs: spaces.Space[Any]) -> spaces.Discrete[np.int64]:

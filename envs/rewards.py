@@ -1,11 +1,11 @@
-"""The rewards of a single environment: what it charges for each request, and when.
+"""The rewards of an environment: what it charges for each request, and when.
 
 A step decides one request, but that request ends several steps later.  Reward shaping moves its cost to its decision:
 
     shaped reward = reward + phi(next state) - phi(state)        phi = -(expected cost of the unfinished requests)
 
 So a decision pays its predicted cost at once, and the end of the request corrects that.  phi is 0 before and after an episode, so the
-return does not change.  The vector environment does the same with its simulator's `pending_cost`.
+return does not change.  `Rewards` does that for a single environment, and `Prepayments` for a vector of them.
 
 Unlike the source, phi(next state) is not discounted.  A request would otherwise count less the more steps it takes to end.
 Source: after Ng, Harada, Russell, "Policy invariance under reward transformations", ICML 1999.
@@ -20,6 +20,9 @@ from collections import defaultdict
 from functools import partial
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import (
@@ -33,7 +36,7 @@ from drlctl.envs.objective import (
     price_terms,
     sum_terms,
 )
-from drlctl.envs.observation_batch import RawState
+from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.system import SystemStep
 from drlctl.runtime.artifacts.losses import CASCADE
 from drlctl.runtime.messages import Outcome
@@ -54,11 +57,13 @@ class Rewards:
         self.prepaid: dict[int, float] = {}
         """What each decided or ended request of the episode has paid in advance."""
 
-    def predict_cost(self, raw: RawState, action: int) -> float:
-        """The expected cost of an action for one request, with the time that it has already waited."""
+    def predict_costs(self, raw: RawState, actions: NDArray[np.int64]) -> FloatArray:
+        """The expected costs [N] of the actions [N] of N requests, with the time that these have already waited."""
         expected = self._predictor.compute_quantities(self._predictor.run_exit_paths(raw))
         expected = expected._replace(latency_s=expected.latency_s + raw.waited_s)
-        return float(self._predictor.cost_model.mixture[action] @ sum_terms(self._price(expected), expected)[:, 0])
+        path_costs = sum_terms(self._price(expected), expected)
+        costs: FloatArray = (self._predictor.cost_model.mixture[actions] * path_costs.T).sum(axis=1)
+        return costs
 
     def charge(self, predicted: dict[int, float], step: SystemStep) -> tuple[dict[int, float], dict[str, Any]]:
         """What each request pays in a step, and the entries of the step's info about its reward.
@@ -96,3 +101,24 @@ class Rewards:
         if outcome.losses.endswith(CASCADE):
             return OutcomeQuantities(outcome, self._first_step_errors.get(outcome.decision.to_candidate()))
         return OutcomeQuantities(outcome, self._errors.get((outcome.decision.to_candidate(), outcome.exit)))
+
+
+class Prepayments:
+    """What the unfinished requests of N episodes have paid in advance."""
+
+    def __init__(self, num_envs: int, num_requests: int) -> None:
+        self.total = np.zeros(num_envs)
+        """[N] the sum in each episode, which is minus the potential."""
+        self._paid = np.zeros((num_envs, num_requests))
+        self._has_ended = np.zeros((num_envs, num_requests), np.bool_)
+
+    def add(self, request_ids: NDArray[np.int64], costs: FloatArray) -> None:
+        """Charge one request of each episode, unless it has ended without a decision.  Both arrays are [N]."""
+        places = np.arange(len(costs)), request_ids
+        self._paid[places] = np.where(self._has_ended[places], 0.0, costs)
+        self.total = self.total + self._paid[places]
+
+    def refund(self, envs: NDArray[np.int64], request_ids: NDArray[np.int64]) -> None:
+        """These n requests have ended, and pay their real cost instead.  Both arrays are [n]."""
+        self._has_ended[envs, request_ids] = True
+        self.total = self.total - np.bincount(envs, self._paid[envs, request_ids], len(self.total))

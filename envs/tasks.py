@@ -36,10 +36,17 @@ class Task(NamedTuple):
     version: int
     scenario: str
     decisions: tuple[str, ...]
-    """The label of each action's decision. A task with a training job has only one, and its actions are the job's taus."""
+    """The label of each action's decision. A task with `taus` has only one."""
     reference_cost: float
     """The tuned heuristic's mean cost per request in the test episodes."""
     measurements: tuple[str, ...] = REQUEST_MEASUREMENTS
+    taus: tuple[int, ...] = ()
+    """The actions of a task with a training job."""
+
+    @property
+    def num_actions(self) -> int:
+        """The size of the action space."""
+        return len(self.taus or self.decisions)
 
     @property
     def id(self) -> str:
@@ -116,6 +123,7 @@ _TASKS = (
         decisions=("fp32 x0 d3-e3",),
         reference_cost=4.243,
         measurements=JOB_MEASUREMENTS,
+        taus=(2, 5, 10, 20, 50),
     ),
 )
 TASKS = {task.id: task for task in _TASKS}

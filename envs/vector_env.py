@@ -16,6 +16,7 @@ from drlctl.envs.features.view import ViewChoice, make_view
 from drlctl.envs.objective import CONSTRAINED, OwnPrice
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.offload import FeatureDict, check_action, make_action_space
+from drlctl.envs.rewards import Prepayments, Rewards
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
@@ -69,6 +70,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         split: str = "validation",
         decisions: Sequence[Decision] | None = None,
         shaping: bool = True,
+        looks_ahead: bool = False,
         expected_error: bool = True,
         pool_size: int = POOL_SIZE,
         own_price: OwnPrice | None = None,
@@ -76,11 +78,16 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         varied_share: float = 0.0,
         autoreset_mode: AutoresetMode | str = AutoresetMode.NEXT_STEP,
     ) -> None:
-        """`make_sim` describes the options.  `pool_size`, `varied_share` and the errors are `VectorSim`'s."""
+        """`make_sim` describes the options.  `pool_size`, `varied_share` and the errors are `VectorSim`'s.
+
+        `looks_ahead`: whether shaping takes the cost of unfinished requests from a copy of the simulation, and not from a prediction.
+        The return stays the same, but no other environment has these rewards.  `drlctl train` uses them.
+        """
         self.metadata = {"autoreset_mode": AutoresetMode(autoreset_mode), "render_modes": []}
         if self.metadata["autoreset_mode"] == AutoresetMode.DISABLED:
             raise InvalidInput("autoreset_mode must be NextStep or SameStep, because all episodes start together; got Disabled")
-        self._shaping = shaping
+        self._looks_ahead = shaping and looks_ahead
+        self._prepays = shaping and not looks_ahead
         self.sim = choose_simulator(scenario)(
             scenario,
             profile,
@@ -97,6 +104,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
         self.cost_model = self.sim.cost_model
         self.encoder = Encoder(self.cost_model)
         self._rules = OwnerRules(self.cost_model)
+        self._rewards = Rewards(self.cost_model, own_price, expected_error=expected_error)
         self._view = make_view(self.cost_model, view)
         self.single_observation_space = self._view.space
         self.single_action_space = make_action_space(self.cost_model, view)
@@ -134,6 +142,8 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             return self._begin(self._next_episodes), np.zeros(self.num_envs), nowhere, nowhere.copy(), {}
         chosen, *tau_rows = np.atleast_2d(actions.T)
         allowed = self._rules.enforce(self.raw, chosen, self.features.mask)
+        if self._prepays:
+            self._prepayments.add(self.sim.request_ids, self._rewards.predict_costs(self.raw, allowed))
         step = self.sim.step(allowed, *tau_rows)
         self.ended = step.ended
         costs = {name: np.bincount(step.ended.env, getattr(step.ended.quantities, name), self.num_envs) for name in CONSTRAINED}
@@ -146,7 +156,7 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             "job_reward": step.job_reward,
         }
         is_over = step.done.any()
-        pending_cost = self.sim.pending_cost if self._shaping and not is_over else 0.0
+        pending_cost = 0.0 if is_over else self._update_pending_cost(step.ended)
         rewards = step.reward + self._pending_cost - pending_cost  # as in envs/rewards.py
         self._pending_cost = pending_cost
         if not is_over:
@@ -158,7 +168,15 @@ class OffloadVectorEnv(VectorEnv[FeatureDict, npt.NDArray[np.int64], npt.NDArray
             self._begin(step.raw)
         return self._observation, rewards, step.done, nowhere, _add_masks(infos, ~nowhere)
 
+    def _update_pending_cost(self, ended: EndedBatch) -> npt.NDArray[Any]:
+        """[N] what the unfinished requests have been charged so far."""
+        if self._looks_ahead:
+            return self.sim.pending_cost
+        self._prepayments.refund(ended.env, ended.request)
+        return self._prepayments.total
+
     def _begin(self, raw: RawState) -> FeatureDict:
+        self._prepayments = Prepayments(self.num_envs, self.scenario.num_requests)
         self._pending_cost = 0.0
         self._next_episodes = None
         self._observation = self._encode(raw)

@@ -121,7 +121,7 @@ def train(
     has the network that costs least there.  By default the evaluations take about as many steps as the training.  The same arguments
     give the same network.  The share `training.varied_share` of the training for requests and of that comparison has other links and loads.
     Under goals, rewards and scores include the prices of `fix_prices`.  `fine_tune`: start from the pretrained policy, after a search
-    of about `timesteps` further steps has fitted its prices to the scenario (agents/tuning/network_prices.py).
+    with as many further steps as the requests get has fitted its prices to the scenario (agents/tuning/network_prices.py).
 
     `resume` continues from the folder's checkpoint, if there is one.  It needs the same arguments as before, and a folder that you
     trust, because loading a checkpoint can run code.  `tensorboard` writes a log for TensorBoard into the folder.
@@ -157,6 +157,7 @@ def train(
         num_envs,
         decisions=chosen,
         shaping=settings.shaping,
+        looks_ahead=True,
         autoreset_mode="SameStep",
         pool_size=min(POOL_SIZE, timesteps // (4 * scenario.workload.num_requests)),  # drawing more would outlast a short training
         varied_share=scenario.training.varied_share,
@@ -184,8 +185,7 @@ def train(
     _open_folder(folder, request, resume=resume)
     logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else Logger(None, [])
     if start is not None and not (resume and folder.can_resume(CHECKPOINT_NAME)):
-        progress("fitting the pretrained policy's prices", 0.0)
-        if (tuned := tune_prices(start, scenario, profile, chosen, request_phase.num_steps)) is not None:
+        if (tuned := tune_prices(start, scenario, profile, chosen, request_phase.num_steps, progress)) is not None:
             _load_weights(agent, min(start, tuned, key=eval_callback.compute_relative_cost))
     # Phase 1 trains the policy for requests.  A checkpoint of phase 2 shows that it is over.
     if not (resume and folder.can_resume(TAUS_NAME)):

@@ -22,6 +22,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.progress import Progress
 
 NUM_ROUNDS, NUM_FACTORS = 4, 32
 """In six scenarios, among them a fleet of 64, most of the saving came within three rounds of this size."""
@@ -29,7 +30,9 @@ FIRST_SPREAD = 1.0
 """The standard deviation of the first round's logarithms."""
 
 
-def tune_prices(weights: Weights, scenario: Scenario, profile: Profile, decisions: Sequence[Decision], num_steps: int) -> Weights | None:
+def tune_prices(
+    weights: Weights, scenario: Scenario, profile: Profile, decisions: Sequence[Decision], num_steps: int, progress: Progress
+) -> Weights | None:
     """The network with other prices, which the caller should compare with the given one on new episodes.
 
     The search simulates about `num_steps` requests, but in a fleet at least one episode for each set of factors.
@@ -37,8 +40,10 @@ def tune_prices(weights: Weights, scenario: Scenario, profile: Profile, decision
     """
     steps_per_set = num_steps / (NUM_ROUNDS * NUM_FACTORS)
     if steps_per_set < scenario.workload.num_requests:
+        progress(f"{num_steps:,} steps for requests are too few to fit the pretrained policy's prices first", 0.0)
         return None
 
+    progress("fitting the pretrained policy's prices", 0.0)
     effort = Effort(NUM_ROUNDS, NUM_FACTORS, num_episodes=math.ceil(steps_per_set / scenario.num_requests))
     simulate = partial(_simulate_mean_costs, ScoringNetwork(*weights), scenario, profile, decisions)
     factors, _ = search_factors(simulate, [1.0] * weights.shape.candidate_size, FIRST_SPREAD, effort)

@@ -84,7 +84,10 @@ def as_policy(act: Callable[[Any], Any], env: Any) -> Callable[[CostModel, CostM
     inner, transforms = copy_wrappers(env)
     space = inner.single_action_space if hasattr(inner, "single_action_space") else inner.action_space
     if not hasattr(space, "meaning"):
-        raise InvalidInput(f"expected an environment of Gymnasium or Stable-Baselines3, got {type(inner).__name__}")
+        raise InvalidInput(
+            f"expected an environment of Gymnasium or Stable-Baselines3 whose actions decide requests, got {type(inner).__name__};"
+            " score an agent that chooses only tau with drlctl.score_task"
+        )
     return lambda decisions, _catalogue: FunctionPolicy(act, space.meaning, transforms, decisions)
 
 

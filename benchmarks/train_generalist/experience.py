@@ -103,7 +103,7 @@ def sample_actions(world: World, network: ScoringNetwork, critic: StateValue, rn
         raw = step.raw
         reward = step.reward + pending_cost
         pending_cost = np.zeros(NUM_SAMPLING) if step.done[0] else sim.pending_cost.copy()
-        reward -= pending_cost  # shaping, as in envs/rewards.py
+        reward -= pending_cost  # shaping, as with OffloadVectorEnv's `looks_ahead`
         steps.append((features.state, features.candidates[envs[:, None], best], logits, choice, reward.astype(np.float32)))
 
         total_cost = total_cost - reward

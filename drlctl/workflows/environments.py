@@ -78,22 +78,31 @@ def make_task(task_id: str, scenario: AnyScenario | None = None, *, live: bool =
     """Make the environment of a benchmark task, or its twin on live nodes.
 
     `scenario` replaces the task's own, for example to replay measured traces. The actions and the observation stay the same.
-    Other arguments and errors as for `make_sim` and `make_live`.
+    Other arguments and errors as for `make_sim` and `make_live`, but `split` is "validation" by default, also live.
+    Raises InvalidInput for `model`, `profile`, `decisions` and `view`, because the task determines those.
     """
+    _refuse_frozen_options(task_id, options)
     scenario, profile, decisions = load_task(task_id, scenario)
     if live and scenario.model == "grocery" and find_folder(scenario.model) is None:
         raise UnknownModel("live nodes need the model 'grocery', which is not built; docs/train/write-a-scenario.md has the commands")
 
     make = make_live if live else make_sim
-    env = make(scenario, profile, decisions=decisions, view=get_task(task_id).measurements, **options)
+    env = make(scenario, profile, decisions=decisions, view=get_task(task_id).measurements, **({"split": "validation"} | options))
     return env if scenario.job is None else OnlyTau(env)
 
 
 def make_task_vec(num_envs: int = 1, *, task_id: str, scenario: AnyScenario | None = None, **options: Any) -> VectorEnv[Any, Any, Any]:
     """Make the vector form of a benchmark task.  Arguments and errors as for `make_task` and OffloadVectorEnv."""
+    _refuse_frozen_options(task_id, options)
     scenario, profile, decisions = load_task(task_id, scenario)
     env = OffloadVectorEnv(scenario, profile, num_envs, decisions=decisions, view=get_task(task_id).measurements, **options)
     return env if scenario.job is None else OnlyTauVector(env)
+
+
+def _refuse_frozen_options(task_id: str, options: dict[str, Any]) -> None:
+    if frozen := sorted({"model", "profile", "decisions", "view"} & options.keys()):
+        scenario = get_task(task_id).scenario
+        raise InvalidInput(f"{task_id} has a fixed `{frozen[0]}`; to change it, make drlctl/OffloadSim-v1 with scenario={scenario!r}")
 
 
 def load_task(task_id: str, scenario: AnyScenario | None = None) -> tuple[Scenario, Profile, tuple[Decision, ...]]:
@@ -103,6 +112,8 @@ def load_task(task_id: str, scenario: AnyScenario | None = None) -> tuple[Scenar
     allowed = {decision.label(): decision for decision in list_allowed_decisions(profile, scenario)}
     if missing := [label for label in task.decisions if label not in allowed]:
         raise InvalidInput(f"scenario {scenario.name!r} does not allow the action {missing[0]!r} of {task_id}; extend {task.scenario!r}")
+    if (scenario.job.taus if scenario.job else ()) != task.taus:
+        raise InvalidInput(f"{task_id} has the taus {list(task.taus)}, but scenario {scenario.name!r} has others; extend {task.scenario!r}")
     return scenario, profile, tuple(allowed[label] for label in task.decisions)
 
 

@@ -77,8 +77,7 @@ def score_baselines(task_id: str) -> TaskBaselines:
         reference = episodes.evaluate_policy(Greedy(known), tau=TauTuner(scenario, profile).tune_best_reactive())
 
     offset = _price_initial_loss(known) / scenario.num_requests
-    num_actions = len(decisions if known.job is None else known.job.taus)
-    constants = [score_task(task_id, partial(_repeat, action)) for action in range(num_actions)]
+    constants = [score_task(task_id, partial(_repeat, action)) for action in range(get_task(task_id).num_actions)]
     return TaskBaselines(reference + offset, greedy + offset, min(constants, key=attrgetter("cost")).episode_costs)
 
 

@@ -342,7 +342,7 @@ def test_a_lone_request_pays_its_expected_error_and_nearly_all_of_its_cost_at_it
     env = make_sim(load_scenario("calm", settings=["workload.num_requests=1"]))
     action = int(np.argmax(env.cost_model.device_s))
     env.reset(seed=0)
-    predicted = env._rewards.predict_cost(env._raw, action)
+    predicted = env._rewards.predict_costs(env._raw, np.array([action])).item()
     _, reward, _, _, info = env.step(np.int64(action))
     assert -reward == pytest.approx(predicted, rel=0.05)
     assert 0 < info["costs"]["error"] == env.cost_model.expected_error[action]

@@ -47,13 +47,12 @@ def measure_task(task_id: str) -> tuple[str, float, float]:
     del tables["description"]
     digest = hashlib.sha256(msgspec.json.encode([task, tables], order="sorted")).hexdigest()[:12]
 
-    num_actions = len(tables["job"]["taus"] if "job" in tables else task.decisions)
     rng = np.random.default_rng(0)
     sizes = []
 
     def act(observations: np.ndarray) -> np.ndarray:
         sizes.append(np.abs(observations).mean())
-        return rng.integers(num_actions, size=len(observations))
+        return rng.integers(task.num_actions, size=len(observations))
 
     cost = drlctl.score_task(task_id, act).cost
     return digest, cost, float(np.mean(sizes))
@@ -127,12 +126,28 @@ def test_the_score_is_that_of_the_single_environment(task_id: str) -> None:
     assert score.gap_percent == pytest.approx(100 * (score.episode_costs.mean() / TASKS[task_id].reference_cost - 1))
 
 
+@pytest.mark.parametrize("task_id", ["drlctl/Placement-v0", "drlctl/EarlyExit-v0", AGGREGATION])
+def test_the_single_and_the_vector_environment_have_the_same_reward_in_each_step(task_id: str) -> None:
+    single = gymnasium.make(task_id)
+    vector: Any = gymnasium.make_vec(task_id, 1, pool_size=1)
+    single.reset(seed=1)
+    vector.reset(seed=1)
+    assert single.get_wrapper_attr("action_masks")().shape == vector.action_masks()[0].shape == (TASKS[task_id].num_actions,)
+
+    actions = np.random.default_rng(0).integers(TASKS[task_id].num_actions, size=(40, 1))
+    assert [vector.step(each)[1][0] for each in actions] == pytest.approx([single.step(each[0])[1] for each in actions], abs=0.01)
+
+
 def test_another_scenario_keeps_the_actions_or_is_refused() -> None:
     busier = drlctl.load_scenario("thin-uplink", settings=["workload.num_requests=7"])
     env: Any = gymnasium.make_vec("drlctl/ThinUplink-v0", 2, scenario=busier)
     assert (env.single_action_space.n, env.scenario.num_requests) == (9, 7)
     with pytest.raises(drlctl.InvalidInput, match="does not allow the action 'int8 x2 d0-e8'"):
         gymnasium.make("drlctl/ThinUplink-v0", scenario="private-split")
+    with pytest.raises(drlctl.InvalidInput, match="has the taus"):
+        gymnasium.make(AGGREGATION, scenario=drlctl.load_scenario("aggregation", settings=["job.taus=[1,3,10,20,50]"]))
+    with pytest.raises(drlctl.InvalidInput, match="has a fixed `view`"):
+        gymnasium.make(AGGREGATION, view=())
 
 
 def test_wrong_ids_and_actions_are_refused() -> None:
