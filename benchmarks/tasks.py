@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 from collections import defaultdict
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ import numpy as np
 import torch
 from matplotlib.figure import Figure
 from stable_baselines3 import A2C, DQN, PPO
+from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.callbacks import BaseCallback
 from stable_baselines3.common.vec_env import VecNormalize
 
@@ -33,10 +35,11 @@ from drlctl.workflows.spread import Part, spread
 from drlctl.workflows.tasks import TaskBaselines, score_baselines
 
 NUM_ENVS = 64
-ALGORITHMS = {
-    "ppo": partial(PPO, gamma=0.9, learning_rate=3e-3, n_steps=32, batch_size=512, n_epochs=4, gae_lambda=0.6, ent_coef=0.01),
-    "dqn": partial(DQN, gamma=0.9, learning_rate=1e-3, buffer_size=50_000, batch_size=256, train_freq=1, target_update_interval=4000),
-    "a2c": partial(A2C, gamma=0.9),
+GAMMA = 0.9
+ALGORITHMS: dict[str, Callable[..., BaseAlgorithm]] = {
+    "ppo": partial(PPO, gamma=GAMMA, learning_rate=3e-3, n_steps=32, batch_size=512, n_epochs=4, gae_lambda=0.6, ent_coef=0.01),
+    "dqn": partial(DQN, gamma=GAMMA, learning_rate=1e-3, buffer_size=50_000, batch_size=256, train_freq=1, target_update_interval=4000),
+    "a2c": partial(A2C, gamma=GAMMA),
 }
 """All other hyperparameters are the library's defaults."""
 CHECKPOINT_SHARES = (0.0, 0.125, 0.25, 0.5)
@@ -85,7 +88,7 @@ def train_agent(part: Part, progress: Progress) -> Curve:
     """Train with one algorithm and seed."""
     task_id, algo, seed, num_steps = part.argument
     torch.set_num_threads(1)
-    env = VecNormalize(drlctl.make_sb3_vec(task_id, NUM_ENVS), gamma=ALGORITHMS[algo].keywords["gamma"])
+    env = VecNormalize(drlctl.make_sb3_vec(task_id, NUM_ENVS), gamma=GAMMA)
     checkpoints = ScoreCheckpoints(task_id, num_steps, progress)
 
     # Environment i gets the seed + i, so seeds that are far apart share no episode.

@@ -185,7 +185,8 @@ def train(
     _open_folder(folder, request, resume=resume)
     logger = configure(str(folder.path / "tensorboard"), ["tensorboard"]) if tensorboard else Logger(None, [])
     if start is not None and not (resume and folder.can_resume(CHECKPOINT_NAME)):
-        if (tuned := tune_prices(start, scenario, profile, chosen, request_phase.num_steps, progress)) is not None:
+        tuned = tune_prices(start, scenario, profile, chosen, request_phase.num_steps, progress)
+        if tuned is not None:
             _load_weights(agent, min(start, tuned, key=eval_callback.compute_relative_cost))
     # Phase 1 trains the policy for requests.  A checkpoint of phase 2 shows that it is over.
     if not (resume and folder.can_resume(TAUS_NAME)):

@@ -42,8 +42,8 @@ def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
         raise InvalidInput(f"cannot load {path} as an agent of Stable-Baselines3: {type(exc).__name__}: {exc}") from exc
     if not hasattr(network.action_space, "meaning"):
         raise InvalidInput(
-            f"{path} does not tell the decisions of its actions: train it in an environment of this drlctl, or call it in a function as"
-            " examples/own_agent.py does"
+            f"{path} does not tell the decisions of its actions: train it in an environment of this drlctl whose actions decide requests,"
+            " or call it in a function as examples/own_agent.py does"
         )
     return partial(AgentPolicy, network, data)
 

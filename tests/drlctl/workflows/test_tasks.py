@@ -29,11 +29,11 @@ pytestmark = pytest.mark.slow
 
 AGGREGATION = "drlctl/Aggregation-v0"
 FROZEN = {
-    "drlctl/Placement-v0": ("82f1fc4472cb", 0.602, 0.5128),
-    "drlctl/EarlyExit-v0": ("c0f193659463", 2.631, 0.363),
-    "drlctl/PrivateSplit-v0": ("fe89335b38fc", 2.042, 0.6089),
-    "drlctl/ThinUplink-v0": ("8a82c4ac1783", 2.77, 0.5833),
-    AGGREGATION: ("8223c0bacc39", 5.023, 0.6991),
+    "drlctl/Placement-v0": ("c4f6bb9c6f0f", 0.602, 0.5128),
+    "drlctl/EarlyExit-v0": ("eac72b12623b", 2.631, 0.363),
+    "drlctl/PrivateSplit-v0": ("f449a66d4142", 2.042, 0.6089),
+    "drlctl/ThinUplink-v0": ("ea1571ce023a", 2.77, 0.5833),
+    AGGREGATION: ("3a64eee14c81", 5.023, 0.6991),
 }
 """Task -> the digest of its definition, and the cost and mean absolute observation of a random agent.
 
