@@ -142,7 +142,7 @@ def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunH
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("up", "celular"), "unknown scenario 'celular'; did you mean 'cellular'? There is calm, cellular, "),
+        (("up", "celular"), "unknown scenario 'celular'; did you mean 'cellular'? There is aggregation, calm, cellular, "),
         (
             ("study", "techniques", "--technique", "erly exit"),
             "unknown technique 'erly exit'; did you mean 'early exit'? There is partition, ",
