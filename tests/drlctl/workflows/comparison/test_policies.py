@@ -33,7 +33,7 @@ KNOWN = [*HEURISTICS, "learned"]
 
 
 def test_the_queue_price_runs_with_every_tuned_rule() -> None:
-    """With a training job, the queue price runs with the four tuned rules for tau; without one, the usual policies run."""
+    """With a training job, the queue price runs with the five tuned rules for tau; without one, the usual policies run."""
     assert tuple(f"queue-price, {rule} tau" for rule in ("best fixed", "adaptive", "decreasing", "threshold", "round-time")) == BESIDE_A_JOB
     assert set(BY_DEFAULT) < {*HEURISTICS, *TUNED}
     assert make_tau_rules(BY_DEFAULT, ALONE, PROFILE) == {}
