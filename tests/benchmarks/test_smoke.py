@@ -192,7 +192,7 @@ def test_learning(run: Run) -> None:
 
 def test_tasks(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("drlctl.workflows.spread.count_usable_processors", lambda: 1)
-    table = run("tasks drlctl/EarlyExit-v0 --seeds 1 --steps 256", NUM_ENVS=4, CHECKPOINT_SHARES=(0.0,))
+    table = run("tasks drlctl/EarlyExit-v0 --seeds 1 --steps 256", NUM_ENVS=16, CHECKPOINT_SHARES=(0.0,))
     assert "| untrained PPO | PPO | DQN | A2C |" in table
     assert Path("runs/tasks/curves.png").exists()
 
