@@ -153,7 +153,8 @@ def draw_curves(curves: dict[str, dict[str, list[Curve]]], baselines: dict[str, 
         plot.axhline(compute_gap_percent(rivals.greedy, rivals), color="grey", linestyle="--", label="greedy")
         plot.axhline(compute_gap_percent(rivals.constant, rivals), color="grey", linestyle=":", label="best constant")
         plot.set_yscale("symlog", linthresh=10)
-        plot.yaxis.set_major_formatter("{x:+.0f}")
+        plot.set_yticks([0, 5, 10, 20, 50, 100, 200], labels=["0", "5", "10", "20", "50", "100", "200"])
+        plot.set_ylim(-3, 350)
         plot.set(title=task_id.removeprefix("drlctl/"), xlabel="thousand steps", ylabel="cost above the heuristic's, %")
 
     legend = figure.add_subplot(num_rows, NUM_COLUMNS, len(curves) + 1)
