@@ -163,9 +163,25 @@ def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | Non
         files = [np.frombuffer(pack([examples.images[index]], "jpeg90").frames[0], np.uint8) for index in chosen]
     seconds = np.array([_time_fastest_s(partial(manifest.decode, file)) for file in files])
     sizes = np.array([file.size for file in files], dtype=np.float64)
-    slope = max(0.0, float(np.polyfit(sizes, seconds, 1)[0])) if sizes.std() > 0 else 0.0
-    fixed_s = max(0.0, float(np.median(seconds - slope * sizes)))
-    return replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=slope)
+    fixed_s, per_byte_s = fit_decoding_time(sizes, seconds)
+    return replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=per_byte_s)
+
+
+def fit_decoding_time(sizes_bytes: np.ndarray, times_s: np.ndarray) -> tuple[float, float]:
+    """The fixed time and the time per byte of decoding, from the sizes [N] and times [N] of some files.
+
+    The slope is the median over all pairs of files, so a few disturbed timings do not change it.  If the files are almost equally
+    large, the slope is mostly noise.  It is therefore limited to that of a line through the origin, which still fits these files.
+    Source: Sen, "Estimates of the regression coefficient based on Kendall's tau", JASA 1968.
+    """
+    more_bytes = np.subtract.outer(sizes_bytes, sizes_bytes)
+    more_s = np.subtract.outer(times_s, times_s)
+    slopes = more_s[more_bytes > 0] / more_bytes[more_bytes > 0]
+
+    steepest = np.median(times_s / sizes_bytes)
+    per_byte_s = float(np.clip(np.median(slopes), 0.0, steepest)) if slopes.size else 0.0
+    fixed_s = max(0.0, float(np.median(times_s - per_byte_s * sizes_bytes)))
+    return fixed_s, per_byte_s
 
 
 def _select_checks(manifest: Manifest, variant: str, results: ExitResults) -> tuple[tuple[float, ...], ...]:
