@@ -64,6 +64,8 @@ class Experience(NamedTuple):
     returns: ObsTensors | None
     """Observations for the critic, with their `target`. Adjacent rows belong to a group."""
     num_steps: int
+    rule_lead: float = 0.0
+    """How much less the queue price costs than the network, relative to the mean of both; 0 unless the two have competed."""
 
 
 def explore(world: World, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Iterator[Experience | None]:
@@ -160,6 +162,9 @@ def vary_prices(world: World, network: ScoringNetwork, rng: np.random.Generator)
 
 def compete_with_rule(world: World, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
     """The queue price's decisions in the states that it and the network visit; None unless it clearly costs less in this world."""
+    if list_event_driven_features(world.scenario):  # it would take too long
+        return None
+
     num_envs = 2 * NUM_RACES
     sim = choose_simulator(world.scenario)(*world[:2], num_envs, decisions=world.decisions, expected_error=True, pool_size=1)
     encoder = Encoder(sim.cost_model)
@@ -187,7 +192,8 @@ def compete_with_rule(world: World, network: ScoringNetwork, rng: np.random.Gene
     sure_lead = leads.mean() - leads.std() / NUM_RACES**0.5
     if sure_lead < FULL_LEAD / 10:
         return None
-    return _shift_policy(steps, np.full(num_envs * len(steps), min(1.0, sure_lead / FULL_LEAD)), num_envs * sim.num_requests, rng)
+    advantages = np.full(num_envs * len(steps), min(1.0, sure_lead / FULL_LEAD))
+    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)._replace(rule_lead=float(sure_lead))
 
 
 def _shift_policy(steps: Sequence[tuple[Float32, ...]], advantages: np.ndarray, num_steps: int, rng: np.random.Generator) -> Experience:

@@ -1,6 +1,10 @@
 """PPO's clipped update of the scorer, on the experience of many worlds at once.
 
-Source: Schulman et al., "Proximal policy optimization algorithms", arXiv 1707.06347.
+About one world in a hundred traps the network in a local optimum, and one clipped update does not free it. So each round also screens
+further worlds, and replays those in which the queue price has led most, until the network catches up.
+
+Sources: Schulman et al., "Proximal policy optimization algorithms", arXiv 1707.06347.
+Jiang et al., "Prioritized level replay", ICML 2021.
 """
 
 from __future__ import annotations
@@ -15,13 +19,17 @@ import numpy as np
 import torch
 from msgspec.structs import replace
 
-from benchmarks.train_generalist.experience import GROUP_SIZE, NUM_CRITIC_INPUTS, Experience, centre_groups, explore
+from benchmarks.train_generalist.experience import GROUP_SIZE, NUM_CRITIC_INPUTS, Experience, centre_groups, compete_with_rule, explore
 from benchmarks.train_generalist.worlds import World
 from drlctl.agents.learned.network import ScoringNetwork
 from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, StateValue
 
-WORLDS_PER_ROUND, NUM_KEPT = 24, 64
-"""Each round plays so many new worlds, and learns from the latest NUM_KEPT experiences."""
+WORLDS_PER_ROUND, NUM_EXPLORED, NUM_REPLAYED = 56, 20, 6
+"""Each round draws so many new worlds. It explores some of them, only screens the others, and replays a few earlier ones."""
+REPLAY_LEAD = 0.04
+"""A world is replayed while the queue price leads by more than this share of the cost."""
+NUM_KEPT = 64
+"""Each round learns from so many of the latest experiences."""
 NUM_UPDATES, BATCH_SIZE = 60, 2048
 LEARNING_RATE, CRITIC_LEARNING_RATE = 1e-3, 2e-3
 CLIP_RANGE, MAX_RATIO = 0.3, 4.0
@@ -44,15 +52,14 @@ class Improver:
         self._optimiser = torch.optim.Adam(scorer.parameters(), fused=True)
         self._critic_optimiser = torch.optim.Adam(self.critic.parameters(), CRITIC_LEARNING_RATE, fused=True)
         self._recent: deque[Experience] = deque(maxlen=NUM_KEPT)
+        self._rule_leads: dict[int, float] = {}
+        """The seed of each world to replay -> the queue price's lead there."""
+        self._rng = np.random.default_rng(0)
         self.num_steps = 0
 
     def play_round(self, first_seed: int, progress: float) -> None:
         """Collect experience in the next WORLDS_PER_ROUND worlds, and learn. `progress` rises from 0 to 1 in a training."""
-        networks = pickle.dumps((ScoringNetwork(self._scorer.shape, self._scorer.arrays()), self.critic))
-        for result in self._pool.map(partial(_play_world, self._draw_worlds, networks), range(first_seed, first_seed + WORLDS_PER_ROUND)):
-            for experience in pickle.loads(result):
-                self._recent.append(experience)
-                self.num_steps += experience.num_steps
+        self._collect(first_seed)
 
         for batch in _draw_batches([each.returns for each in self._recent if each.returns is not None], GROUP_SIZE):
             errors = centre_groups(self.critic(batch)[:, 0]) - batch["target"]
@@ -62,6 +69,28 @@ class Improver:
         self._optimiser.param_groups[0]["lr"] = LEARNING_RATE * warmth * (1.02 - progress)
         for batch in _draw_batches([each.decisions for each in self._recent], 1):
             _descend(self._optimiser, self._compute_loss(batch, ENTROPY_COEFFICIENT * (1 - 0.7 * progress)))
+
+    def _collect(self, first_seed: int) -> None:
+        seeds = [*range(first_seed, first_seed + WORLDS_PER_ROUND), *self._draw_replayed()]
+        explored = range(first_seed, first_seed + NUM_EXPLORED)
+        networks = pickle.dumps((ScoringNetwork(self._scorer.shape, self._scorer.arrays()), self.critic))
+        play = partial(_play_world, self._draw_worlds, networks, explored)
+
+        for seed, result in zip(seeds, self._pool.map(play, seeds), strict=True):
+            experiences = pickle.loads(result)
+            self._recent.extend(experiences)
+            self.num_steps += sum(each.num_steps for each in experiences)
+
+            self._rule_leads[seed] = max((each.rule_lead for each in experiences), default=0.0)
+            if self._rule_leads[seed] <= REPLAY_LEAD:
+                del self._rule_leads[seed]
+
+    def _draw_replayed(self) -> list[int]:
+        """The seeds of some earlier worlds, each with a probability proportional to the queue price's lead."""
+        if len(self._rule_leads) <= NUM_REPLAYED:
+            return list(self._rule_leads)
+        leads = np.array(list(self._rule_leads.values()))
+        return list(map(int, self._rng.choice(list(self._rule_leads), NUM_REPLAYED, replace=False, p=leads / leads.sum())))
 
     def _compute_loss(self, batch: ObsTensors, entropy_coefficient: float) -> torch.Tensor:
         log_probabilities = self._scorer(batch).log_softmax(dim=1)
@@ -74,10 +103,12 @@ class Improver:
         return loss
 
 
-def _play_world(draw_worlds: DrawWorlds, networks: bytes, seed: int) -> bytes:
+def _play_world(draw_worlds: DrawWorlds, networks: bytes, explored: range, seed: int) -> bytes:
     """A world's experiences. Tensors cross as bytes, because torch would otherwise keep a file open for each."""
     network, critic = pickle.loads(networks)
-    experiences = explore(next(draw_worlds(seed)), network, critic, np.random.default_rng([1, seed]))
+    world = next(draw_worlds(seed))
+    rng = np.random.default_rng([explored.start, seed])  # a replayed world gets new episodes
+    experiences = explore(world, network, critic, rng) if seed in explored else [compete_with_rule(world, network, rng)]
     return pickle.dumps(list(filter(None, experiences)))
 
 

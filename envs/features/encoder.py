@@ -107,14 +107,16 @@ CANDIDATE_FIELDS = (
     Field("device_s", "compute on the device", "T", 0, BOUND),
     Field("edge_s", "compute on the edge", "T", 0, BOUND),
     Field("cloud_s", "compute in the cloud", "T", 0, BOUND),
-    Field("device_load", "compute on the device, if all requests were decided so", "the recent time between requests", 0, BOUND),
-    Field("edge_load", "the same for compute on the edge", "the recent time between requests", 0, BOUND),
+    Field(
+        "device_load", "compute on each core of the device, if all requests were decided so", "the recent time between requests", 0, BOUND
+    ),
+    Field("edge_load", "the same for the edge", "the recent time between requests", 0, BOUND),
     Field("uplink_load", "the same for sending on the uplink", "the recent time between requests", 0, BOUND),
 )
 STATE = {field.name: index for index, field in enumerate(STATE_FIELDS)}
 CANDIDATE = {field.name: index for index, field in enumerate(CANDIDATE_FIELDS)}
 
-SCHEMA = "7"
+SCHEMA = "8"
 """Version of the features.  Raise it if the value of any feature changes: policies of another version are not loaded."""
 
 
@@ -214,6 +216,9 @@ class Encoder:
         self._block = max(1, _BLOCK // cost_model.num_decisions)
         self._state_matrix = _build_state_matrix(cost_model)
         self._computing_s = np.array([cost_model.mean(f"{tier}_s") for tier in TIERS], np.float32)[:, :, None]
+        load_factors = [cost_model.cores("device").load_factor, cost_model.cores("edge").load_factor, 1.0]
+        self._load_factors = np.array(load_factors, np.float32)[:, None, None]
+        """[_LOADING, 1, 1]: a machine with more cores is occupied for less of a request's time."""
         self._errors = cost_model.mean("expected_error")[:, None]
         self._largest_error = float(self._errors.max())
         is_local = cost_model.mean("uplink_bytes")[:, None] == 0
@@ -327,7 +332,7 @@ class Encoder:
         fields[CANDIDATE["error"]] = self._errors
         fields[_PREDICTED] = timeline.rows[_PREDICTED_ROWS]
         fields[_COMPUTING] = self._computing_s * timeline.inputs.rows[_TIME_FACTORS]
-        fields[CANDIDATE["device_load"] :] = fields[_LOADING] / timeline.inputs.mean_gap_s
+        fields[CANDIDATE["device_load"] :] = fields[_LOADING] * (self._load_factors / timeline.inputs.mean_gap_s)
         if raw.contention is not None:
             crowd = estimate_crowd(raw, self.cost_model.deadline_s)
             margin = compute_margin(raw.contention, crowd, self._fleet.factors)
