@@ -29,11 +29,11 @@ from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.running.rollout import run_episode, run_on_all_devices
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.routes import ROUTINGS
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.routes import ROUTINGS
 from drlctl.workflows.profiles.profiling import ensure_pair
 
 SPARE = "spare"

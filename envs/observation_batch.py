@@ -13,10 +13,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from drlctl.runtime.core.reports.trends import advance_trends
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import JobView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
-from drlctl.runtime.protocol.reports.trends import advance_trends
 
 JOB_ROWS = ("num_rounds", "tau", "num_steps", "since_s", "last_round_s", "loss", "loss_drop", "drift", "outstanding_bytes", "tau_due")
 """Row order of `RawState.job`, float64 [10, N]: the numbers of JobView."""

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.config import Config
+from drlctl.runtime.core.routes import Routing
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio_presets import RADIOS, RadioName
 from drlctl.runtime.errors import InvalidConfig
@@ -27,7 +28,6 @@ from drlctl.runtime.inference.providers import CPU, append_cpu
 from drlctl.runtime.inference.tenancy import ONE_TENANT, TenancyConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, NotNegative, Positive
-from drlctl.runtime.routes import Routing
 from drlctl.runtime.transport.link_rates import ConstantRate, RateConfig
 
 UNPROFILED_TIER_KEYS = (

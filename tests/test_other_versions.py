@@ -20,12 +20,12 @@ from drlctl.operate.status import Questions, build_status
 from drlctl.operate.status_screen import print_status
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import parse_manifest
+from drlctl.runtime.core.reports.other_versions import KEEP_S, MAX_LISTED, OtherVersions
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile, MalformedMessage, OtherVersion, UnknownModel
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import WIRE_VERSION, Ping, StatusQuery, Submit
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.profiling.profile import SCHEMA, load_profile
-from drlctl.runtime.protocol.reports.other_versions import KEEP_S, MAX_LISTED, OtherVersions
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from drlctl.runtime.transport.compatibility import MAGIC, NOTICE
 from drlctl.runtime.transport.frames import from_frames, to_frames

@@ -7,7 +7,7 @@ import numpy as np
 from drlctl.agents.heuristics.rule import Cuts, Rule
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.runtime.protocol.admission import USABLE_SLACK
+from drlctl.runtime.core.admission import USABLE_SLACK
 
 
 class OffloadUnlessFull(Rule):

@@ -18,7 +18,7 @@ from drlctl.envs.cost.advice import Advice
 from drlctl.envs.cost.predictor import BoolArray, Predictor, Timeline
 from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.observation_batch import FloatArray, RawState
-from drlctl.runtime.protocol.admission import USABLE_SLACK
+from drlctl.runtime.core.admission import USABLE_SLACK
 
 HOPELESS = 0.5
 """A decision is hopeless if its probability of a miss is this much higher than that of the cheapest one."""

@@ -20,7 +20,7 @@ from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.envs.simulation.supported import list_event_driven_features
-from drlctl.runtime.accounts import view_goals
+from drlctl.runtime.core.accounts import view_goals
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.messages.goals import GoalViews
 from drlctl.runtime.profiling.profile import Profile

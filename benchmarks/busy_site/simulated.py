@@ -31,15 +31,15 @@ from drlctl.policy.generalist import SCENARIO, make_general_policy, measure_refe
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import EXITS, estimate_agreement, find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
+from drlctl.runtime.core.events import CancelRun, Computed, ConnectionChanged, Event, Instruction, Note, Run, Send, Tick
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
 from drlctl.runtime.messages import Decision, Outcome, Speed, Submit
 from drlctl.runtime.node.build import Equipment, Machine, build_machine
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.node.workers.speed_meter import CHECK_S
-from drlctl.runtime.protocol.events import CancelRun, Computed, ConnectionChanged, Event, Instruction, Note, Run, Send, Tick
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 

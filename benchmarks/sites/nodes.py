@@ -23,6 +23,9 @@ from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.generalist import SCENARIO, make_general_policy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, SegmentFile, VariantInfo, name_segment
+from drlctl.runtime.core import events
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.inference.batch_cost import ON_ACCELERATOR, ON_CPU, measure_batches
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
 from drlctl.runtime.messages import ANSWERED, Outcome, Speed, Submit, TensorSpec, Tier
@@ -34,9 +37,6 @@ from drlctl.runtime.node.features.reports import DeviceReports
 from drlctl.runtime.node.process import SPEEDS_PERIOD_S
 from drlctl.runtime.node.workers.speed_meter import CHECK_S, DEVICE_CHECK_S, SLOW_FACTOR
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.protocol import events
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 from drlctl.runtime.transport.frames import count_sealed_bytes
 

@@ -13,13 +13,13 @@ from drlctl.client.request_inputs import RequestInput
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import LABELS, MIN_LABEL_PROBABILITY
 from drlctl.runtime.artifacts.tensor_types import TEXT, to_texts
+from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.errors import DrlctlError, InvalidInput, MalformedMessage, PeerLost
 from drlctl.runtime.inference.answers import read_class_probabilities
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.own_inputs import is_channels_last
 from drlctl.runtime.messages import ANSWERED, Decision, Outcome, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
-from drlctl.runtime.placement import describe_placement
 
 NUM_CLASSES = 5
 """Number of classes in an answer."""

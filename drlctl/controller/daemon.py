@@ -39,6 +39,7 @@ from drlctl.controller.supervisor import SILENT_S, Supervisor
 from drlctl.monitoring.health import blame
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.monitoring.systemd import notify_systemd
+from drlctl.runtime.core.reports.other_versions import OtherVersions
 from drlctl.runtime.errors import MalformedMessage, OtherVersion
 from drlctl.runtime.host.limits import allow_open_files
 from drlctl.runtime.host.logs import log_state
@@ -63,7 +64,6 @@ from drlctl.runtime.messages import (
     StatusQuery,
 )
 from drlctl.runtime.messages.health import Problem
-from drlctl.runtime.protocol.reports.other_versions import OtherVersions
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import to_frames, unseal

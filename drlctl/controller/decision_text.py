@@ -8,8 +8,8 @@ import msgspec
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.placement import describe_placement
 
 
 class DecisionText(msgspec.Struct, frozen=True):

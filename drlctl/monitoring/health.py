@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from drlctl.runtime.core.node_spec import describe_other_version
 from drlctl.runtime.messages import DeviceReport, NodeReport, StatusReport
 from drlctl.runtime.messages.health import PROBLEM_KINDS, UNREACHED, Problem, ProblemKind
 from drlctl.runtime.messages.route_map import SILENT
-from drlctl.runtime.protocol.identity import describe_other_version
 
 MAX_OF_KIND = 3
 

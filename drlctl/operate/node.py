@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING
 from drlctl.console.exit_codes import report
 from drlctl.monitoring.systemd import is_supervised, notify_systemd
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.policy import Fallback
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import configure
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import Frontend, read_config_option, run_node
 from drlctl.runtime.node.workers.release_loader import Configurator
-from drlctl.runtime.protocol.policy import Fallback
 
 if TYPE_CHECKING:
     from drlctl.monitoring.http_status import Health, PagesConfig

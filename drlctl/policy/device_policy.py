@@ -35,6 +35,7 @@ from drlctl.policy.drift import MAX_ADJUSTED, MAX_DRIFT, DriftWatch
 from drlctl.policy.model_policy import ModelPolicy, open_policy
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.policy import OwnDecision
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import InvalidBundle, InvalidDecision, InvalidInput
 from drlctl.runtime.inference.calibration import EscalationRates
@@ -42,7 +43,6 @@ from drlctl.runtime.messages import Decision, DeviceReport, Observation, Outcome
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.protocol.policy import OwnDecision
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ NUM_RECENT, MAX_FAILED = 50, 4
 
 
 class RunningPolicy:
-    """The policy of one model, with its fallback.  It implements DevicePolicy (runtime/protocol/policy.py)."""
+    """The policy of one model, with its fallback.  It implements DevicePolicy (runtime/core/policy.py)."""
 
     def __init__(self, policy: ModelPolicy, max_drift: float = MAX_DRIFT, chooser: Chooser | ChooserProcess | None = None) -> None:
         """`chooser`: None if the bundle's network chooses.  Raises InvalidProfile if every decision uses the edge."""
@@ -172,7 +172,7 @@ class RunningPolicy:
 
 
 class PolicyLoader:
-    """Makes the policies of a device's releases ready.  It implements PolicyStore (runtime/protocol/policy.py)."""
+    """Makes the policies of a device's releases ready.  It implements PolicyStore (runtime/core/policy.py)."""
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config

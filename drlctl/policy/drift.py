@@ -35,6 +35,7 @@ from drlctl.envs.cost.model import CostModel, apply_escalation_rates, remove_tun
 from drlctl.envs.cost.ranges import LinkRange
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.observation_batch import RawState
+from drlctl.runtime.core.peers.link_estimate import PROBE_BYTES
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.calibration import EscalationRates
@@ -53,7 +54,6 @@ from drlctl.runtime.messages import (
     Tier,
 )
 from drlctl.runtime.messages.feedback import MAX_AMOUNT
-from drlctl.runtime.protocol.peers.link_estimate import PROBE_BYTES
 
 MAX_DRIFT = 2.0
 """Default limit: a part takes this many times as long as expected, or is this many times as fast."""

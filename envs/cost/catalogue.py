@@ -32,7 +32,7 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import TERMS, price_terms
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.accounts import BYTE_PRICE, BYTE_RANGE, MISS_RANGE
+from drlctl.runtime.core.accounts import BYTE_PRICE, BYTE_RANGE, MISS_RANGE
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.messages.common import LossLevel

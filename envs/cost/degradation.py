@@ -20,7 +20,7 @@ from drlctl.envs.cost.latency import Inputs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.throughput import Occupancy
 from drlctl.envs.observation_batch import FloatArray
-from drlctl.runtime.latency import SAFETY_SHARE
+from drlctl.runtime.core.latency import SAFETY_SHARE
 from drlctl.runtime.messages.common import LossLevel
 
 MAX_RISK = 0.05

@@ -4,7 +4,7 @@ For the edge, the wan and the cloud, a decision pays
 
     price of a second * time that it occupies this resource * jobs of other devices there * factor
 
-because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/protocol/peers/contention.py).
+because those jobs, and the ones that follow them, wait that much longer.  Servers report the jobs (runtime/core/peers/contention.py).
 So a price rises until enough devices go elsewhere.
 
 Between two reports, other devices add work that this one does not know of.  So a decision also pays for the risk of a miss.
@@ -28,7 +28,7 @@ from drlctl.envs.cost.latency import MAX_COUNT, MIN_RATE_BYTES_PER_S, compute_ma
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import NUM_OTHERS, NUM_REQUESTS, OTHERS_JOBS, FloatArray, RawState
 from drlctl.envs.scenario import FleetFactors
-from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
+from drlctl.runtime.core.reports.trends import LEAST_GAP_S
 
 HALF_CROWD = 300.0
 """Number of other devices' requests within one deadline at which the extra prices of a crowd reach half their maximum."""

@@ -19,8 +19,8 @@ from msgspec.structs import replace
 
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RAW_FIELDS, ROW, FloatArray, RawState
+from drlctl.runtime.core.reports.trends import LEAST_GAP_S
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 
 INPUTS = {
     "one": "1",

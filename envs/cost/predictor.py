@@ -11,7 +11,7 @@ A request passes up to five queues:
     wait at queue k    = max(0, present backlog of queue k - arrival at queue k)
 
 So a request that first spends 30 ms on the device finds the edge's backlog 30 ms smaller.  The backlogs of edge and cloud are those
-that the device expects (runtime/node/device/routes.py).  `overheads.base_s` delays no arrival, because it is partly before the
+that the device expects (runtime/core/device/routes.py).  `overheads.base_s` delays no arrival, because it is partly before the
 observation and partly after the answer.
 
 With late(k) = backlog of queue k - service times and delays before it, the total wait up to queue k is

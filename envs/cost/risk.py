@@ -12,7 +12,7 @@ import numpy as np
 
 from drlctl.envs.cost.latency import Inputs
 from drlctl.envs.observation_batch import FloatArray
-from drlctl.runtime.protocol.admission import USABLE_SLACK
+from drlctl.runtime.core.admission import USABLE_SLACK
 
 OF_LATENCY = 0.04
 """Scale of the error, as a share of any latency."""

@@ -19,9 +19,9 @@ from drlctl.envs.workload import DrawnRequests, draw_all_requests
 from drlctl.experiments.results.records import Record, SystemKind
 from drlctl.experiments.running.rollout import PlayedEpisode, TimedDecision
 from drlctl.experiments.running.sim_to_live import Replayer, replay_episode
+from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.errors import InvalidDecision, SystemFailure
 from drlctl.runtime.messages import ANSWERED, Decision, Observation, Outcome
-from drlctl.runtime.placement import describe_placement
 
 Forecast = Callable[[Observation, Decision], float | None]
 """Predicted latency of a decision in an observed state, seconds; None for an unknown decision."""

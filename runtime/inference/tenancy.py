@@ -1,7 +1,7 @@
 """The settings of a node's tenants, and the small parts with which its queue limits them.
 
 A tenant is a user or an application that shares the node with others.  A job is one request's computation on the node, and each tenant's
-jobs wait in a queue of its own, its lane.  The queue itself is in runtime/protocol/queue/.  These are the limits, and who applies them:
+jobs wait in a queue of its own, its lane.  The queue itself is in runtime/core/queue/.  These are the limits, and who applies them:
 
     share of the worker    weight             fair_queue.py
     rate limit             rate and burst     tenant_queue.py, with a `Quota` of this module

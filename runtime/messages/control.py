@@ -41,7 +41,7 @@ class Pong(Tagged, kw_only=True):
     others_load: NotNegative = 0.0
     """Seconds of work per second that others than the receiver have offered to the node since the receiver's last heartbeat."""
     others_shares: tuple[Fraction, ...] = ()
-    """For each of `nodes`, the share of its recent requests that other nodes have sent it (runtime/protocol/peers/contention.py)."""
+    """For each of `nodes`, the share of its recent requests that other nodes have sent it (runtime/core/peers/contention.py)."""
     num_others: Count = 0
     """Number of nodes below the sender, other than the receiver, that have recently sent a heartbeat."""
     receipt: Receipt | None = None

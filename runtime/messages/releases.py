@@ -53,7 +53,7 @@ class Rollout(Tagged, kw_only=True, omit_defaults=True):
     turn: TrialTurn | None = None
     """None unless the device takes part in the candidate's trial."""
     limits: bytes = b""
-    """The limits of the owner's last order, as JSON of RequestLimits (runtime/protocol/policy.py). Empty: the node keeps its limits."""
+    """The limits of the owner's last order, as JSON of RequestLimits (runtime/core/policy.py). Empty: the node keeps its limits."""
 
 
 class ReleaseView(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

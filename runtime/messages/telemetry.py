@@ -80,7 +80,7 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CapacityReport(msgspec.Struct, frozen=True, array_like=True):
-    """A server's measured capacity for one version of a model (runtime/protocol/queue/capacity.py)."""
+    """A server's measured capacity for one version of a model (runtime/core/queue/capacity.py)."""
 
     pace: NotNegative
     """Recent duration of a lone request, relative to its reference time; 0 if unknown."""
@@ -117,7 +117,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     tenants: tuple[TenantBacklog, ...] = ()
     """The queue by tenant; empty on nodes with a single tenant."""
     pace: NotNegative = 0.0
-    """Recent duration of computations relative to the expected one; 0 if unknown (runtime/protocol/admission.py)."""
+    """Recent duration of computations relative to the expected one; 0 if unknown (runtime/core/admission.py)."""
     versions: dict[str, Version] = {}
     """Model -> its version on this node."""
     cores: AtLeastOne = 1
@@ -127,7 +127,7 @@ class NodeTelemetry(msgspec.Struct, frozen=True, kw_only=True):
     other_versions: tuple[Version, ...] = ()
     """Model versions that the node holds during a rollout, in addition to `versions`."""
     mean_jobs: NotNegative = 0.0
-    """Recent mean number of jobs of the nodes below that waited or ran there (runtime/protocol/peers/contention.py)."""
+    """Recent mean number of jobs of the nodes below that waited or ran there (runtime/core/peers/contention.py)."""
     time_factor: Slowdown = 1.0
     """Emulation: the node's computations take this many times as long as on its tier's usual machine, which `speeds` describes."""
     batch_gain: Slowdown = 1.0
@@ -235,7 +235,7 @@ class RouteView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Trends(msgspec.Struct, frozen=True, kw_only=True):
-    """Moving averages over the device's last 32 or so requests, this one included (runtime/protocol/reports/trends.py)."""
+    """Moving averages over the device's last 32 or so requests, this one included (runtime/core/reports/trends.py)."""
 
     num_requests: Count = 0
     """Requests so far; 0 if the trends are unknown."""
@@ -293,7 +293,7 @@ class Observation(Tagged, kw_only=True):
     num_in_flight: int
     """Other unfinished requests of this device."""
     arrival_rate_per_s: NotNegative
-    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S` (runtime/protocol/reports/trends.py)."""
+    """Exponentially weighted estimate with time constant `ARRIVAL_SMOOTHING_S` (runtime/core/reports/trends.py)."""
     nodes: tuple[NodeView, NodeView, NodeView]
     """device, edge, cloud"""
     links: tuple[LinkView, LinkView]
@@ -314,9 +314,9 @@ class Observation(Tagged, kw_only=True):
     tensor_bytes: Count = 0
     """Size of the input if it is packed, or tensors such as a camera's pixels for a model that takes image files too; else 0."""
     contention: tuple[NotNegative, NotNegative, NotNegative] = NO_CONTENTION
-    """Jobs of other devices on edge, wan and cloud (runtime/protocol/peers/contention.py)."""
+    """Jobs of other devices on edge, wan and cloud (runtime/core/peers/contention.py)."""
     route: str = ""
-    """The edge that the device's routing has chosen (runtime/routes.py). The fields above are those of this route."""
+    """The edge that the device's routing has chosen (runtime/core/routes.py). The fields above are those of this route."""
     routes: tuple[RouteView, ...] = ()
     """All routes, if the device has several. A decision may name any of them."""
     num_other_devices: Count = 0
@@ -324,7 +324,7 @@ class Observation(Tagged, kw_only=True):
     answer_bytes: Count = 0
     """Expected size of a server's response."""
     prices: tuple[Price, Price, Price] = NO_PRICES
-    """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the cost of a miss (runtime/accounts.py)."""
+    """What the device's goals add to the cost of a miss, a byte and a joule, in multiples of the cost of a miss (runtime/core/accounts.py)."""
     input_scale: NotNegative = 1.0
     """Size of the input relative to the model's typical one. Compute times and tensor sizes are assumed to be proportional to it."""
     waited_s: NotNegative = 0.0

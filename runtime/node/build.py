@@ -10,13 +10,21 @@ from collections.abc import Callable
 
 import msgspec
 
+from drlctl.runtime.core.device.ledger import Ledger
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.device.outcomes import ReadAnswer, read_answer
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.node_spec import HostedModels, Identity
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.peers.edge_choice import EdgeChoice
+from drlctl.runtime.core.peers.table import Peers
+from drlctl.runtime.core.policy import Fallback
+from drlctl.runtime.core.server import ServerMachine
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.providers import MAX_BACKEND_WORKERS
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.device.ledger import Ledger
-from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.device.outcomes import ReadAnswer, read_answer
 from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.cache import RequestCache
 from drlctl.runtime.node.features.canary import Policies
@@ -25,14 +33,6 @@ from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.features.reports import DeviceReports, ServerReports
 from drlctl.runtime.node.features.service import Service
 from drlctl.runtime.node.features.training import Training
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.server import ServerMachine
-from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.edge_choice import EdgeChoice
-from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.training.common.invitations import ReadInvitation, trust_nobody
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.participant import Participant

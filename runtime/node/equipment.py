@@ -9,6 +9,10 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from drlctl.runtime.core import events
+from drlctl.runtime.core.node_spec import HostedModel, HostedModels
+from drlctl.runtime.core.permissions import trusts_edge
+from drlctl.runtime.core.policy import Fallback
 from drlctl.runtime.host.limits import count_usable_cores, describe_processor, read_free_memory_bytes
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
@@ -17,10 +21,6 @@ from drlctl.runtime.node.build import Equipment
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.node.workers.provision import Provision
-from drlctl.runtime.protocol import events
-from drlctl.runtime.protocol.identity import HostedModel, HostedModels
-from drlctl.runtime.protocol.permissions import trusts_edge
-from drlctl.runtime.protocol.policy import Fallback
 from drlctl.runtime.training.common.invitations import read_invitation
 
 

@@ -11,10 +11,10 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.config import locate_files
+from drlctl.runtime.core.policy import DEFAULT_LIMITS, RequestLimits
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.node.config import NodeConfig, make_node_configs
-from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, RequestLimits
 from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 

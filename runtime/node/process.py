@@ -34,6 +34,13 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.runtime.core import events
+from drlctl.runtime.core.device.ledger import Ledger, load_ledger, save_ledger
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import Event, Instruction
+from drlctl.runtime.core.peers.cloud_choice import CloudChoice
+from drlctl.runtime.core.permissions import Permissions
+from drlctl.runtime.core.policy import Fallback, PolicyStore
 from drlctl.runtime.errors import DrlctlError, InvalidPicture, PeerLost, SystemFailure
 from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.event_loop import make_event_loop
@@ -47,8 +54,6 @@ from drlctl.runtime.messages import Cancel, Outcome, StatusReport, Submit
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.build import build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
-from drlctl.runtime.node.device.ledger import Ledger, load_ledger, save_ledger
-from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.node.equipment import build_equipment, make_edge_trust
 from drlctl.runtime.node.sockets import NodeSockets
@@ -59,11 +64,6 @@ from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoader
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
 from drlctl.runtime.pictures import Frame
-from drlctl.runtime.protocol import events
-from drlctl.runtime.protocol.events import Event, Instruction
-from drlctl.runtime.protocol.peers.cloud_choice import CloudChoice
-from drlctl.runtime.protocol.permissions import Permissions
-from drlctl.runtime.protocol.policy import Fallback, PolicyStore
 from drlctl.runtime.text import make_printable_block
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload

@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Connect, ConnectionChanged, Event, NotUnderstood, Received, Rejected, Send, Source
+from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, OtherVersion
 from drlctl.runtime.messages import Refused, Work
-from drlctl.runtime.protocol.events import Connect, ConnectionChanged, Event, NotUnderstood, Received, Rejected, Send, Source
-from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.compatibility import NOTICE
 from drlctl.runtime.transport.frames import seal, to_frames, unseal

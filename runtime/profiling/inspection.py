@@ -17,9 +17,9 @@ from typing import Any
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.events import Inspect
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.node.workers.input_inspector import inspect_input
-from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.transport.codecs.payload import pack
 
 NUM_INSPECTIONS = 200

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, has_labels, load_sample, load_sample_results
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS
+from drlctl.runtime.core.queue.estimates import expect_result_bytes
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TIERS, Speed
@@ -31,7 +32,6 @@ from drlctl.runtime.profiling.profile import (
     VariantProfile,
     write_bits,
 )
-from drlctl.runtime.protocol.queue.estimates import expect_result_bytes
 from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 

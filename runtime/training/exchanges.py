@@ -12,9 +12,9 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
+from drlctl.runtime.core.events import Received, Send
 from drlctl.runtime.errors import InvalidInput, NotAllowed, PeerLost
 from drlctl.runtime.messages import Enrolment, Failure, FitInvite, PartTaken, Refused, TensorPart, Weights, WeightsQuery
-from drlctl.runtime.protocol.events import Received, Send
 from drlctl.runtime.training.common.parts import STALLED_S, Parts, pack_weights
 from drlctl.runtime.transport.codecs.payload import unpack
 from drlctl.runtime.transport.session import Session

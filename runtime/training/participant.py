@@ -19,6 +19,7 @@ import numpy as np
 from msgspec import convert
 from msgspec.structs import asdict, replace
 
+from drlctl.runtime.core.events import Instruction, Note, Received, Send, TrainingResult
 from drlctl.runtime.errors import NotAllowed
 from drlctl.runtime.messages import (
     Ack,
@@ -39,7 +40,6 @@ from drlctl.runtime.messages import (
     Weights,
     WeightsQuery,
 )
-from drlctl.runtime.protocol.events import Instruction, Note, Received, Send, TrainingResult
 from drlctl.runtime.training.common.calls import MAX_REASON_CHARS, JobNode
 from drlctl.runtime.training.common.invitations import Invitations, ReadInvitation, trust_nobody
 from drlctl.runtime.training.common.loop import JobLoop

@@ -2,7 +2,7 @@
 
 A payload's sending time is the time until its acknowledgement, minus the mean round trip of pings. The jitter of these pings is the noise
 of that sample. So a sample of a slow link counts almost fully, and the samples of a fast link are averaged.
-runtime/protocol/peers/link_estimate.py calls `add_ping` and `add_sample`, and reads the estimate from `RateFilter.s_per_byte`.
+runtime/core/peers/link_estimate.py calls `add_ping` and `add_sample`, and reads the estimate from `RateFilter.s_per_byte`.
 Source: the arrival-time filter of Google Congestion Control; Carlucci et al., MMSys 2016, section 3.
 
 The compiled simulator compiles this module.

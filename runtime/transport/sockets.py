@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from drlctl.runtime.accounts import estimate_traffic
+from drlctl.runtime.core.accounts import estimate_traffic
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.files import hold_lock
 from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, insert_key, split_address

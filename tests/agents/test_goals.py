@@ -19,7 +19,7 @@ from drlctl.envs.make import resolve
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario, override_settings
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
-from drlctl.runtime.accounts import view_goals
+from drlctl.runtime.core.accounts import view_goals
 
 pytestmark = pytest.mark.slow
 

@@ -33,6 +33,9 @@ from drlctl.runtime.artifacts.release import (
     read_release,
     write_release,
 )
+from drlctl.runtime.core.events import Instruction, LoadRelease, ReleaseLoaded
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
@@ -57,9 +60,6 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.features.reports import summarise_outcome
-from drlctl.runtime.placement import describe_placement
-from drlctl.runtime.protocol.events import Instruction, LoadRelease, ReleaseLoaded
-from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
 from drlctl.runtime.transport.frames import to_frames

@@ -8,11 +8,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.events import Run, Send
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.protocol.events import Run, Send
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.downstream import Downstream
 from tests.runtime.faults.machines import upstream
 from tests.runtime.faults.network import CLOUD, DEVICE, EDGE, Network, Process
 from tests.runtime.protocol_helpers import Decide, decision, make_device, make_identity, server_of, tiny_manifest

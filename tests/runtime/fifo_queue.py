@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from drlctl.runtime.protocol.events import Run
+from drlctl.runtime.core.events import Run
 
 
 class FifoQueue:

@@ -8,6 +8,16 @@ from typing import Any
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import Computed, Instruction, Received, Run, Send, Source, Tick
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.node_spec import HostedModels, Identity
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.peers.table import Peers
+from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
+from drlctl.runtime.core.routes import Routing
+from drlctl.runtime.core.server import ServerMachine
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import (
@@ -25,17 +35,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.node.build import Equipment, Machine, assemble
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.server import ServerMachine
-from drlctl.runtime.protocol.events import Computed, Instruction, Received, Run, Send, Source, Tick
-from drlctl.runtime.protocol.identity import HostedModels, Identity
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.table import Peers
-from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
-from drlctl.runtime.routes import Routing
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 
 from drlctl.runtime.artifacts.segments import Segment
+from drlctl.runtime.core.events import Run
+from drlctl.runtime.core.queue.capacity import Capacity
+from drlctl.runtime.core.queue.fair_queue import Waiting
+from drlctl.runtime.core.queue.tenant_queue import TenantQueue
 from drlctl.runtime.inference.batching import DEFAULT_BATCHING, BatchingConfig
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, ONE_TENANT, Refusal, RefusalReason, TenancyConfig
-from drlctl.runtime.protocol.events import Run
-from drlctl.runtime.protocol.queue.capacity import Capacity
-from drlctl.runtime.protocol.queue.fair_queue import Waiting
-from drlctl.runtime.protocol.queue.tenant_queue import TenantQueue
 from drlctl.runtime.transport.codecs.payload import Payload
 
 KEY = Segment(model="m", variant="fp32", start=0, stop=1, exit=None)

@@ -5,18 +5,18 @@ from __future__ import annotations
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import Computed, Event, Inspect, Inspected, Instruction, Received, Run
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import Decision, Outcome, Result, Submit, Tier, Work
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.workers.input_inspector import inspect_input
-from drlctl.runtime.protocol.events import Computed, Event, Inspect, Inspected, Instruction, Received, Run
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from tests.runtime.protocol_helpers import (
     LOGITS,

@@ -12,17 +12,17 @@ import pytest
 import zmq
 from msgspec.structs import replace
 
+from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.keys.identity import OwnKey, generate_seed, insert_key
 from drlctl.runtime.keys.keyring import Keyring, Role, make_keys
 from drlctl.runtime.messages import Refused, Result, Span
 from drlctl.runtime.node.sockets import NodeSockets
-from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.transport.discovery import Announcer
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Poller
 from tests.keys import allow
+from tests.runtime.core.test_reused_ids import answered
 from tests.runtime.live_helpers import wait_until
-from tests.runtime.protocol.test_reused_ids import answered
 from tests.runtime.protocol_helpers import LOGITS, computed, make_node, runs, work
 from tests.runtime.transport.test_connections import Forwarder, delivered
 

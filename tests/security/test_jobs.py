@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.operate.joined_node import make_node_config
+from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DataSpec, FitJob, FitQuery, TauSpec
-from drlctl.runtime.protocol.permissions import Permissions
 from drlctl.runtime.training.common.invitations import read_invitation
 from drlctl.runtime.training.role_assignment import AssignedRole
 from drlctl.runtime.training.session import FitSession

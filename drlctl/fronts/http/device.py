@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from drlctl.client.submitter import DEADLINE_S, ServedModel
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.errors import UnknownModel, describe_unknown_name
-from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.features.releases import Releases
 from drlctl.runtime.node.process import NodeLoop
 

@@ -29,7 +29,7 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.config import list_named_files
-from drlctl.runtime.latency import STALL_S
+from drlctl.runtime.core.latency import STALL_S
 from drlctl.runtime.messages import ANSWERED, TIERS, LinkView, RouteView
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, strip_emulation

@@ -22,8 +22,8 @@ from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
 from drlctl.policy.generalist import restrict_to_profile
+from drlctl.runtime.core.latency import STALL_S
 from drlctl.runtime.inference.speed import slow_down
-from drlctl.runtime.latency import STALL_S
 from drlctl.runtime.messages import ANSWERED, TIERS
 from drlctl.runtime.profiling.profile import Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S

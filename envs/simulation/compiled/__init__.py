@@ -4,6 +4,6 @@
                                                   --> servers.py ------------------->
 
 From loop.py on, the code is plain Python on the records of state.py, and only compiler.py imports numba. TCP, link estimates, heartbeats
-and the rules of runtime/latency.py are the functions of the nodes themselves. The rest follows runtime/node, without caches, tenants,
+and the rules of runtime/core/latency.py are the functions of the nodes themselves. The rest follows runtime/node, without caches, tenants,
 batches, circuit breakers and late work.
 """

@@ -29,11 +29,10 @@ from drlctl.envs.simulation.compiled import (
     state,
     workers,
 )
-from drlctl.runtime import accounts, latency, routes
+from drlctl.runtime.core import accounts, admission, latency, routes
+from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
+from drlctl.runtime.core.reports import trends
 from drlctl.runtime.energy import radio
-from drlctl.runtime.protocol import admission
-from drlctl.runtime.protocol.peers import congestion, contention, heartbeat, link_estimate
-from drlctl.runtime.protocol.reports import trends
 from drlctl.runtime.transport import rate_filter, tcp_model
 
 log = logging.getLogger(__name__)

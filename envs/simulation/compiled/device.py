@@ -1,4 +1,4 @@
-"""The compiled simulator's device: a request from its arrival to its outcome, as in runtime/node/device.
+"""The compiled simulator's device: a request from its arrival to its outcome, as in runtime/core/device.
 
     on_arrival --> wait for a credit --> ask --> on_decided --> resume, for each ended attempt and timer --> end
 
@@ -12,10 +12,10 @@ import math
 
 from drlctl.envs.simulation.compiled import attempts, dispatcher, failover, hops, pipeline, routing
 from drlctl.envs.simulation.compiled.state import DEVICE, ENDED, LOCAL, NONE, RESULT, DeviceState, SimulatedRequest, World
-from drlctl.runtime import accounts
-from drlctl.runtime.latency import OVERDUE_S
-from drlctl.runtime.protocol.peers import heartbeat
-from drlctl.runtime.protocol.reports.trends import ARRIVAL_SMOOTHING_S
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.latency import OVERDUE_S
+from drlctl.runtime.core.peers import heartbeat
+from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S
 
 
 def on_arrival(world: World, node: int) -> None:

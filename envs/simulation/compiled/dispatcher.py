@@ -1,4 +1,4 @@
-"""A device's dispatcher in the compiled simulator, as in runtime/node/device/dispatcher.py, for one tenant and hard deadlines.
+"""A device's dispatcher in the compiled simulator, as in runtime/core/device/dispatcher.py, for one tenant and hard deadlines.
 
 All requests have the same time limit. So the queue, earliest deadline first, is the device's open requests that have `is_queued`.
 A request's options are its attempts in the state WAITING.
@@ -25,11 +25,11 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     World,
 )
-from drlctl.runtime import accounts
-from drlctl.runtime.latency import STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
-from drlctl.runtime.node.device.dispatcher import LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
-from drlctl.runtime.protocol.admission import fits_queue
-from drlctl.runtime.protocol.peers import congestion, link_estimate
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.admission import fits_queue
+from drlctl.runtime.core.device.dispatcher import LAST_SHARE, LONG_OUTAGE_S, NUM_SCANNED
+from drlctl.runtime.core.latency import STALL_S, choose_hedge_at_s, is_device_fast_enough, is_safe
+from drlctl.runtime.core.peers import congestion, link_estimate
 
 # ---------------------------------------------------------------- one request
 

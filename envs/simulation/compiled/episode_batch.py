@@ -40,9 +40,9 @@ from drlctl.envs.simulation.compiled.state import (
     make_dtype,
     pack_records,
 )
+from drlctl.runtime.core.device.routes import UNKNOWN_LINK
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import TauSpec
-from drlctl.runtime.node.device.routes import UNKNOWN_LINK
 
 FIRST_SIZE = 16
 """Initial length of the lists of requests, attempts, events, jobs and transfers.  A list doubles when it is too short."""

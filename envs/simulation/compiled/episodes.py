@@ -32,12 +32,12 @@ from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import compute_time_zero_s, draw_first_pings_s, draw_first_steps
 from drlctl.envs.simulation.variation import draw_episode_scenario
 from drlctl.envs.workload import DrawnRequests, draw_all_requests, draw_background
-from drlctl.runtime.accounts import Accounts, set_goals
+from drlctl.runtime.core.accounts import Accounts, set_goals
+from drlctl.runtime.core.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
+from drlctl.runtime.core.peers.heartbeat import Heartbeat
+from drlctl.runtime.core.routes import make_router
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.emulation import make_line
-from drlctl.runtime.protocol.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
-from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
-from drlctl.runtime.routes import make_router
 from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.link_rates import GRID_S

@@ -1,4 +1,4 @@
-"""The latency estimate of an attempt in the compiled simulator, as in runtime/node/estimator.py."""
+"""The latency estimate of an attempt in the compiled simulator, as in runtime/core/estimator.py."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from drlctl.envs.simulation.compiled import attempts, hops, workers
 from drlctl.envs.simulation.compiled.state import CLOUD, DEVICE, EDGE, NONE, UPLINK, WAN, Hop, SimulatedAttempt, World
-from drlctl.runtime.latency import compute_surplus_s, compute_window_share, estimate_done_s
-from drlctl.runtime.protocol.peers import contention, link_estimate
-from drlctl.runtime.protocol.queue.estimates import SMOOTHING
+from drlctl.runtime.core.latency import compute_surplus_s, compute_window_share, estimate_done_s
+from drlctl.runtime.core.peers import contention, link_estimate
+from drlctl.runtime.core.queue.estimates import SMOOTHING
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 Ahead = tuple[float, int, float, float]
@@ -17,7 +17,7 @@ NOTHING_AHEAD = (0.0, 0, 0.0, 0.0)
 
 
 class HopLoad(NamedTuple):
-    """The fields of `RouteLoad` (runtime/protocol/peers/table.py)."""
+    """The fields of `RouteLoad` (runtime/core/peers/table.py)."""
 
     edge_s: float
     cloud_s: float

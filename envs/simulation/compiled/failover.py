@@ -1,4 +1,4 @@
-"""The further attempts of a request in the compiled simulator, as in runtime/node/device/failover.py."""
+"""The further attempts of a request in the compiled simulator, as in runtime/core/device/failover.py."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     World,
 )
-from drlctl.runtime.latency import choose_backup
-from drlctl.runtime.node.device.failover import MAX_SENDS
-from drlctl.runtime.protocol.peers import heartbeat
+from drlctl.runtime.core.device.failover import MAX_SENDS
+from drlctl.runtime.core.latency import choose_backup
+from drlctl.runtime.core.peers import heartbeat
 
 
 def add_options(world: World, request: SimulatedRequest) -> None:

@@ -1,4 +1,4 @@
-"""Messages on a hop (a connection from a node to one above it), and the link estimates, as in runtime/protocol/peers/connection.py.
+"""Messages on a hop (a connection from a node to one above it), and the link estimates, as in runtime/core/peers/connection.py.
 
 Here a `World` is the whole state of one simulated environment (state.py). Tiers are the numbers 0 to 2, from the device up.
 A parameter `request` of type int is a place in `world.requests`.
@@ -30,10 +30,10 @@ from drlctl.envs.simulation.compiled.state import (
     ScheduledEvent,
     World,
 )
-from drlctl.runtime import accounts
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.peers import congestion, heartbeat, link_estimate
+from drlctl.runtime.core.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S, compute_wake_cost
-from drlctl.runtime.protocol.peers import congestion, heartbeat, link_estimate
-from drlctl.runtime.protocol.peers.connection import LONGEST_ROUND_TRIP_S, PROBE_WIRE_BYTES
 from drlctl.runtime.transport import tcp_model
 
 

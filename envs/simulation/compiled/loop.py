@@ -38,8 +38,8 @@ from drlctl.envs.simulation.compiled.state import (
     Worlds,
 )
 from drlctl.envs.system import PREPARE_S
-from drlctl.runtime import accounts
-from drlctl.runtime.protocol.peers import heartbeat
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.peers import heartbeat
 
 MORE_REQUESTS, MORE_EVENTS, MORE_JOBS, MORE_TRANSFERS, MORE_ATTEMPTS, AGGREGATED = 1, 2, 4, 8, 16, 32
 """The reasons for an early return, as bits. AGGREGATED: a training round has ended, and the caller must set the work of the next."""

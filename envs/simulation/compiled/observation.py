@@ -1,4 +1,4 @@
-"""The device's observation of a request, in the compiled simulator. Live devices use runtime/node/device/observer.py.
+"""The device's observation of a request, in the compiled simulator. Live devices use runtime/core/device/observer.py.
 
 An observation is a list of numbers, `raw`. `World` is here the state of one environment (state.py). A hop is the link from a node to
 one above, with what the lower node knows: `estimate` of the link, `queue` of the upper node, and `above`, the rest of its last report.
@@ -20,12 +20,12 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedRequest,
     World,
 )
-from drlctl.runtime import accounts
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.peers import link_estimate
+from drlctl.runtime.core.peers.contention import compute_contention
+from drlctl.runtime.core.peers.link_estimate import UNKNOWN_AGE_S
+from drlctl.runtime.core.reports.trends import advance_averages
 from drlctl.runtime.energy.radio import LONGEST_IDLE_S
-from drlctl.runtime.protocol.peers import link_estimate
-from drlctl.runtime.protocol.peers.contention import compute_contention
-from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S
-from drlctl.runtime.protocol.reports.trends import advance_averages
 
 (
     DEVICE_BACKLOG, ARRIVAL_RATE, UPLINK_ANSWER, WAN_ANSWER,

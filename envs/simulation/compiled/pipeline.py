@@ -1,4 +1,4 @@
-"""The steps of an attempt on any node of the compiled simulator, as in runtime/node/pipeline.py.
+"""The steps of an attempt on any node of the compiled simulator, as in runtime/core/pipeline.py.
 
     start --> queue --> compute --> send --> reply
 
@@ -27,8 +27,8 @@ from drlctl.envs.simulation.compiled.state import (
     SimulatedAttempt,
     World,
 )
-from drlctl.runtime.protocol.admission import ROUNDING_S
-from drlctl.runtime.protocol.peers import congestion, contention, heartbeat, link_estimate
+from drlctl.runtime.core.admission import ROUNDING_S
+from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
 
 
 def start(world: World, attempt: SimulatedAttempt) -> None:

@@ -1,4 +1,4 @@
-"""A device's choice of a route in the compiled simulator, as in runtime/node/device/routes.py.
+"""A device's choice of a route in the compiled simulator, as in runtime/core/device/routes.py.
 
 The device updates its view of each usable route, and takes the one to which its routing rule gives the lowest score.
 A hop is the connection from a node to one above, so each hop of a device begins one route. The direct route leads straight to the cloud,
@@ -11,8 +11,8 @@ import math
 
 from drlctl.envs.simulation.compiled import dispatcher, estimator, hops
 from drlctl.envs.simulation.compiled.state import CLOUD, EDGE, LOCAL, NONE, UPLINK, WAN, Hop, SimulatedAttempt, SimulatedRequest, World
-from drlctl.runtime import routes
-from drlctl.runtime.protocol.peers.contention import compute_contention
+from drlctl.runtime.core import routes
+from drlctl.runtime.core.peers.contention import compute_contention
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S
 
 

@@ -1,4 +1,4 @@
-"""The compiled simulator's edges and cloud, as in runtime/node/server.py.
+"""The compiled simulator's edges and cloud, as in runtime/core/server.py.
 
 loop.py calls `on_work` when a request arrives at a server, and `reply` when the server's attempt has ended. `on_ping` answers a heartbeat
 with the server's reports. A hop is the connection from a `lower` node to an `upper` one.
@@ -12,8 +12,8 @@ from drlctl.envs.simulation.compiled import attempts, estimator, hops, pipeline,
 from drlctl.envs.simulation.compiled.events import release, use
 from drlctl.envs.simulation.compiled.state import EDGE, NONE, PING, PONG, REFUSAL, AboveReport, Hop, ScheduledEvent, SimulatedAttempt, World
 from drlctl.envs.workload import BACKGROUND_BUDGET_S
-from drlctl.runtime.protocol.peers import contention, link_estimate
-from drlctl.runtime.protocol.peers.downstream import SHORTEST_COUNT
+from drlctl.runtime.core.peers import contention, link_estimate
+from drlctl.runtime.core.peers.downstream import SHORTEST_COUNT
 
 
 def on_work(world: World, event: ScheduledEvent) -> None:

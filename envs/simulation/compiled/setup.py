@@ -2,7 +2,7 @@
 
 Actions are indices into the cost model's decisions.  Arrays have an entry for each exit path (envs/cost/exit_paths.py).  An action and an
 example determine the exit path (`find_exit_paths`), because the profile has the exit of each example.  The exit paths of the device's
-backup decisions (runtime/node/device/failover.py) follow those of the actions, and then come those of actions that are moved to one server.
+backup decisions (runtime/core/device/failover.py) follow those of the actions, and then come those of actions that are moved to one server.
 
 A demand is what an exit path needs: computing time on each tier, and bytes on each link.  On the direct route, a device reaches the cloud
 without an edge.  D is the number of decisions, V that of exit paths, and N that of requests.  A split is a part of the model's examples.
@@ -24,10 +24,10 @@ from drlctl.envs.simulation.manifests import build_tier_manifests
 from drlctl.envs.simulation.variation import compute_background_job_s
 from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.failover import list_backup_decisions
+from drlctl.runtime.core.device.routes import compute_cloud_time_factor
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
 from drlctl.runtime.messages import TIERS, Decision
-from drlctl.runtime.node.device.failover import list_backup_decisions
-from drlctl.runtime.node.device.routes import compute_cloud_time_factor
 from drlctl.runtime.profiling.profile import Profile
 
 

@@ -23,7 +23,7 @@ from drlctl.envs.simulation.compiled.episodes import Pool
 from drlctl.envs.simulation.compiled.job import JobRun
 from drlctl.envs.simulation.compiled.quantities import EndedBatch
 from drlctl.envs.simulation.compiled.setup import Setup, check_no_cascades
-from drlctl.runtime.accounts import Accounts
+from drlctl.runtime.core.accounts import Accounts
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile

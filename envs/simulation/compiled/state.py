@@ -17,13 +17,13 @@ from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hi
 
 import numpy as np
 
-from drlctl.runtime.accounts import Accounts
+from drlctl.runtime.core.accounts import Accounts
+from drlctl.runtime.core.latency import Estimate
+from drlctl.runtime.core.peers.contention import NodeCount, RecentJobs
+from drlctl.runtime.core.peers.heartbeat import Heartbeat
+from drlctl.runtime.core.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
+from drlctl.runtime.core.routes import Route, Router
 from drlctl.runtime.energy.model import NO_STATES, RadioStates
-from drlctl.runtime.latency import Estimate
-from drlctl.runtime.protocol.peers.contention import NodeCount, RecentJobs
-from drlctl.runtime.protocol.peers.heartbeat import Heartbeat
-from drlctl.runtime.protocol.peers.link_estimate import UNKNOWN_AGE_S, UNKNOWN_RATE_BYTES_PER_S, LinkEstimate, Transfer
-from drlctl.runtime.routes import Route, Router
 from drlctl.runtime.transport.tcp_model import Line, RateTrace
 
 DEVICE, EDGE, CLOUD = range(3)
@@ -93,7 +93,7 @@ class Demand:
     top: int
     has_stages: Annotated[list[bool], 3]
     reference_s: Annotated[list[float], 3]
-    """These three are fields of `Plan` (runtime/protocol/identity.py)."""
+    """These three are fields of `Plan` (runtime/core/node_spec.py)."""
     gets_file: Annotated[list[bool], 3]
     expected_bytes: Annotated[list[float], 2]
     size_key: Annotated[list[int], 2]
@@ -261,7 +261,7 @@ class NodeWorkers:
     pace: float = 1.0
     latest_pace: float = 1.0
     paced_at_s: float = -math.inf
-    """The state of `Pace` (runtime/protocol/admission.py)."""
+    """The state of `Pace` (runtime/core/admission.py)."""
     expires_at_s: float = math.inf
     """On a server, no request times out before this."""
     done_at_s: float = math.inf

@@ -1,6 +1,6 @@
 """The workers of the nodes in the compiled simulator. Each computes one job at a time, and the earliest deadline starts first.
 
-A job is one attempt's computation on one node, as in runtime/protocol/queue. `World` is here the state of one simulated environment.
+A job is one attempt's computation on one node, as in runtime/core/queue. `World` is here the state of one simulated environment.
 `work_s` is the duration of a job that runs alone on several threads. `workers.done_at_s` is when the next running job ends.
 
 A node keeps its jobs in a ring buffer. A `turn` is a position in that ring, which `get_job` wraps around:
@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 
 from drlctl.envs.simulation.compiled.state import NONE, TRAINER, Environment, NodeWorkers, QueuedJob, SimulatedAttempt, World
-from drlctl.runtime.protocol.admission import CURRENT_S, ROUNDING_S, SMOOTHING, compute_max_wait_s
+from drlctl.runtime.core.admission import CURRENT_S, ROUNDING_S, SMOOTHING, compute_max_wait_s
 
 
 def estimate_pace(workers: NodeWorkers, now_s: float) -> float:

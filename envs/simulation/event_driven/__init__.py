@@ -1,4 +1,4 @@
-"""The event-driven simulator, which runs the nodes' own state machines (runtime/protocol) in virtual time.
+"""The event-driven simulator, which runs the nodes' own state machines (runtime/core) in virtual time.
 
     state machine --instruction--> simulated node --event after the profiled time--> state machine
 

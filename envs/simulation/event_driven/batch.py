@@ -19,7 +19,7 @@ from drlctl.envs.simulation.compiled.setup import Setup
 from drlctl.envs.simulation.compiled.simulator import SimStep
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.episode import ArrivedRequest, EventEpisode
-from drlctl.runtime.accounts import Accounts
+from drlctl.runtime.core.accounts import Accounts
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import ANSWERED, Decision, Outcome, TauSpec
 from drlctl.runtime.profiling.profile import Profile

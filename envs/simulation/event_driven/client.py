@@ -8,8 +8,8 @@ from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput
 from drlctl.envs.system import PREPARE_S
 from drlctl.envs.workload import draw_requests
+from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.messages import Cancel, Decided, Decision, StartEpisode, Submit
-from drlctl.runtime.node.device.machine import DeviceMachine
 
 
 class DeviceClient:

@@ -24,10 +24,10 @@ from drlctl.envs.simulation.event_driven.topology import build_simulated_nodes
 from drlctl.envs.simulation.other_clients import OtherClients
 from drlctl.envs.simulation.start import BOOT_S, compute_time_zero_s, draw_first_pings_s, draw_first_steps
 from drlctl.envs.workload import draw_all_requests, draw_background, make_background_work
+from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.events import RestartLinks, Send
 from drlctl.runtime.messages import NOBODY, Decision, Observation, Outcome, Submit, TauSpec
-from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.emulation import make_line
-from drlctl.runtime.protocol.events import RestartLinks, Send
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, unpack
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 

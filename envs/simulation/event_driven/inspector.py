@@ -14,10 +14,10 @@ import numpy as np
 from drlctl.envs.inputs import perturb_picture
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput, SimulatedPayload
+from drlctl.runtime.core.events import Inspect, Inspected
 from drlctl.runtime.inference.fingerprint import DIGEST_BYTES, Fingerprint
 from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import Tier
-from drlctl.runtime.protocol.events import Inspect, Inspected
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
 

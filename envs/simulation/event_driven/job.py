@@ -16,8 +16,8 @@ from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.envs.simulation.job_rounds import JobRounds
 from drlctl.envs.simulation.other_clients import OtherClients
+from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.messages import Ack, JobView, Round, TauSpec
-from drlctl.runtime.protocol.events import Instruction
 from drlctl.runtime.training.common.ports import TRANSFER_BASE
 from drlctl.runtime.training.federated.job_view import ClientJobView
 from drlctl.runtime.transport.emulated_link import EmulatedLink

@@ -16,12 +16,12 @@ from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload
 from drlctl.envs.simulation.event_driven.worker import Worker
+from drlctl.runtime.core import events
+from drlctl.runtime.core.events import Computed, ComputedBatch, Event, Instruction, Received, Send, Source, Tick
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Message, Work
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.emulation import EmulatedLinks
-from drlctl.runtime.protocol import events
-from drlctl.runtime.protocol.events import Computed, ComputedBatch, Event, Instruction, Received, Send, Source, Tick
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 
 

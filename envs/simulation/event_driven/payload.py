@@ -11,9 +11,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.messages import Decision, Message, Ping, Result, TensorSpec, Tier, Work
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.protocol.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, count_frame_bytes, seal

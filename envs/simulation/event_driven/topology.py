@@ -6,10 +6,10 @@ from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
+from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.messages import Tier
 from drlctl.runtime.node.build import Equipment, build_machine
 from drlctl.runtime.node.emulation import EmulatedLinks
-from drlctl.runtime.protocol.identity import HostedModels
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
 

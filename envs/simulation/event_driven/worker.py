@@ -12,12 +12,12 @@ import numpy as np
 from drlctl.envs.cost.exit_paths import find_right_answers
 from drlctl.envs.simulation.event_driven.payload import SimulatedPayload, SimulatedPayloads
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.outcomes import read_answer
+from drlctl.runtime.core.device.request import ExitAnswer
+from drlctl.runtime.core.events import Computed, ComputedBatch, Run, RunBatch
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.messages import TIERS, Decision, Tier
-from drlctl.runtime.node.device.outcomes import read_answer
-from drlctl.runtime.node.device.request import ExitAnswer
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, pack
 
 MAX_READ = 10_000

@@ -32,8 +32,8 @@ from drlctl.experiments.results.columns import ChosenAction, Results, join_episo
 from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, is_batched, run_on_all_devices
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
+from drlctl.runtime.core.placement import describe_placement
 from drlctl.runtime.messages import Decision, Observation
-from drlctl.runtime.placement import describe_placement
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.progress import Progress, divide_progress, ignore_progress
 

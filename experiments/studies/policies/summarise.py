@@ -32,9 +32,9 @@ from drlctl.experiments.studies.policies.summary import (
     Summary,
     select_heuristics,
 )
+from drlctl.runtime.core.placement import describe_choice
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import TIERS, Breakdown
-from drlctl.runtime.placement import describe_choice
 
 MODELLED = (
     "energy: MODELLED from compute time and radio power (runtime/energy/model.py), not metered",

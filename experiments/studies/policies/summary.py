@@ -29,7 +29,7 @@ class DecisionShare(msgspec.Struct, frozen=True, kw_only=True):
 
     placement: str
     choice: str
-    """What the device sends, and where to (runtime/placement.py)."""
+    """What the device sends, and where to (runtime/core/placement.py)."""
     variant: str
     exit: int
     fraction: float

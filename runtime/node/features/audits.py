@@ -22,9 +22,15 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.runtime.accounts import is_used_up, measure_debt
 from drlctl.runtime.artifacts.losses import estimate_agreement
 from drlctl.runtime.artifacts.reading import BOXES, LABELS
+from drlctl.runtime.core.accounts import is_used_up, measure_debt
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.events import Inspect, Instruction, Tick
+from drlctl.runtime.core.node_spec import DEVICE, Plan
+from drlctl.runtime.core.plugins import Extension, Notice, RequestHook
+from drlctl.runtime.core.request import Attempt
 from drlctl.runtime.errors import InvalidInput, MalformedMessage
 from drlctl.runtime.inference.answers import find_best_class, omit_outputs
 from drlctl.runtime.inference.audit_log import AuditLog
@@ -33,12 +39,6 @@ from drlctl.runtime.inference.quality import KINDS, make_answer_kind
 from drlctl.runtime.messages import Decision, make_local_id
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.goals import MAX_AUDIT_VIEWS, AuditView, GoalState, GoalView
-from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.node.plugins import Extension, Notice, RequestHook
-from drlctl.runtime.protocol.events import Inspect, Instruction, Tick
-from drlctl.runtime.protocol.identity import DEVICE, Plan
-from drlctl.runtime.protocol.request import Attempt
 from drlctl.runtime.transport.codecs.payload import Payload, unpack
 
 SAMPLED_SHARE = 0.2

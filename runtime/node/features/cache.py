@@ -16,15 +16,15 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.events import Inspect, Instruction
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.plugins import EpisodeBegan, Extension, Notice, RequestHook
+from drlctl.runtime.core.request import Attempt, Request, Response
 from drlctl.runtime.inference.answers import is_answer
 from drlctl.runtime.inference.boxes import are_objects
 from drlctl.runtime.inference.cache import CacheConfig, ResultCache, Sketcher, make_question
 from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.messages import Decision, StatusReport, extract_client
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Notice, RequestHook
-from drlctl.runtime.protocol.events import Inspect, Instruction
-from drlctl.runtime.protocol.request import Attempt, Request, Response
 from drlctl.runtime.transport.codecs.payload import pack, try_unpack
 
 

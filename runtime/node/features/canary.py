@@ -11,11 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from drlctl.runtime.core.device.intake import Assigned
+from drlctl.runtime.core.node_spec import HostedModel
+from drlctl.runtime.core.policy import DevicePolicy
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
-from drlctl.runtime.node.device.intake import Assigned
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
-from drlctl.runtime.protocol.identity import HostedModel
-from drlctl.runtime.protocol.policy import DevicePolicy
 
 
 class Policies:

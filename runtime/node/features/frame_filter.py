@@ -15,14 +15,14 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.events import Inspect, Instruction
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.plugins import EpisodeBegan, Extension, Notice, RequestHook
+from drlctl.runtime.core.request import Attempt, Response
 from drlctl.runtime.inference.filter import FilterConfig, FilterResult, StreamFilter
 from drlctl.runtime.messages import Decision, StatusReport
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
-from drlctl.runtime.node.device.request import DeviceRequest
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.plugins import EpisodeBegan, Extension, Notice, RequestHook
-from drlctl.runtime.protocol.events import Inspect, Instruction
-from drlctl.runtime.protocol.request import Attempt, Response
 from drlctl.runtime.transport.frames import count_frame_bytes
 
 MAX_STREAMS = 256

@@ -18,11 +18,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout, StatusReport
-from drlctl.runtime.messages.health import MAX_ERROR_CHARS
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.plugins import Extension, Notice
-from drlctl.runtime.protocol.events import (
+from drlctl.runtime.core.events import (
     CancelLoad,
     ConnectionChanged,
     DropModel,
@@ -36,8 +32,12 @@ from drlctl.runtime.protocol.events import (
     ReleaseLoaded,
     Tick,
 )
-from drlctl.runtime.protocol.identity import HostedModel
-from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits, decode_limits
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.node_spec import HostedModel
+from drlctl.runtime.core.plugins import Extension, Notice
+from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits, decode_limits
+from drlctl.runtime.messages import ReleaseRef, ReleaseView, Rollout, StatusReport
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS
 
 RETRY_S, LONGEST_RETRY_S = 2.0, 60.0
 """First and longest pause before a release that failed to load is tried again. The pause doubles. The disk may have room by then."""

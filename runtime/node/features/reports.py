@@ -20,8 +20,17 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime import accounts
 from drlctl.runtime.artifacts.losses import CASCADE
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.clients import KnownClient
+from drlctl.runtime.core.device.feasibility import find_infeasible_slo
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.events import ConnectionChanged, Instruction, Received, ReleaseLoaded, Send, Tick
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.heartbeat import find_next_multiple
+from drlctl.runtime.core.plugins import Extension, Notice, RequestHook, RestChanged
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
@@ -41,18 +50,9 @@ from drlctl.runtime.messages.feedback import MAX_AMOUNT, MAX_DRIFTS, MAX_ENDED
 from drlctl.runtime.messages.goals import GoalViews, InfeasibleSlo
 from drlctl.runtime.messages.route_map import RouteReport
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.device.feasibility import find_infeasible_slo
-from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.device.request import DeviceRequest
 from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.releases import Releases
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.plugins import Extension, Notice, RequestHook, RestChanged
-from drlctl.runtime.protocol.clients import KnownClient
-from drlctl.runtime.protocol.events import ConnectionChanged, Instruction, Received, ReleaseLoaded, Send, Tick
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.heartbeat import find_next_multiple
 
 REPORT_PERIOD_S, ROLLOUT_PERIOD_S = 2.0, 0.25
 """Time between two reports: usually, and during a rollout if requests have ended. Each report costs a device as much as a decision."""

@@ -10,6 +10,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Instruction, Note, Received, ReleaseLoaded, Send
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.peers.edge_choice import OFFER_LASTS_S, SETTLED_ASK_S
+from drlctl.runtime.core.plugins import Extension, Notice
 from drlctl.runtime.messages import (
     IDLE_PERIOD_S,
     MAX_NAME_CHARS,
@@ -24,10 +28,6 @@ from drlctl.runtime.messages import (
     StatusReport,
 )
 from drlctl.runtime.node.features.releases import Releases
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.node.plugins import Extension, Notice
-from drlctl.runtime.protocol.events import Instruction, Note, Received, ReleaseLoaded, Send
-from drlctl.runtime.protocol.peers.edge_choice import OFFER_LASTS_S, SETTLED_ASK_S
 
 MAX_NAMED = 20
 """Largest number of devices that a DevicesReport names."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import get_args
 
+from drlctl.runtime.core.clients import KnownClient
+from drlctl.runtime.core.events import Instruction, Received, Tick, TrainerDone, Undelivered
+from drlctl.runtime.core.plugins import Extension, Faulted, Notice, RequestHook
+from drlctl.runtime.core.request import Request
 from drlctl.runtime.messages import ANSWERED, Outcome, Routed, TrainingMessage
-from drlctl.runtime.node.plugins import Extension, Faulted, Notice, RequestHook
-from drlctl.runtime.protocol.clients import KnownClient
-from drlctl.runtime.protocol.events import Instruction, Received, Tick, TrainerDone, Undelivered
-from drlctl.runtime.protocol.request import Request
 from drlctl.runtime.training.federated.client import FederatedClient
 from drlctl.runtime.training.participant import Participant
 

@@ -19,10 +19,10 @@ import numpy as np
 from msgspec import Struct, convert, msgpack
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.events import Computed, ComputedBatch, DropModel, Inspect, Inspected, Run, RunBatch
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.node.workers.memory_plan import MemoryPlan
-from drlctl.runtime.protocol.events import Computed, ComputedBatch, DropModel, Inspect, Inspected, Run, RunBatch
 from drlctl.runtime.transport.codecs.payload import Payload, pack, unpack
 
 LENGTH_BYTES = 8

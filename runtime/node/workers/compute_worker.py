@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from drlctl.runtime.core.events import Computed, ComputedBatch, Run, RunBatch, Send, fail_job
 from drlctl.runtime.errors import InvalidInput, InvalidTensor, MalformedMessage, MissingFile, SystemFailure, describe_error
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.host.limits import count_usable_cores
@@ -32,7 +33,6 @@ from drlctl.runtime.messages import Status, extract_client
 from drlctl.runtime.node.workers.channel import Done
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.node.workers.thread_choice import ThreadChoice
-from drlctl.runtime.protocol.events import Computed, ComputedBatch, Run, RunBatch, Send, fail_job
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload, Unpacked, pack, unpack
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from drlctl.runtime.core.events import Inspect, Inspected
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.inference.cache import Fingerprint
@@ -16,7 +17,6 @@ from drlctl.runtime.inference.fingerprint import hash_payload
 from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.node.workers.compute_worker import classify_error
 from drlctl.runtime.pictures import decode_picture, read_header
-from drlctl.runtime.protocol.events import Inspect, Inspected
 from drlctl.runtime.transport.codecs.payload import unpack
 
 

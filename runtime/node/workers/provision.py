@@ -12,6 +12,7 @@ from drlctl.runtime.artifacts.fetch import fetch_file
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.artifacts.segments import list_files
+from drlctl.runtime.core.events import ModelCopied
 from drlctl.runtime.errors import PeerLost
 from drlctl.runtime.host.limits import read_free_memory_bytes, return_free_memory
 from drlctl.runtime.messages import Message
@@ -19,7 +20,6 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.channel import LoadModel
 from drlctl.runtime.node.workers.memory_plan import NOTHING_LOADED, MemoryPlan, plan_memory
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
-from drlctl.runtime.protocol.events import ModelCopied
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import Context
 

@@ -32,6 +32,8 @@ from drlctl.runtime.artifacts.manifest import Manifest, StoredFile, parse_manife
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, is_signed_by, read_release
 from drlctl.runtime.artifacts.segments import list_files
 from drlctl.runtime.artifacts.store import list_stored_files
+from drlctl.runtime.core.events import DropModel, KeepRelease, LoadRelease, ReleaseLoaded, Tick
+from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits, decode_limits
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import DrlctlError, InvalidRelease, NotAllowed, NotStored, PeerLost, describe_error
 from drlctl.runtime.host.job_thread import JobThread
@@ -44,8 +46,6 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.release_record import ReleaseRecord
 from drlctl.runtime.node.workers.channel import MeasurePower
 from drlctl.runtime.node.workers.provision import Provision, StoppableSession
-from drlctl.runtime.protocol.events import DropModel, KeepRelease, LoadRelease, ReleaseLoaded, Tick
-from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, DevicePolicy, PolicyStore, RequestLimits, decode_limits
 from drlctl.runtime.transport.session import CONNECT_S, Session
 from drlctl.runtime.transport.sockets import HANDSHAKE_MS, Context
 

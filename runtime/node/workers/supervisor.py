@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from msgspec import DecodeError
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import ComputedBatch, DropModel, Event, Inspect, Run, RunBatch, Tick, fail_job
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, SystemFailure, UnknownModel
 from drlctl.runtime.host.child import describe_exit
 from drlctl.runtime.host.durations import BusyTime
@@ -52,7 +53,6 @@ from drlctl.runtime.node.workers.channel import (
 )
 from drlctl.runtime.node.workers.crash_history import CrashHistory
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
-from drlctl.runtime.protocol.events import ComputedBatch, DropModel, Event, Inspect, Run, RunBatch, Tick, fail_job
 
 GRACE_S = 1.0
 """The grace period, in which a cancelled job must stop, is this time plus that for loading the models, which a kill would cost."""

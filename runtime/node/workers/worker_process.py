@@ -23,6 +23,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.store import StoredModel
+from drlctl.runtime.core.events import DropModel, Inspect, Run
 from drlctl.runtime.energy.meter import measure_power
 from drlctl.runtime.errors import InvalidPicture, MissingFile, UnknownModel, describe_error
 from drlctl.runtime.host.job_thread import lower_priority
@@ -49,7 +50,6 @@ from drlctl.runtime.node.workers.compute_worker import ComputeWorker, classify_e
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
 from drlctl.runtime.pictures import load_formats
-from drlctl.runtime.protocol.events import DropModel, Inspect, Run
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 log = logging.getLogger(__name__)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from drlctl.runtime.protocol.events import TrainingResult
+from drlctl.runtime.core.events import TrainingResult
 from drlctl.runtime.training.common.tasks import Computation, Held
 from drlctl.runtime.transport.codecs.payload import Payload
 

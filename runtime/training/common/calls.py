@@ -18,9 +18,9 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Received, TrainingResult
 from drlctl.runtime.errors import DrlctlError, RoundFailed
 from drlctl.runtime.messages import Call, CallId, Contribution, FitStart, Join, Reply
-from drlctl.runtime.protocol.events import Received, TrainingResult
 from drlctl.runtime.training.common.coroutines import Coroutines, Routine, wait_until
 from drlctl.runtime.training.common.pace import Pace
 from drlctl.runtime.training.common.ports import Ports
@@ -118,7 +118,7 @@ class JobNode(Coroutines):
         self._replies: dict[str, tuple[Reply, Payload]] = {}
 
     def receive(self, event: Received) -> None:
-        """Handle a message of the job. runtime/protocol/permissions.py has checked its `client` against the sender's key."""
+        """Handle a message of the job. runtime/core/permissions.py has checked its `client` against the sender's key."""
         match event.source, event.message:
             case "down", Join(client=name) as join if name in self.clients and join.num_examples:
                 self._on_heartbeat(join, event.peer)

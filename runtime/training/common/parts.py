@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Received, Send, Source
 from drlctl.runtime.messages import PartTaken, TensorPart, TensorSpec
-from drlctl.runtime.protocol.events import Received, Send, Source
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
 from drlctl.runtime.transport.codecs.raw import count_raw_bytes, make_tensor_spec, write_raw
 from drlctl.runtime.transport.frames import count_frame_bytes, count_sealed_bytes

@@ -11,13 +11,13 @@ import itertools
 
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Instruction, Send
+from drlctl.runtime.core.node_spec import Identity
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.energy.radio import Transmission, compute_active_joules
 from drlctl.runtime.messages import NUM_REQUEST_IDS, Message
-from drlctl.runtime.protocol.events import Instruction, Send
-from drlctl.runtime.protocol.identity import Identity
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.training.common.parts import STALLED_S
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 

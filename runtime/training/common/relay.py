@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from drlctl.runtime.core.events import Received
 from drlctl.runtime.messages import Call, Gossip, Join, PeerState, Reply
-from drlctl.runtime.protocol.events import Received
 from drlctl.runtime.training.common.calls import JobNode
 
 

@@ -13,9 +13,9 @@ from typing import Generic, NamedTuple, TypeVar
 import msgspec
 import numpy as np
 
+from drlctl.runtime.core.events import TrainingResult, TrainingTask
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages import FitJob, Role, RoundRecord
-from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.aggregation.update import read_vectors
 from drlctl.runtime.training.tau.control import TauState
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload

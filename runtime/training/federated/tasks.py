@@ -11,8 +11,8 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
+from drlctl.runtime.core.events import TrainingResult
 from drlctl.runtime.messages import AirCost, Contribution, MaskingCost, Outcomes, Round
-from drlctl.runtime.protocol.events import TrainingResult
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common.tasks import Computation
 from drlctl.runtime.training.tau.adaptive import LossSurface

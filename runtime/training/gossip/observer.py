@@ -17,9 +17,9 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Received
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import Gossip, Join, PeerState, Reply, Round, RoundRecord, UpdateHeader
-from drlctl.runtime.protocol.events import Received
 from drlctl.runtime.training.aggregation.update import has_sound_metrics, pool_metrics, read_vector
 from drlctl.runtime.training.common.calls import JobNode, Parcel
 from drlctl.runtime.training.common.coroutines import wait_until

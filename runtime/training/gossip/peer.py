@@ -13,9 +13,9 @@ from collections import defaultdict, deque
 
 import numpy as np
 
+from drlctl.runtime.core.events import Received
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import Gossip, PeerState, Round, UpdateHeader
-from drlctl.runtime.protocol.events import Received
 from drlctl.runtime.training.aggregation.update import read_vector
 from drlctl.runtime.training.common.calls import Invocation, JobNode, Parcel
 from drlctl.runtime.training.common.parts import pack_weights

@@ -7,7 +7,7 @@ The consensus distance says how far the peers' models are from their mean.
 
 from __future__ import annotations
 
-from drlctl.runtime.protocol.events import TrainingResult
+from drlctl.runtime.core.events import TrainingResult
 from drlctl.runtime.training.common.tasks import Computation, Evaluated
 from drlctl.runtime.training.gossip.sum_weight import GossipState
 

@@ -7,8 +7,8 @@ A client's thread gets `AnswerMasking`, and the server's gets `Unmask`.
 
 from __future__ import annotations
 
+from drlctl.runtime.core.events import TrainingResult
 from drlctl.runtime.messages import KeyBook, KeyPair, KeyShares, Masking, MaskKeys, Revealed, Survivors
-from drlctl.runtime.protocol.events import TrainingResult
 from drlctl.runtime.training.common.tasks import Computation
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated
 

@@ -10,9 +10,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Received
 from drlctl.runtime.errors import RoundFailed
 from drlctl.runtime.messages import Contribution, Join, Leg, Round, SplitStep, UpdateHeader
-from drlctl.runtime.protocol.events import Received
 from drlctl.runtime.training.common.calls import Invocation, JobNode, Parcel
 from drlctl.runtime.training.split.tasks import SplitTask
 

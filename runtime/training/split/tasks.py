@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import TrainingResult
 from drlctl.runtime.messages import Leg, SplitStep
-from drlctl.runtime.protocol.events import TrainingResult
 from drlctl.runtime.training.common.tasks import Computation
 from drlctl.runtime.transport.codecs.payload import Payload
 

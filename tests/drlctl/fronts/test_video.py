@@ -22,8 +22,8 @@ from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.fronts.summary import report_findings
 from drlctl.fronts.video import answer_frames
 from drlctl.runtime import video
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.video import follow_frames, hide_password, read_frames
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.fronts.conftest import device_config

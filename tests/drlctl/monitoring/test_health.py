@@ -17,12 +17,12 @@ from drlctl.controller.summary import add_devices
 from drlctl.controller.supervisor import STUCK_S
 from drlctl.monitoring.health import blame, judge_node
 from drlctl.operate.status import build_status
+from drlctl.runtime.core.reports.recent_faults import LONGEST_S, RecentFaults
 from drlctl.runtime.messages import NodeReport, ReleaseView, Tier
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.messages.releases import KILLS
 from drlctl.runtime.messages.route_map import IN_USE, RouteReport
-from drlctl.runtime.protocol.reports.recent_faults import LONGEST_S, RecentFaults
 from tests.drlctl.controller.test_many_devices import EMPTY, OWN
 from tests.drlctl.controller.test_rollouts import hear, number_of, started, version
 

@@ -11,11 +11,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from drlctl.monitoring.node_metrics import EVENTS, LIVE_S, NODE_METRICS, RESULTS, NodeHealth
+from drlctl.runtime.core.device.outcomes import MAX_KINDS, EndedRequests
+from drlctl.runtime.core.node_spec import CLOUD, Plan
 from drlctl.runtime.messages import LATENCY_BOUNDS_S, Drift, PolicyView, StatusReport
 from drlctl.runtime.messages.goals import GoalView
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.node.device.outcomes import MAX_KINDS, EndedRequests
-from drlctl.runtime.protocol.identity import CLOUD, Plan
 from tests.drlctl.processes import ANSWER_LIMIT_S, DaemonProcess, page, run_joined, until
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, make_node, submit
 

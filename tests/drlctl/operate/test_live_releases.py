@@ -29,6 +29,7 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedMove
 from drlctl.runtime.artifacts.store import list_stored_files
+from drlctl.runtime.core.events import LoadRelease
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease, PeerLost
 from drlctl.runtime.factory import identify_code
@@ -46,7 +47,6 @@ from drlctl.runtime.node.workers import memory_plan, provision, release_loader
 from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.release_loader import ReleaseLoader
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
-from drlctl.runtime.protocol.events import LoadRelease
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.description import read_site_scenario

@@ -18,12 +18,12 @@ from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
 from drlctl.policy.generalist import make_general_policy, pack_generalist
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
 from drlctl.runtime.artifacts.losses import Allowance, Evidence, estimate_agreement, find_techniques, name_choice
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decided, Decision
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.site.description import read_description
 from drlctl.site.releases import ReleaseFolder
 from tests.runtime.protocol_helpers import (

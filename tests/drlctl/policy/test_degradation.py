@@ -17,15 +17,15 @@ from drlctl.policy.device_policy import PolicyLoader
 from drlctl.policy.generalist import build_all_decisions, make_general_policy
 from drlctl.policy.model_policy import pack_policy
 from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.core.device.failover import list_backup_decisions
+from drlctl.runtime.core.device.outcomes import name_losses
+from drlctl.runtime.core.node_spec import HostedModel
+from drlctl.runtime.core.policy import RequestLimits
+from drlctl.runtime.core.request import Response
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.device.failover import list_backup_decisions
-from drlctl.runtime.node.device.outcomes import name_losses
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.protocol.identity import HostedModel
-from drlctl.runtime.protocol.policy import RequestLimits
-from drlctl.runtime.protocol.request import Response
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, FULL, INT8, OWN, scenario_of
 from tests.runtime.exact_site import DEVICE, JOB_S, ON_EDGE, ExactSite

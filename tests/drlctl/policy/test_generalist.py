@@ -20,12 +20,12 @@ from drlctl.policy.drift import PROBE_EVERY, PROBE_S
 from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import Tick
 from drlctl.runtime.messages import Breakdown, DecisionOrigin, DeviceReport, NodeTelemetry, Outcome, Pong, Speed, Tier, Work
 from drlctl.runtime.messages.telemetry import MAX_SLOWDOWN
-from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.protocol.events import Tick
 from tests.drlctl.world import released
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import decision, make_device, received, runs, sent, submit, tiny_manifest

@@ -17,17 +17,17 @@ from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.losses import Allowance
+from drlctl.runtime.core.events import CancelRun, Instruction, Tick
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.audit_log import WITHDRAWN_S, AuditLog
 from drlctl.runtime.messages import DeviceReport, Outcome, Ping, Work
 from drlctl.runtime.messages.goals import AuditView, GoalView
 from drlctl.runtime.node.features.audits import MAX_DELAY, URGENT_AFTER, Auditor, _summarise
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.protocol.events import CancelRun, Instruction, Tick
-from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scenario_of
-from tests.runtime.node.device.test_idle import run
+from tests.runtime.core.device.test_idle import run
 from tests.runtime.protocol_helpers import computed, decision, make_device, make_identity, runs, sent, submit
 
 AUDITED = ('lossy.under_pressure=["all"]', "workload.max_similarity=0")

@@ -20,20 +20,21 @@ import pytest
 
 from drlctl.controller.daemon import Daemon
 from drlctl.operate.founding import issue_token, prepare_site
-from drlctl.runtime import accounts, files
+from drlctl.runtime import files
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import Release, ReleasedModel
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.device.ledger import load_ledger, save_ledger
+from drlctl.runtime.core.events import Instruction, KeepLimits, KeepRelease, LoadRelease, ReleaseLoaded
+from drlctl.runtime.core.policy import DEFAULT_LIMITS, RequestLimits, decode_limits
 from drlctl.runtime.errors import InvalidRelease, MalformedMessage, NotAllowed
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, read_allowed
 from drlctl.runtime.messages import DeviceReport, JoinQuery, Message, NodeReport, StatusQuery, Tier
 from drlctl.runtime.messages.health import Condition, Problem
-from drlctl.runtime.node.device.ledger import load_ledger, save_ledger
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.release_record import ReleaseRecord
-from drlctl.runtime.protocol.events import Instruction, KeepLimits, KeepRelease, LoadRelease, ReleaseLoaded
-from drlctl.runtime.protocol.policy import DEFAULT_LIMITS, RequestLimits, decode_limits
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.site.description import parse_description, read_limits
 from drlctl.site.follower import RunningMember, make_query

@@ -18,10 +18,10 @@ from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.objective import Objective, compute_cost_terms
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Techniques
+from drlctl.runtime.core.routes import estimate_finish_s, make_leg
 from drlctl.runtime.energy.model import RadioPower, RadioStates, estimate_request_joules
 from drlctl.runtime.messages import Breakdown, Decision, Observation, Outcome
 from drlctl.runtime.profiling.profile import Cores, Overheads, Profile
-from drlctl.runtime.routes import estimate_finish_s, make_leg
 from tests.envs.observations import to_observation
 from tests.envs.profiles import (
     HEADER_BYTES,

@@ -15,8 +15,8 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import BOUND, CANDIDATE, CANDIDATE_FIELDS, STATE, STATE_FIELDS, Encoder, Features
 from drlctl.envs.observation_batch import RawState
+from drlctl.runtime.core.reports.trends import LEAST_GAP_S
 from drlctl.runtime.messages import Observation, Trends
-from drlctl.runtime.protocol.reports.trends import LEAST_GAP_S
 from tests.envs.observations import to_observation
 from tests.envs.profiles import make_fixed_scenario, make_observation, make_profile
 

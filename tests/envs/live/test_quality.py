@@ -17,13 +17,13 @@ from drlctl.envs.workload import draw_requests
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.losses import name_codec
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.reference import build_reference_profile
-from drlctl.runtime.protocol.policy import RequestLimits
 from tests.runtime.models.answering_networks import unlabelled_pictures
 
 pytestmark = [pytest.mark.live, pytest.mark.long]

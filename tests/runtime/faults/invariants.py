@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import Event, Instruction, Send, Tick
 from drlctl.runtime.messages import Work
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.protocol.events import Event, Instruction, Send, Tick
 
 
 def check_invariants(machine: Machine, event: Event, out: Sequence[Instruction]) -> None:

@@ -9,16 +9,8 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.artifacts.manifest import Manifest
-from drlctl.runtime.energy.model import ComputePower, RadioPower
-from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.inference.cache import CacheConfig
-from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.messages import Contribution, Tier, UpdateHeader
-from drlctl.runtime.node.build import Machine
-from drlctl.runtime.node.device.machine import DeviceMachine
-from drlctl.runtime.node.server import ServerMachine
-from drlctl.runtime.node.workers.input_inspector import Inspector
-from drlctl.runtime.protocol.events import (
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import (
     CancelRun,
     Computed,
     ComputedBatch,
@@ -35,10 +27,18 @@ from drlctl.runtime.protocol.events import (
     TrainerDone,
     TrainingResult,
 )
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.routes import Routing
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.routes import Routing
+from drlctl.runtime.core.server import ServerMachine
+from drlctl.runtime.energy.model import ComputePower, RadioPower
+from drlctl.runtime.errors import SystemFailure
+from drlctl.runtime.inference.cache import CacheConfig
+from drlctl.runtime.inference.filter import FilterConfig
+from drlctl.runtime.messages import Contribution, Tier, UpdateHeader
+from drlctl.runtime.node.build import Machine
+from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.training.common.tasks import Computation, Evaluate, Evaluated, Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, LocalDone, LocalSteps
 from drlctl.runtime.transport.codecs.payload import pack

@@ -17,9 +17,7 @@ import numpy as np
 
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
-from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome, Submit
-from drlctl.runtime.node.build import Machine
-from drlctl.runtime.protocol.events import (
+from drlctl.runtime.core.events import (
     CancelRun,
     Computed,
     Connect,
@@ -32,6 +30,8 @@ from drlctl.runtime.protocol.events import (
     Tick,
     Undelivered,
 )
+from drlctl.runtime.messages import Decided, Decision, Message, Observation, Outcome, Submit
+from drlctl.runtime.node.build import Machine
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.runtime.faults import machines

@@ -8,11 +8,11 @@ import traceback
 
 import pytest
 
+from drlctl.runtime.core.events import Event, Instruction, Received, Send, Tick
+from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.errors import MalformedMessage
 from drlctl.runtime.messages import Offer
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.node.machine import NodeMachine
-from drlctl.runtime.protocol.events import Event, Instruction, Received, Send, Tick
 from drlctl.runtime.transport.frames import count_frame_bytes, to_frames, unseal
 from tests.runtime.faults.invariants import check_invariants
 from tests.runtime.faults.machines import CONTROLLER, EDGES, Worker, every_machine

@@ -8,12 +8,12 @@ from collections import Counter
 import msgspec
 import pytest
 
+from drlctl.runtime.core.events import Announced, ConnectionChanged, Send, Source
+from drlctl.runtime.core.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
+from drlctl.runtime.core.peers.heartbeat import compute_patience_s
+from drlctl.runtime.core.routes import ROUTINGS, Routing
 from drlctl.runtime.messages import DevicesQuery, EpisodeStarted, Failure, Offer, Result, Rollout, StartEpisode
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.protocol.events import Announced, ConnectionChanged, Send, Source
-from drlctl.runtime.protocol.peers.edge_choice import MAX_EDGES, SILENT, UNTRUSTED
-from drlctl.runtime.protocol.peers.heartbeat import compute_patience_s
-from drlctl.runtime.routes import ROUTINGS, Routing
 from tests.runtime.faults import machines
 from tests.runtime.faults.network import DEVICE, EDGE, OTHER, Network, Process
 from tests.runtime.faults.seeds import seeds

@@ -11,11 +11,11 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Send
+from drlctl.runtime.core.routes import ROUTINGS
 from drlctl.runtime.messages import Cancel, Failure, Pong, Receipt, Result
 from drlctl.runtime.messages.common import LARGEST
 from drlctl.runtime.messages.telemetry import CapacityReport, limit_slowdown
-from drlctl.runtime.protocol.events import Send
-from drlctl.runtime.routes import ROUTINGS
 from tests.runtime.faults.network import DECISIONS, DEVICE, EDGE, Process
 from tests.runtime.faults.seeds import seed_cases
 from tests.runtime.faults.test_edges import Edges

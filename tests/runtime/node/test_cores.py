@@ -16,16 +16,16 @@ from msgspec.structs import replace
 import drlctl
 from drlctl.runtime.artifacts import manifest
 from drlctl.runtime.artifacts.examples import load_examples
+from drlctl.runtime.core.events import Run
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.server import ServerMachine
 from drlctl.runtime.inference import engine
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Failure, Result
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.server import ServerMachine
 from drlctl.runtime.node.workers.thread_choice import TRY_EVERY, ThreadChoice
-from drlctl.runtime.protocol.events import Run
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime.node.test_process import serving

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import CancelRun, Instruction, Revoked, Send
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.server import ServerMachine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Failure
-from drlctl.runtime.node.server import ServerMachine
-from drlctl.runtime.protocol.events import CancelRun, Instruction, Revoked, Send
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.downstream import Downstream
 from tests.runtime.protocol_helpers import LOGITS, computed, make_identity, runs, server_of, tiny_manifest, work
 from tests.runtime.queue_simulation import Arrival, OneModelQueue, simulate
 

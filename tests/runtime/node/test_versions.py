@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Instruction
+from drlctl.runtime.core.node_spec import HostedModel
 from drlctl.runtime.messages import Decided, Failure, NodeTelemetry, Observation, Outcome, Pong, Submit, Tier, Work
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.protocol.events import Instruction
-from drlctl.runtime.protocol.identity import HostedModel
 from tests.runtime.protocol_helpers import (
     LOGITS,
     computed,

@@ -13,6 +13,9 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts import manifest as manifests
 from drlctl.runtime.artifacts.losses import Allowance, Evidence
 from drlctl.runtime.artifacts.manifest import Manifest, SegmentFile, StoredFile, name_segment
+from drlctl.runtime.core.device.failover import decide_device_only
+from drlctl.runtime.core.events import Tick
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import OutOfMemory
 from drlctl.runtime.inference import engine as engines
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
@@ -24,11 +27,8 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.building import builder
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.device.failover import decide_device_only
 from drlctl.runtime.node.workers.memory_plan import plan_memory
 from drlctl.runtime.node.workers.provision import Provision
-from drlctl.runtime.protocol.events import Tick
-from drlctl.runtime.protocol.policy import RequestLimits
 from tests.runtime.exact_site import DEVICE, ExactSite, tiny_manifest
 from tests.runtime.models.onnx_files import paint, write
 

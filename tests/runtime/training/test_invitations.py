@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Instruction, Received, Send, Source
+from drlctl.runtime.core.node_spec import Identity
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DataSpec, Enrolment, FitInvite, FitJob, FitQuery, FitStart, Message
-from drlctl.runtime.protocol.events import Instruction, Received, Send, Source
-from drlctl.runtime.protocol.identity import Identity
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.training.common.invitations import VALID_S, Terms, read_invitation, sign_invitation
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import Forget, Prepare

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from drlctl.runtime.core.events import Received
 from drlctl.runtime.messages import FitStart, FitStop, Message
-from drlctl.runtime.protocol.events import Received
 from drlctl.runtime.training.common.tasks import Forget, Prepare, Prepared
 from drlctl.runtime.transport.codecs.payload import Payload
 from tests.runtime.training.world import World, flat_world, job

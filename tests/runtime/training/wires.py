@@ -12,12 +12,12 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from drlctl.runtime.core.events import Instruction, Received, Send, TrainingResult, TrainingTask
+from drlctl.runtime.core.node_spec import Identity
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.messages import DataSpec, FitJob, FitQuery, FitReport, FitStart, LocalSpec, Message, NetworkSpec, TauSpec, Weights
-from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult, TrainingTask
-from drlctl.runtime.protocol.identity import Identity
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.training.access import make_access
 from drlctl.runtime.training.common.ports import Ports
 from drlctl.runtime.training.common.tasks import CancelTask, Save

@@ -15,6 +15,11 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Instruction, Received, Send, TrainingResult, TrainingTask
+from drlctl.runtime.core.node_spec import Identity
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.messages import (
     Contribution,
@@ -32,11 +37,6 @@ from drlctl.runtime.messages import (
     UpdateHeader,
     Weights,
 )
-from drlctl.runtime.protocol.events import Instruction, Received, Send, TrainingResult, TrainingTask
-from drlctl.runtime.protocol.identity import Identity
-from drlctl.runtime.protocol.peers.connection import Connection
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.peers.table import Peers
 from drlctl.runtime.training.aggregation.gradient_code import make_encoding
 from drlctl.runtime.training.common.checkpoint import resume_prepared
 from drlctl.runtime.training.common.ports import Ports

@@ -7,6 +7,20 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.events import (
+    CancelLoad,
+    ConnectionChanged,
+    DropModel,
+    Instruction,
+    KeepRelease,
+    LoadRelease,
+    ModelCopied,
+    ReleaseLoaded,
+    Tick,
+)
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import (
     ManifestQuery,
     NodeTelemetry,
@@ -24,23 +38,9 @@ from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.build import Machine
 from drlctl.runtime.node.features.releases import HANDOVER_S, LINGER_S, Releases
-from drlctl.runtime.protocol.events import (
-    CancelLoad,
-    ConnectionChanged,
-    DropModel,
-    Instruction,
-    KeepRelease,
-    LoadRelease,
-    ModelCopied,
-    ReleaseLoaded,
-    Tick,
-)
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.downstream import Downstream
-from drlctl.runtime.protocol.policy import RequestLimits
 from drlctl.runtime.transport.codecs.payload import pack
+from tests.runtime.core.device.test_policies import ON_DEVICE, ON_EDGE, FixedPolicy, tell
 from tests.runtime.exact_site import ExactSite
-from tests.runtime.node.device.test_policies import ON_DEVICE, ON_EDGE, FixedPolicy, tell
 from tests.runtime.protocol_helpers import (
     CONTROLLER,
     LOGITS,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from drlctl.runtime.core.events import ConnectionChanged
+from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import Decided, DeviceReport, Rollout
 from drlctl.runtime.messages.goals import DeviceGoals
 from drlctl.runtime.node.features.reports import DeviceReports
-from drlctl.runtime.protocol.events import ConnectionChanged
-from drlctl.runtime.protocol.policy import RequestLimits
 from tests.runtime.protocol_helpers import LOGITS, computed, decision, make_device, pass_time, received, sent, submit, tick
 
 

@@ -9,6 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import Inspect, Inspected, Instruction, Run
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import (
@@ -26,11 +30,7 @@ from drlctl.runtime.messages import (
     Work,
 )
 from drlctl.runtime.node.build import Machine
-from drlctl.runtime.node.device.machine import DeviceMachine
 from drlctl.runtime.node.workers.input_inspector import inspect_input
-from drlctl.runtime.protocol.events import Inspect, Inspected, Instruction, Run
-from drlctl.runtime.protocol.identity import HostedModels
-from drlctl.runtime.protocol.peers.downstream import Downstream
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.site.description import read_limits

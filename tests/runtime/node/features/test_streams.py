@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.core.request import Response
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.node.features.frame_filter import StreamName, Streams
-from drlctl.runtime.protocol.request import Response
 from drlctl.runtime.transport.codecs.payload import pack
 
 CONFIG = FilterConfig(threshold=4.0, max_age_s=10.0)

@@ -13,11 +13,11 @@ import pytest
 
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.events import Computed, Run, RunBatch, Send
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.sessions import Cancellation, wait_unless_cancelled
 from drlctl.runtime.messages import Leaving, make_local_id
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, DelayLine
-from drlctl.runtime.protocol.events import Computed, Run, RunBatch, Send
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from tests.runtime.models.onnx_files import add, arrays, write
 

@@ -6,11 +6,11 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.runtime.core.events import Inspect
 from drlctl.runtime.inference.cache import Sketcher
 from drlctl.runtime.inference.thumbnails import make_thumbnail
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.node.workers.input_inspector import Inspector
-from drlctl.runtime.protocol.events import Inspect
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 PICTURE = np.arange(64, dtype=np.uint8).reshape(1, 1, 8, 8)

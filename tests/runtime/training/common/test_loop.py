@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from drlctl.runtime.core.events import TrainingResult
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import DataSpec, FitReport, RoundRecord, TauSpec
-from drlctl.runtime.protocol.events import TrainingResult
 from drlctl.runtime.training.common.tasks import Save
 from drlctl.runtime.training.federated.tasks import Aggregate
 from drlctl.runtime.training.role_assignment import NAMES_BYTES, assign_roles

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import TrainingTask
 from drlctl.runtime.messages import DataSpec, Enrolment, FitReady, FitReport, TauSpec
-from drlctl.runtime.protocol.events import TrainingTask
 from drlctl.runtime.training import participant, session
 from drlctl.runtime.training.common.calls import STALLED
 from drlctl.runtime.training.federated.tasks import LocalSteps, StepsTaken

@@ -7,8 +7,8 @@ from collections import deque
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import Received, Send
 from drlctl.runtime.messages import PartTaken, TensorPart, TensorSpec, Weights
-from drlctl.runtime.protocol.events import Received, Send
 from drlctl.runtime.training.common.parts import MAX_WEIGHTS_BYTES, PART_BYTES, STALLED_S, WINDOW_PARTS, Parts, pack_weights
 from drlctl.runtime.transport.codecs.payload import unpack
 from drlctl.runtime.transport.frames import unseal

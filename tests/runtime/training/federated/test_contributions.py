@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
+from drlctl.runtime.core.events import TrainingResult, TrainingTask
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.messages import Contribution, DataSpec, RoundRecord, Scores, Tally, TauSpec, UpdateHeader
-from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.federated.scores import add_device_scores, add_edge_scores, unpack_counts
 from drlctl.runtime.training.federated.tasks import Decode, LocalDone
 from drlctl.runtime.training.federated.update_codec import UpdateCodec

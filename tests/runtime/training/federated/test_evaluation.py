@@ -8,8 +8,8 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.runtime.core.events import TrainingTask
 from drlctl.runtime.messages import FitJob, Message, Round, RoundRecord, TauSpec
-from drlctl.runtime.protocol.events import TrainingTask
 from drlctl.runtime.training.common.tasks import Evaluate, Evaluated
 from tests.runtime.training.federated.test_rounds import fedavg_by_hand
 from tests.runtime.training.world import LINK_S, STEP_S, World, flat_world, job, loss_on_test_split

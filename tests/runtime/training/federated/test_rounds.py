@@ -8,6 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.runtime.core.events import TrainingResult, TrainingTask
 from drlctl.runtime.errors import InvalidCheckpoint
 from drlctl.runtime.messages import (
     Contribution,
@@ -26,7 +27,6 @@ from drlctl.runtime.messages import (
     TauSpec,
     UpdateHeader,
 )
-from drlctl.runtime.protocol.events import TrainingResult, TrainingTask
 from drlctl.runtime.training.aggregation.differential_privacy import account
 from drlctl.runtime.training.aggregation.update import Update
 from drlctl.runtime.training.common.checkpoint import resume_prepared

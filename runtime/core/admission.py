@@ -1,0 +1,127 @@
+"""Admission control: the rule by which nodes refuse requests that they do not expect to be answered in time.
+
+    slack    time until the deadline, minus the least time that the request needs: computations, links there and back
+    refuse   if the request would wait longer than USABLE_SLACK of its slack
+
+Each node applies the rule to its own queue, whose state it knows. It assumes that the request waits nowhere else. So a
+request that waits nowhere is refused only if it cannot be on time at all.
+
+Without a reserve, an overloaded node would plan to answer every request just before its deadline, and many answers would be late.
+The simulators use the same rule.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TypeVar
+
+import numpy as np
+
+from drlctl.runtime.core.latency import Estimate
+from drlctl.runtime.inference.tenancy import Refusal
+
+USABLE_SLACK = 0.9
+"""Part of its slack that a request may wait. The rest is for durations that are longer than expected."""
+CURRENT_S = 1.0
+"""Measured durations older than this are no reason to refuse a request. So a node that refuses everything tries again."""
+SMOOTHING = 0.2
+"""Weight of the latest computation in the pace."""
+STALL_S = 0.05
+"""A delay up to this long counts as a stall of the host, and not as a sign that the host is slow."""
+ROUNDING_S = 1e-9
+"""Differences up to this are rounding errors."""
+
+Seconds = TypeVar("Seconds", float, np.ndarray)
+
+
+def compute_max_wait_s(slack_s: Seconds) -> Seconds:
+    """The longest time for which a request with this slack may wait; negative if it cannot be on time."""
+    return USABLE_SLACK * slack_s + ROUNDING_S
+
+
+def fits_queue(estimate: Estimate, due_at_s: float, at_s: float) -> bool:
+    """Whether the rule admits an attempt that ends on this node, even with its expected duration in place of its least one."""
+    return estimate.expected_at_s - estimate.local_s - at_s <= compute_max_wait_s(due_at_s - estimate.local_s - at_s)
+
+
+def refuse_if_late(wait_s: float, needed_s: float, left_s: float) -> Refusal | None:
+    """Refuse a request that would wait `wait_s` and then need `needed_s`, if its deadline is in `left_s`. None if it may wait."""
+    if wait_s <= compute_max_wait_s(left_s - needed_s):
+        return None
+    if needed_s > left_s:
+        return Refusal(reason="deadline", message=f"the deadline is in {left_s:.3g} s, and the request needs at least {needed_s:.3g} s")
+    text = f"the request would wait {wait_s:.3g} s and then need {needed_s:.3g} s, too long for a deadline in {left_s:.3g} s"
+    return Refusal(reason="wait", message=text)
+
+
+class Pace:
+    """The duration of a node's computations relative to their expected duration: a smoothed average.
+
+    Expected durations were measured on the host that built the model. Other hosts, and busy ones, take another time.
+    """
+
+    def __init__(self, is_fixed: bool = True) -> None:
+        """`is_fixed`: whether computations take the expected time unless a measurement says otherwise, as on emulated tiers."""
+        self._is_fixed = is_fixed
+        self._value = self._latest = 1.0
+        self.deviation = 0.0
+        """Mean deviation of the computations from the average, as a share of it. A wait has this reserve for the running job."""
+        self._fastest = math.inf
+        """The lowest value that `usual` has had."""
+        self._measured_at_s = -math.inf
+        self.usual = 1.0
+        """The pace without a recent computation."""
+
+    def assume(self, pace: float) -> None:
+        """Set the usual and the current pace to a value that the node has measured over a longer time."""
+        self.usual = self._value = pace
+        self._fastest = min(self._fastest, pace)
+
+    def add(self, took_s: float, expected_s: float, at_s: float) -> None:
+        """Add a computation that ended at `at_s`. A very long one counts as twice the average, because hosts stall now and then.
+
+        A very short one shows at once that a slow node has recovered.
+        """
+        if expected_s > 0:
+            self._latest = took_s / expected_s
+            # Jump to a pace of under half the average, but not below the best usual pace. Before `assume`, there is no jump.
+            if 2 * (recovered := max(self._latest, self._fastest)) < self._value:
+                self._value = recovered
+            change = min(self._latest / self._value - 1, 1.0)
+            self._value *= 1 + SMOOTHING * change
+            if not self._is_fixed:
+                self.deviation += SMOOTHING * (abs(change) - self.deviation)
+            self._measured_at_s = at_s
+
+    def confirm(self, error: float, at_s: float) -> None:
+        """Keep the estimate after a computation whose relative error is due to other jobs."""
+        self._value = self._latest = self.estimate(at_s)
+        self.deviation += SMOOTHING * (abs(error) - self.deviation)
+        self._measured_at_s = at_s
+
+    @property
+    def last(self) -> float:
+        """The smoothed pace, however old its measurement is."""
+        return self._value
+
+    def estimate(self, at_s: float) -> float:
+        """The smoothed pace if it was measured recently; otherwise the usual pace."""
+        if at_s - self._measured_at_s <= CURRENT_S:
+            return self._value
+        return self.usual
+
+    def estimate_overrun(self, running_s: float, expected_s: float) -> float:
+        """How many times as long as expected a running computation will take.
+
+        One that already takes far longer is assumed to need half as long again.
+        """
+        is_overrun = not self._is_fixed and expected_s > 0 and running_s > 2 * expected_s + STALL_S
+        if is_overrun:
+            return 1.5 * running_s / expected_s
+        return 1.0
+
+    def estimate_least(self, at_s: float) -> float:
+        """An optimistic estimate of the pace, on which refusals may be based; 0 if the pace is unknown."""
+        if at_s - self._measured_at_s <= CURRENT_S:
+            return min(self._value, self._latest)
+        return float(self._is_fixed)  # with fixed times, the pace is known to be 1

@@ -1,0 +1,53 @@
+"""Admission control for the device's own event loop, when requests come faster than it handles them.
+
+Every request passes the loop several times. Once the loop has a standing queue, all of them are
+late, although the servers may be idle. A shed request needs no decision or transfer, so shedding
+some keeps the others on time. A burst or a stall sheds nothing, because its queue soon drains.
+
+Source: Nichols and Jacobson, Controlling queue delay, CACM 2012.
+"""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.runtime.core.admission import STALL_S
+
+TARGET_SHARE = 0.1
+"""The share of its deadline for which a request may wait for the loop, each time that it passes."""
+MIN_TARGET_S = 0.01
+"""A shorter wait is usual on a busy host, whatever the load."""
+STANDING_SHARE = 0.7
+"""A queue is a standing one if requests have waited in it for this share of the recent time."""
+MIN_MEMORY_S = 0.5
+"""The recent time is this long, or one deadline if that is longer."""
+SATURATED_S = 2.0
+"""The loop counts as saturated for this long after a request was shed."""
+
+
+def is_long_lag(lag_s: float, deadline_s: float) -> bool:
+    """Whether a request has waited too long for the event loop."""
+    return lag_s > max(TARGET_SHARE * deadline_s, MIN_TARGET_S)
+
+
+class LagGuard:
+    """Follows the time for which new requests have waited for the event loop."""
+
+    def __init__(self) -> None:
+        self.saturated_until_s = -math.inf
+        """Until then, the loop has no spare capacity for late work."""
+        self._queued_share = 0.0
+        self._last_at_s = -math.inf
+
+    def admit(self, lag_s: float, deadline_s: float, at_s: float) -> bool:
+        """Whether the loop has time for a request that has waited `lag_s` for it."""
+        memory_s = max(MIN_MEMORY_S, deadline_s)
+        gap_s = at_s - self._last_at_s
+        self._last_at_s = at_s
+        self._queued_share *= math.exp(-gap_s / memory_s)
+        self._queued_share += min(lag_s, gap_s, STALL_S) / memory_s  # one long pause is no queue
+
+        if not is_long_lag(lag_s, deadline_s) or self._queued_share < STANDING_SHARE:
+            return True
+        self.saturated_until_s = at_s + SATURATED_S
+        return False

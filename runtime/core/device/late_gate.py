@@ -1,0 +1,68 @@
+"""Decides when late work may use a device's link, where nothing can preempt it.
+
+Each new miss closes the link to late work for a while. So in lasting overload no late work is sent,
+and late work that causes misses slows itself down. If the servers have answered no request on time
+lately, there is nothing to protect, and the link stays open for short transfers.
+
+A transfer that would take too much of the other requests' slack follows the same rule as a long
+late job on an accelerator (queue/late_queue.py). It waits for a quiet time, or goes at a low rate.
+"""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.runtime.core.queue.late_queue import QUIET_S, SLACK_SHARE, TRICKLE_SHARE
+from drlctl.runtime.core.request import Attempt
+
+PAUSE_FACTOR = 50
+"""A miss closes the link for this many transfers, so late work costs at most 2 % of its capacity."""
+LONGEST_PAUSE_S = 3.0
+"""The link opens this long after the last miss at the latest."""
+PROTECTED_S = 10.0
+"""How long a timely response shows that the SLO can be met. It outlasts a dip or a stall."""
+
+
+class LateGate:
+    """The gate of one device."""
+
+    def __init__(self) -> None:
+        self._paused_until_s = -math.inf
+        self._protected_until_s = -math.inf
+        self._offloaded_at_s = -math.inf
+        self._trickle_at_s = -math.inf
+        self._pause_s = 0.0
+        self._slack_s = math.inf
+
+    def note_offload(self, attempt: Attempt, num_others: int, at_s: float) -> None:
+        """An attempt goes to a server, whose `num_others` other devices may share the link."""
+        shared_s = attempt.estimate.link_s * (1 + num_others)
+        if attempt.request.is_late:
+            self._trickle_at_s = max(self._trickle_at_s, at_s + shared_s / TRICKLE_SHARE)
+            return
+
+        self._offloaded_at_s = at_s
+        self._pause_s = PAUSE_FACTOR * shared_s
+        self._slack_s = attempt.request.deadline_s - attempt.estimate.least_s
+
+    def note_timely_response(self, at_s: float) -> None:
+        """A server has answered a request within its SLO."""
+        self._protected_until_s = at_s + PROTECTED_S
+
+    def note_miss(self, at_s: float) -> None:
+        """A request has missed its SLO."""
+        until_s = max(self._paused_until_s, at_s) + self._pause_s
+        self._paused_until_s = min(until_s, at_s + LONGEST_PAUSE_S)
+        self._trickle_at_s = max(self._trickle_at_s, at_s + QUIET_S)
+
+    def is_protecting(self, at_s: float) -> bool:
+        """Whether late work shares the link with requests that can be on time."""
+        return at_s < min(self._protected_until_s, self._offloaded_at_s + QUIET_S)
+
+    def find_open_at_s(self, link_s: float) -> float:
+        """From when late work may be sent that occupies the link for this long."""
+        open_at_s = min(self._paused_until_s, self._protected_until_s)
+        if link_s > SLACK_SHARE * self._slack_s:
+            # This holds even without timely responses, because such transfers may be what prevents them.
+            return max(open_at_s, min(self._offloaded_at_s + QUIET_S, self._trickle_at_s))
+        return open_at_s

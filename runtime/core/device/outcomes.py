@@ -1,0 +1,311 @@
+"""The outcomes of a device's requests: the answer, the parts of the latency, the energy, and their totals.
+
+A `Span` has the durations on a server. Its dwell is the time from the arrival of the work until the reply left.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from drlctl.runtime.artifacts.losses import find_techniques, name_choice
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.device.ledger import Ledger
+from drlctl.runtime.core.device.request import DeviceRequest, ExitAnswer
+from drlctl.runtime.core.events import Send
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.node_spec import Plan
+from drlctl.runtime.core.request import Attempt, Failed, Response
+from drlctl.runtime.energy.model import ComputePower
+from drlctl.runtime.energy.radio import Radio, Transmission
+from drlctl.runtime.errors import MalformedMessage
+from drlctl.runtime.inference.answers import find_best_class, has_declared_types, is_answer
+from drlctl.runtime.inference.boxes import are_objects
+from drlctl.runtime.messages import (
+    ANSWERED,
+    LATENCY_BOUNDS_S,
+    TIERS,
+    Breakdown,
+    DecidedBy,
+    DecisionCount,
+    LatencyCounts,
+    NodeTelemetry,
+    Outcome,
+    Ping,
+    Reason,
+    Span,
+    Status,
+    Submit,
+)
+from drlctl.runtime.messages.common import OmittedOutputs
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, unpack
+
+NO_SPAN = Span()
+NO_SERVER = NodeTelemetry(tier="edge")
+NO_RESPONSE = Response(NO_PAYLOAD, 0)
+ReadAnswer = Callable[[Manifest, str, int, Payload], ExitAnswer | None]
+_Kind = tuple[str, str, int, tuple[bool, bool, bool], DecidedBy, Status]
+"""Model, variant, exit, the tiers that compute, who decided, and how the request ended."""
+MAX_KINDS = 300
+"""Largest number of kinds of requests that are counted separately. Clients may choose decisions, so without a limit they could fill memory,
+messages and the monitoring system. Further kinds count as requests of the variant `other`, without a place."""
+
+
+def read_answer(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> ExitAnswer | None:
+    """Read the prediction and the confidence from an exit's output; None if the model cannot have computed this output."""
+    try:
+        tensors = unpack(logits).tensors
+    except MalformedMessage:
+        return None
+    if not is_answer(manifest, variant, exit, tensors, omitted):
+        return None
+    prediction, confidence = find_best_class(manifest, tensors) or (None, None)
+    return ExitAnswer(prediction=prediction, confidence=confidence, exit=exit)
+
+
+def read_objects(manifest: Manifest, variant: str, exit: int, objects: Payload) -> ExitAnswer | None:
+    """Read the answer to a request that wants a detector's objects; None if the exit or the objects are invalid."""
+    try:
+        is_valid = 0 <= exit < len(manifest.exit_ends) and are_objects(unpack(objects).tensors)
+    except MalformedMessage:
+        return None
+    if is_valid:
+        return ExitAnswer(prediction=None, confidence=None, exit=exit)
+    return None
+
+
+def is_well_formed(manifest: Manifest, variant: str, exit: int, logits: Payload, omitted: OmittedOutputs = ()) -> bool:
+    """Whether an exit's output has the right types and shapes. If `read_answer` refuses such an output, it is not finite."""
+    try:
+        return has_declared_types(manifest, variant, exit, unpack(logits).tensors, omitted)
+    except MalformedMessage:
+        return False
+
+
+def name_losses(manifest: Manifest, plan: Plan | None, response: Response) -> str:
+    """The lossy techniques that produced a response; empty if it is exact. Of the exits, only the one that was taken counts."""
+    used = {}
+    if plan is not None and (plan.losses or response.exit != plan.decision.exit):
+        used = find_techniques(manifest, replace(plan.decision, exit=response.exit, early_exit=False))
+    if response.reused not in ("no", "cache-exact"):
+        used[response.reused] = response.reused
+    return name_choice(used) if used else ""
+
+
+class Outcomes:
+    """Accounts for the energy and traffic of requests, builds their outcomes, and counts them."""
+
+    def __init__(self, node: NodeMachine, power: ComputePower, radio: Radio, ledger: Ledger) -> None:
+        self.totals = EndedRequests()
+        self.heartbeat_joules = 0.0
+        """Radio energy of the heartbeats since the last accepted request. The next one gets it, whatever its decision."""
+        self._node = node
+        self._computing_watts = power.compute_above_idle_joules(1.0)
+        self._radio = radio
+        self._ledger = ledger
+
+    def restart(self) -> None:
+        """Reset the radio to idle and forget the energy of heartbeats, for a new episode."""
+        self._radio.restart()
+        self.heartbeat_joules = 0.0
+
+    def charge_sending(self, attempt: Attempt, send: Send) -> None:
+        """Charge the traffic and the radio energy of an attempt's Work."""
+        attempt.sending_joules = self._radio.transmit(
+            Transmission(at_s=attempt.sent_at_s, num_bytes=send.num_bytes, duration_s=send.sending_s)
+        )
+        if self._ledger.has_prices:
+            self._ledger.charge_traffic(accounts.estimate_traffic(send.num_bytes))
+
+    def charge_other(self, send: Send, at_s: float) -> None:
+        """Charge another message to a server. A heartbeat wakes the radio, or keeps it awake."""
+        is_ping = isinstance(send.message, Ping)
+        if self._ledger.has_prices:
+            self._ledger.charge_traffic(accounts.estimate_traffic(send.num_bytes) if send.num_bytes else is_ping * accounts.HEARTBEAT_BYTES)
+        if is_ping and self._radio.has_memory:
+            joules = self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
+            self.heartbeat_joules += joules
+            accounts.spend(self._ledger.balance.energy, joules)
+
+    def measure_joules(self, request: DeviceRequest) -> float:
+        """The energy of an ended request's inspection and attempts. Call it once. The rows of a batch share its duration."""
+        joules = 0.0
+        if (inspected := request.inspected) is not None:
+            joules += self._computing_watts * (inspected.finished_at_s - inspected.started_at_s)
+        for attempt in request.attempts:
+            joules += attempt.sending_joules + self._computing_watts * (attempt.computed_at_s - attempt.started_at_s) / max(
+                1, attempt.batch
+            )
+            if attempt.returned_bytes and self._radio.power.states:  # without states, receiving is free
+                joules += self._radio.transmit(Transmission(at_s=attempt.answered_at_s, num_bytes=attempt.returned_bytes, direction="down"))
+        return joules
+
+    def record_refusal(self, submit: Submit, failed: Failed, next_version: str) -> Outcome:
+        """Count a refused request and build its outcome. A request for an outdated version is no failure, because its client repeats it.
+
+        `next_version`: the model's version for the client's next request; empty if it stays the same.
+        """
+        self._node.counters["outdated" if next_version and failed.status == "bad_input" else f"failed_{failed.status}"] += 1
+        return Outcome(
+            request_id=submit.request_id,
+            status=failed.status,
+            message=failed.message,
+            latency_s=submit.waited_s,
+            deadline_s=submit.deadline_s,
+            breakdown=Breakdown(client_s=submit.waited_s),
+            tenant=submit.tenant,
+            next_version=next_version,
+            next_deadline_s=self._node.limits.deadline_s,
+            next_timeout_s=self._node.limits.timeout_s,
+        )
+
+    def record_end(self, request: DeviceRequest, end: Response | Failed, next_version: str, at_s: float) -> Outcome:
+        """Count an accepted request that has ended, and build its outcome."""
+        node = self._node
+        submit = request.submit
+        latency_s = submit.waited_s + at_s - request.arrived_at_s
+        status: Status
+        if isinstance(end, Failed):
+            status = end.status
+        else:
+            status = "late" if submit.grace_s and latency_s > submit.deadline_s else "ok"
+        response = end if isinstance(end, Response) else NO_RESPONSE
+        answer = request.answer
+        first = request.first
+        last = request.computed or (request.attempts[-1] if request.attempts and not request.is_late and response is NO_RESPONSE else first)
+        if first is not None and last is not first:
+            request.decided_by = "fallback"
+            request.reason = _explain_failover(first)
+            node.counters["overdue" if request.reason == "overdue" else "decided_again"] += 1
+        joules = self.measure_joules(request)
+        node.counters["results" if status == "ok" else f"failed_{status}"] += 1
+        if self._ledger.has_prices:
+            accounts.charge_energy(self._ledger.balance, joules, answer is not None and response.reused == "no")
+        self.totals.add(last.plan if last is not None else None, request.decided_by, status, latency_s)
+        edge, cloud = (*(last.upstream_spans if last is not None else ()), NO_SPAN, NO_SPAN)[:2]
+        peer = node.peers.find(last.route if last is not None else None)
+        servers = peer.connection.servers if peer is not None else {}
+        sent_bytes = sum(map(attrgetter("sent_bytes"), request.attempts))
+        return Outcome(
+            request_id=submit.request_id,
+            status=status,
+            message=end.message if isinstance(end, Failed) else "",
+            decision=last.plan.decision if last is not None else None,
+            first_decision=first.plan.decision if first is not None and first is not last else None,
+            decided_by=request.decided_by,
+            latency_s=latency_s,
+            deadline_s=submit.deadline_s,
+            breakdown=_break_down_latency(request, last, edge, cloud, at_s),
+            exit=answer.exit if answer is not None else None,
+            prediction=answer.prediction if answer is not None else None,
+            confidence=answer.confidence if answer is not None else None,
+            correct=_is_right(request, answer) if submit.label else None,
+            energy_joules=joules + request.heartbeat_joules,
+            link_bytes=(sent_bytes, edge.sent_bytes),
+            down_bytes=(sum(map(attrgetter("returned_bytes"), request.attempts)), edge.returned_bytes),
+            leakage=1.0 if sent_bytes else 0.0,  # envs/live/system.py replaces it by the profile's measurement
+            memory_bytes=(node.memory_bytes, servers.get("edge", NO_SERVER).memory_bytes, servers.get("cloud", NO_SERVER).memory_bytes),
+            losses=request.losses,
+            reused=response.reused,
+            reused_at=response.reused_at,
+            tenant=request.tenant,
+            batch=(last.batch if last is not None else 0, edge.batch, cloud.batch),
+            route=last.sent_to if last is not None else "",
+            next_version=next_version,
+            next_deadline_s=node.limits.deadline_s,
+            next_timeout_s=node.limits.timeout_s,
+        )
+
+
+def _explain_failover(first: Attempt) -> Reason:
+    if not isinstance(first.end, Failed):
+        return "overdue"
+    return "peer_lost" if first.end.status == "peer_lost" else "refused"
+
+
+def _is_right(request: DeviceRequest, answer: ExitAnswer | None) -> bool | None:
+    """Whether the answer is the class of the request's label; None for an answer that is no class."""
+    if answer is None or answer.prediction is None:
+        return None
+    classes = request.hosted.manifest.classes
+    return request.submit.label == (classes[answer.prediction] if answer.prediction < len(classes) else str(answer.prediction))
+
+
+def _break_down_latency(request: DeviceRequest, last: Attempt | None, edge: Span, cloud: Span, at_s: float) -> Breakdown:
+    """Divide the latency of a request into parts that do not overlap. All time before its last attempt began counts as queueing.
+
+    Other hosts report only durations. The time on a link is the wait for the reply minus the dwell of the node that replied.
+    """
+    reuse_s = request.reuse_s
+    decided_at_s = min(request.arrived_at_s + reuse_s + request.deciding_s, at_s)
+    # The end of each part. The clock stands still during an event, so the policy's time may reach into the parts after it.
+    began_at_s = computed_at_s = sent_at_s = answered_at_s = at_s
+    codec_s = 0.0
+    if last is not None:
+        began_at_s = max(decided_at_s, last.started_at_s or last.sent_at_s or at_s)
+        computed_at_s = max(began_at_s, last.computed_at_s)
+        sent_at_s = max(computed_at_s, last.sent_at_s)
+        answered_at_s = max(sent_at_s, last.sent_at_s and (last.answered_at_s or at_s))
+        codec_s = min(last.codec_s, computed_at_s - began_at_s)
+    return Breakdown(
+        client_s=request.submit.waited_s,
+        decision_s=max(0.0, decided_at_s - request.arrived_at_s - reuse_s),
+        queue_s=(began_at_s - decided_at_s, edge.queue_s, cloud.queue_s),
+        compute_s=(computed_at_s - began_at_s - codec_s, edge.compute_s, cloud.compute_s),
+        codec_s=(codec_s, edge.codec_s, cloud.codec_s),
+        serialise_s=(sent_at_s - computed_at_s, _compute_rest_s(edge), _compute_rest_s(cloud)),
+        transfer_s=(answered_at_s - sent_at_s - edge.dwell_s, edge.upstream_s - cloud.dwell_s),
+        postprocess_s=at_s - answered_at_s,
+        reuse_s=(reuse_s, edge.reuse_s, cloud.reuse_s),
+    )
+
+
+def _compute_rest_s(span: Span) -> float:
+    """The time that a node spent on handling messages: its dwell time minus all other known parts."""
+    known_s = span.queue_s + span.compute_s + span.codec_s + span.upstream_s + span.reuse_s
+    return span.dwell_s - known_s
+
+
+class EndedRequests:
+    """Totals of the ended requests: by decision, and by latency."""
+
+    def __init__(self) -> None:
+        self._kinds: Counter[_Kind] = Counter()
+        self._latencies = [0] * (len(LATENCY_BOUNDS_S) + 1)
+        self._total_s = 0.0
+
+    def add(self, plan: Plan | None, decided_by: DecidedBy, status: Status, latency_s: float) -> None:
+        """Count a request that has ended."""
+        if plan is not None:
+            decision = plan.decision
+            kind = (decision.model, decision.variant, decision.exit, plan.has_stages, decided_by, status)
+            if len(self._kinds) >= MAX_KINDS and kind not in self._kinds:
+                kind = (decision.model, "other", 0, (False, False, False), decided_by, status)
+            self._kinds[kind] += 1
+        if status in ANSWERED:
+            self._latencies[bisect_left(LATENCY_BOUNDS_S, latency_s)] += 1
+            self._total_s += latency_s
+
+    def decisions(self) -> tuple[DecisionCount, ...]:
+        """Numbers of ended requests by model, variant, exit, computing tiers, decider and status."""
+        return tuple(
+            DecisionCount(
+                model=model,
+                variant=variant,
+                exit=exit,
+                place="+".join(tier for tier, computes in zip(TIERS, computes_on, strict=True) if computes),
+                decided_by=decided_by,
+                status=status,
+                num_requests=number,
+            )
+            for (model, variant, exit, computes_on, decided_by, status), number in self._kinds.items()
+        )
+
+    def count_latencies(self) -> LatencyCounts:
+        """The histogram and the sum of the latencies of successful requests."""
+        return LatencyCounts(numbers=tuple(self._latencies), total_s=self._total_s)

@@ -1,0 +1,106 @@
+"""Counts each request of a device once: as on time, or as a miss as soon as its deadline passes.
+
+The ledger has the count for the present SLO. The node's counters have the totals since its start:
+
+    slo_on_time, slo_missed    the requests that met or missed their deadline
+    unanswered                 the misses without an Outcome: still waiting, or given up by clients
+"""
+
+from __future__ import annotations
+
+import math
+
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.clients import KnownClient
+from drlctl.runtime.core.device.ledger import Ledger
+from drlctl.runtime.core.device.request import DeviceRequest
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.messages import Outcome, Status
+
+SHORTEST_SHARE = 0.9
+"""A caller's deadline or timeout down to this share of the SLO stands for the SLO.
+
+Frontends subtract their own time, and a client's timer starts before the device's.
+"""
+OUT_OF_TIME = ("late", "deadline", "overload")
+
+
+class SloCounter:
+    """Counts the requests of applications, but neither bad inputs nor experiments on a site."""
+
+    def __init__(self, node: NodeMachine, ledger: Ledger) -> None:
+        self.fastest_s: dict[str, float] = {}
+        """Model version -> the lowest latency of a response that was on time."""
+        self._node = node
+        self._ledger = ledger
+        self._uncounted: dict[DeviceRequest, float] = {}
+        """Unfinished request -> the SLO at its arrival."""
+        self._overdue: set[DeviceRequest] = set()
+        """The unfinished requests that have been counted as misses."""
+
+    def watch(self, request: DeviceRequest) -> None:
+        """Follow a request that the device has accepted."""
+        if not self._is_experiment(request.caller):
+            self._uncounted[request] = self._node.limits.deadline_s
+
+    def count_overdue(self, at_s: float) -> None:
+        """Count the unfinished requests whose deadline has passed."""
+        overdue = [each for each in self._uncounted if _measure_age_s(each, at_s) > each.deadline_s]
+        for request in overdue:
+            self._count_unanswered(request)
+            self._overdue.add(request)
+
+    def count_end(self, request: DeviceRequest, outcome: Outcome) -> None:
+        """Count a request that has got its outcome, unless it was counted as overdue."""
+        if request in self._uncounted:
+            self._count(outcome.status, request.deadline_s, self._uncounted.pop(request))
+        elif request in self._overdue:
+            self._overdue.remove(request)
+            self._node.counters["unanswered"] -= 1
+
+        version = request.hosted.version
+        if outcome.status == "ok" and outcome.latency_s < self.fastest_s.get(version, math.inf):
+            self.fastest_s[version] = outcome.latency_s
+
+    def count_cancellation(self, request: DeviceRequest, at_s: float) -> None:
+        """Count a miss if the client has waited until the deadline. Otherwise nothing is known."""
+        has_waited = _measure_age_s(request, at_s) >= SHORTEST_SHARE * request.deadline_s
+        if has_waited and request in self._uncounted:
+            self._count_unanswered(request)
+
+        self._uncounted.pop(request, None)
+        self._overdue.discard(request)
+
+    def count_refusal(self, caller: KnownClient, outcome: Outcome) -> None:
+        """Count a request that the device has refused on arrival."""
+        if not self._is_experiment(caller):
+            self._count(outcome.status, outcome.deadline_s, self._node.limits.deadline_s)
+
+    def count_frontend_refusal(self, status: Status) -> None:
+        """Count a request that a frontend has refused, and so never reaches the device."""
+        self._node.counters[f"failed_{status}"] += 1
+        slo_s = self._node.limits.deadline_s
+        self._count(status, deadline_s=slo_s, slo_s=slo_s)
+
+    def _is_experiment(self, caller: KnownClient) -> bool:
+        return caller.has_episode and self._node.is_on_site
+
+    def _count_unanswered(self, request: DeviceRequest) -> None:
+        self._node.counters["unanswered"] += 1
+        self._count("late", request.deadline_s, self._uncounted.pop(request))
+
+    def _count(self, status: Status, deadline_s: float, slo_s: float) -> None:
+        """`deadline_s`: the request's own. `slo_s`: the SLO at its arrival."""
+        if status == "bad_input":
+            return
+        is_missed = status != "ok"
+        self._node.counters["slo_missed" if is_missed else "slo_on_time"] += 1
+
+        is_present_slo = slo_s == self._node.limits.deadline_s
+        had_too_little_time = status in OUT_OF_TIME and deadline_s < SHORTEST_SHARE * slo_s
+        if is_present_slo and not had_too_little_time:
+            accounts.count_request(self._ledger.balance, is_missed=is_missed)
+
+
+def _measure_age_s(request: DeviceRequest, at_s: float) -> float:
+    return request.submit.waited_s + at_s - request.arrived_at_s

@@ -1,0 +1,420 @@
+"""The state machine that every node has: its parts, and which of them handles an event.
+
+Requests pass through the pipeline (pipeline.py). Heartbeats, telemetry and episodes are here, and features plug in (plugins.py).
+The owner of the machine, a device (device/machine.py) or a server (server.py), accepts requests, answers them, and empties `out`.
+
+`peers` are the nodes above. `peers.above` is the home edge of a device, or the cloud of an edge, and `peers.up` is the connection to it.
+`peers.further` are a device's other edges in use. `peers.active` are all of these, and former edges that still hold requests.
+`down` keeps track of the nodes below. In a message from below, `event.peer` is the id of the sender's connection.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from typing import Any, TypeVar
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from drlctl.runtime import messages
+from drlctl.runtime.core import events
+from drlctl.runtime.core.clients import Clients, KnownClient
+from drlctl.runtime.core.episode_start import EpisodeStarts
+from drlctl.runtime.core.events import Event, Instruction, Received
+from drlctl.runtime.core.node_spec import HostedModels, Identity
+from drlctl.runtime.core.peers.contention import compute_mean_jobs
+from drlctl.runtime.core.peers.downstream import Downstream
+from drlctl.runtime.core.peers.table import Peer, Peers
+from drlctl.runtime.core.pipeline import Pipeline
+from drlctl.runtime.core.plugins import EpisodeBegan, Extension, Faulted, Hooks, Notice, RequestHook
+from drlctl.runtime.core.policy import DEFAULT_LIMITS
+from drlctl.runtime.core.reports.other_versions import OtherVersions
+from drlctl.runtime.core.reports.recent_faults import RecentFaults
+from drlctl.runtime.core.reports.state_notes import StateNotes
+from drlctl.runtime.core.request import Failed
+from drlctl.runtime.host.software import SOFTWARE_VERSION
+from drlctl.runtime.keys.identity import split_address
+from drlctl.runtime.messages import NOBODY, Receipt, StartEpisode, StatusReport, extract_client
+from drlctl.runtime.messages.health import MAX_ERROR_CHARS, UNREACHED, Condition
+
+Feature = TypeVar("Feature")
+
+
+class NodeMachine:
+    """The parts that every node has. It passes each event to the part that handles it."""
+
+    def __init__(self, identity: Identity, models: HostedModels, peers: Peers, downstream: Downstream) -> None:
+        self.identity = identity
+        self.throttle_bytes_per_s: int | None = None
+        """The bandwidth that the dashboard has set for the uplink. Used only for the node's status."""
+        self.models = models
+        self.peers = peers
+        self.down = downstream
+        self.limits = DEFAULT_LIMITS
+        self.is_on_site = False
+        """Whether it runs a site's release."""
+        self.out: list[Instruction] = []
+        """The instructions that follow from the present event."""
+        self.clients = Clients()
+        self.counters: Counter[str] = Counter()
+        self.is_stopping = False
+        self.is_sick = False
+        """Whether the machine has failed its self-test, and computes nothing."""
+        self.pipeline = Pipeline(identity, models, peers, downstream.bytes_of, self.counters, self.out)
+        self.scheduler = self.pipeline.scheduler
+        self.memory_bytes = 0
+        """Peak resident set size at the latest Tick."""
+        self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores, time_factor=identity.time_factor)
+        """The node's latest speeds and number of workers, in the form of telemetry."""
+        self._providers: dict[str, tuple[str, ...]] = {}
+        self.episodes = EpisodeStarts(peers, downstream)
+        self.condition = Condition()
+        self._recent_faults = RecentFaults(identity.tier)
+        self._notes = StateNotes()
+        self._other_versions = OtherVersions(identity.name)
+        self._features: list[Extension | RequestHook[Any]] = []
+        self._extensions: list[Extension] = []
+
+    def plug(self, *features: Extension | RequestHook[Any]) -> None:
+        """Add features. They are called in this order."""
+        self._features += features
+        self._extensions = [each for each in self._features if isinstance(each, Extension)]
+        self.pipeline.hooks = Hooks([each for each in self._features if isinstance(each, RequestHook)])
+
+    def get_feature(self, kind: type[Feature]) -> Feature:
+        """The feature of this class."""
+        return next(each for each in self._features if isinstance(each, kind))
+
+    def notify(self, notice: Notice) -> bool:
+        """Pass a notice to the extensions that handle it. Returns whether there are any."""
+        kind = type(notice.message if isinstance(notice, Received) else notice)
+        is_handled = False
+        for extension in self._extensions:
+            if kind in extension.handles:
+                self.out += extension.handle(notice)
+                is_handled = True
+        return is_handled
+
+    def handle(self, event: Event) -> None:
+        """Process an event that the owning device or server does not handle itself."""
+        match event:
+            case Received(source="up"):
+                self._handle_from_peer(event)
+            case Received(source="down"):
+                self._handle_from_below(event)
+            case events.Tick():
+                self._on_tick(event)
+            case events.Computed():
+                self.pipeline.on_computed((event,), event.at_s)
+            case events.ComputedBatch():
+                self.pipeline.on_computed(event.rows, event.at_s)
+            case events.ConnectionChanged():
+                self._on_connection(event)
+            case events.Undelivered():
+                self._on_undelivered(event)
+            case events.NotUnderstood():
+                self.counters["malformed"] += 1
+                self.out += self._other_versions.add(event.sender, self._name_sender(event), event.error, event.at_s)
+            case events.Rejected():
+                self.counters["malformed"] += 1
+            case events.Stop():
+                self.is_stopping = True
+                self.out += self.down.leave()
+            case _ if not self.notify(event):
+                self.counters["unexpected"] += 1
+
+    def _name_sender(self, event: events.NotUnderstood) -> str:
+        if event.source == "down":
+            return event.sender or "a client or a downstream node"
+        above = "edge" if self.identity.tier == "device" else "cloud"
+        return f"the {above if event.source == 'up' else event.source} at {split_address(event.sender)[0]}"
+
+    def _handle_from_below(self, event: Received) -> None:
+        match message := event.message:
+            case messages.Ping():
+                self.down.register(event.peer, event.at_s)
+                load = self.down.measure_others_load(event.peer, event.at_s, is_probe=bool(event.payload.frames))
+                share = self.down.compute_others_share(event.peer, event.at_s)
+                pong = self.make_pong(message.sequence, event.at_s, load, share, self.down.count_others(event.peer, event.at_s))
+                self.out.append(
+                    self.down.send_control(event.peer, replace(pong, receipt=self.make_receipt(event.peer, event.member, event.at_s)))
+                )
+            case messages.Leaving():
+                # While this node stops, the message confirms that it may. Otherwise the sender has left for another node.
+                (self.down.release if self.is_stopping else self.down.forget)(event.peer)
+                self.notify(event)
+            case StartEpisode():
+                self.start_episode(self.clients.find(event.peer, message.client), message, event.at_s)
+            case messages.ResumeEpisode():
+                self.out += self.episodes.resume(self.clients.find(event.peer, message.client), message, event.at_s)
+            case _ if not self.notify(event):
+                self.counters["unexpected"] += 1
+
+    # ------------------------------------------------------------ peers
+
+    def _handle_from_peer(self, event: Received) -> None:
+        peer = self.peers.by_name.get(event.peer)
+        if peer is None or peer not in self.peers.active:
+            self.counters["unexpected"] += peer is None
+            return
+        peer.connection.note_message(event.at_s)
+        match message := event.message:
+            case messages.Result() | messages.Failure():
+                self.pipeline.on_reply(peer, message, event)
+            case messages.Pong():
+                if peer.on_pong(message, event.at_s):  # it answers a probe of the link, for which the start of an episode may wait
+                    self.out += self.episodes.answer()
+            case messages.Ack():
+                peer.connection.on_ack(message.request_id, event.at_s)
+            case messages.Leaving():
+                peer.connection.on_leaving()
+            case messages.EpisodeStarted():
+                self.episodes.note_started(peer.name, message)
+                self.out += self.episodes.answer()
+            case _ if peer is not self.peers.above or not self.notify(event):
+                self.counters["unexpected"] += 1
+        if not peer.attempts and not peer.connection.takes_work:  # a peer that wants to stop may do so now
+            self.out += peer.connection.release()
+
+    def _on_connection(self, event: events.ConnectionChanged) -> None:
+        """Use what the socket knows about a connection, before a heartbeat is missed."""
+        if event.change == "closed":
+            self._other_versions.forget(event.peer.decode(errors="replace"))
+        self.notify(event)
+        peer = self.peers.by_name.get(event.peer)
+        if peer is not None and peer in self.peers.active:
+            peer.connection.note_change(event)
+            if not peer.connection.is_reachable:
+                self._on_unreachable(peer, event.at_s)
+
+    def _on_unreachable(self, peer: Peer, at_s: float) -> None:
+        peer.connection.forget_transfers()
+        if peer is not self.peers.above:  # for that one, the start of an episode keeps waiting
+            self.episodes.note_lost(peer.name)
+            self.out += self.episodes.answer()
+        for attempt in [each for each in peer.attempts.values() if each.state == "upstream"]:
+            self.pipeline.end(attempt, Failed("peer_lost", f"the {self.identity.tier} lost its upstream node"), at_s)
+
+    def _on_undelivered(self, event: events.Undelivered) -> None:
+        if event.target != "controller":
+            self.counters[f"undelivered_{event.target}"] += 1
+        if event.target != "up":
+            return
+        if event.request_id >= 0 and extract_client(event.request_id) == NOBODY:  # no client's request, so it is an extension's transfer
+            self.notify(event)
+        for peer in self.peers.active:  # the event names no peer
+            peer.connection.forget(event.request_id)
+            if (attempt := peer.attempts.get(event.request_id)) is not None and attempt.state == "upstream":
+                self.pipeline.end(
+                    attempt, Failed("peer_lost", f"the {self.identity.tier}'s upstream node did not accept the work"), event.at_s
+                )
+
+    # ------------------------------------------------------------ time
+
+    @property
+    def next_tick_at_s(self) -> float:
+        """When a Tick is due: for a timeout, the scheduler, an extension or a heartbeat."""
+        due_s = min(self.pipeline.next_timeout_at_s, self.scheduler.next_start_at_s)
+        for extension in self._extensions:
+            due_s = min(due_s, extension.next_tick_at_s)
+        for peer in self.peers.active:
+            beat = peer.connection.heartbeat
+            due_s = min(due_s, beat.next_ping_at_s, beat.lost_at_s)
+        return due_s
+
+    def _on_tick(self, tick: events.Tick) -> None:
+        self.memory_bytes = tick.memory_bytes or self.memory_bytes
+        if tick.is_sick is not None:
+            self.is_sick = tick.is_sick
+        if tick.condition is not None:
+            self.update_condition(tick.condition, tick.at_s)
+        if tick.speeds is not None or tick.providers is not None:
+            self._follow_workers(tick)
+        # Only one Tick every second or two has the memory, so it also triggers the slow chores.
+        for extension in self._extensions:
+            if tick.at_s >= extension.next_tick_at_s or (tick.memory_bytes and events.Tick in extension.handles):
+                self.out += extension.handle(tick)
+        for peer in self.peers.active:
+            self.out += peer.connection.tick(tick.at_s)
+            if not peer.connection.heartbeat.is_reachable:
+                self._on_unreachable(peer, tick.at_s)
+            elif not peer.attempts:
+                self.out += peer.connection.release()
+            self.out += peer.connection.take_notes()
+        if tick.memory_bytes:
+            self.out += self._notes.check(self.counters, tick.at_s)
+
+    def _follow_workers(self, tick: events.Tick) -> None:
+        speeds = self._own_speeds.speeds if tick.speeds is None else tick.speeds
+        self._providers = self._providers if tick.providers is None else tick.providers
+        capacities = self.scheduler.capacities
+        capacities.follow(speeds, self._providers)
+        self._own_speeds = replace(self._own_speeds, speeds=speeds, cores=capacities.find_first().parallelism)
+
+    # ------------------------------------------------------------ reports
+
+    def update_condition(self, of_process: Condition, at_s: float) -> None:
+        """Add the faults of requests and peers to those that the process knows."""
+        self._recent_faults.follow_slo(self.limits.deadline_s, self.counters)
+        faults = of_process.faults | self._recent_faults.find(self.counters, self.limits.goals.in_time, at_s)
+        if self.identity.tier == "edge" and self.peers.up is not None and not self.peers.up.takes_work:
+            faults["link"] = UNREACHED.format("cloud")
+        if conflict := self._find_privacy_conflict():
+            faults["goal"] = conflict
+        found = {kind: text[:MAX_ERROR_CHARS] for kind, text in faults.items() if text}
+        self.condition = Condition(self.identity.instance, of_process.membership, found)
+
+    def _find_privacy_conflict(self) -> str:
+        """Why a device must refuse the requests for a model; empty if it need not."""
+        if min([self.limits.max_similarity, *self.limits.tenant_similarities.values()]) == 1:
+            return ""
+        for name, hosted in self.models.in_use.items():
+            absent = self.scheduler.capacities.find(hosted).speed.absent
+            if set(hosted.manifest.list_allowed_variants(self.limits.allowance)) <= set(absent):
+                return (
+                    f"refuses requests for {name}, which does not fit its memory, and the privacy limit forbids sending inputs;"
+                    " give it more memory, or allow a smaller variant with --degrade"
+                )
+        return ""
+
+    @property
+    def is_emulated(self) -> bool:
+        """Whether the node's speed or link is emulated."""
+        return self.identity.slowdown > 1 or self.identity.has_emulated_link or self.throttle_bytes_per_s is not None
+
+    def collect_telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
+        """The node's own telemetry, then that of the reachable nodes above."""
+        return (self.make_own_telemetry(at_s), *(self.peers.up.get_telemetry(at_s) if self.peers.up is not None else ()))
+
+    def make_own_telemetry(self, at_s: float) -> messages.NodeTelemetry:
+        """The node's report about itself."""
+        capacity = self.scheduler.capacities.find_first()
+        return messages.NodeTelemetry(
+            tier=self.identity.tier,
+            backlog_s=self.scheduler.queue.backlog_s(at_s),
+            num_waiting=self.scheduler.queue.num_waiting,
+            memory_bytes=self.memory_bytes,
+            num_overruns=self.counters.get("overruns", 0),
+            tenants=self.scheduler.queue.list_backlogs() if len(self.identity.tenancy.tenants) > 1 else (),
+            pace=capacity.pace.estimate_least(at_s),
+            versions=self.models.versions,
+            other_versions=self.models.other_versions,
+            cores=capacity.parallelism,
+            speeds=self._own_speeds.speeds,
+            mean_jobs=compute_mean_jobs(self.down.jobs, at_s),
+            batch_gain=capacity.batch_gain,
+            max_batch=capacity.max_batch,
+            capacities=self.scheduler.capacities.report(at_s),
+            time_factor=self.identity.time_factor,
+            is_sick=self.is_sick or UNSET,
+        )
+
+    def make_receipt(self, peer: bytes, member: str, at_s: float) -> Receipt | None:
+        """The receipt for the next message to a downstream node, with the backlog that it would meet; None for a client."""
+        if (arrivals := self.down.take_arrivals(peer, at_s)) is None:
+            return None
+        queue = self.scheduler.queue
+        capacities = self.scheduler.capacities
+        return Receipt(
+            at_s=at_s,
+            # A cloud's receipt goes to an edge, which passes it on to all its devices.
+            backlog_s=queue.backlog_s(at_s, member if self.identity.tier == "edge" else None),
+            num_waiting=queue.num_waiting,
+            pace=capacities.find_first().pace.estimate_least(at_s),
+            arrivals=arrivals,
+            capacities=capacities.report(at_s),
+        )
+
+    @property
+    def speeds(self) -> tuple[messages.NodeTelemetry, ...]:
+        """Telemetry of this node and of those above, in which only speeds and cores are current. It is quick enough for each request."""
+        return (self._own_speeds, *(self.peers.up.last_telemetry if self.peers.up is not None else ()))
+
+    def make_pong(
+        self, sequence: int, at_s: float, others_load: float = 0.0, others_share: float = 0.0, num_others: int = 0
+    ) -> messages.Pong:
+        """The answer to the ping with this number. The last three arguments describe how others than the ping's sender use this node."""
+        up = self.peers.up
+        links = tuple(up.list_link_views(at_s)) if up is not None else ()
+        # The share on this node, then the one that the node above has reported about itself.
+        shares = (others_share, *up.others_shares[:1]) if up is not None else (others_share,)
+        return messages.Pong(
+            sequence=sequence,
+            nodes=self.collect_telemetry(at_s),
+            links=links,
+            others_load=others_load,
+            others_shares=shares,
+            num_others=num_others,
+        )
+
+    def status(self, request_id: int, at_s: float) -> StatusReport:
+        """The node's status. `request_id`: the id of the status query."""
+        status = StatusReport(
+            request_id=request_id,
+            name=self.identity.name,
+            tier=self.identity.tier,
+            pid=self.identity.pid,
+            host=self.identity.host,
+            processor=self.identity.processor,
+            deadline_s=self.limits.deadline_s,
+            timeout_s=self.limits.timeout_s,
+            emulated=self.is_emulated,
+            telemetry=self.collect_telemetry(at_s),
+            links=tuple(self.peers.up.list_link_views(at_s)) if self.peers.up is not None else (),
+            counters=dict(self.counters),
+            models=self.models.names,
+            providers=self._providers,
+            stopping=self.is_stopping,
+            software=SOFTWARE_VERSION,
+            upgrades=self._other_versions.list_sentences(at_s),
+            condition=self.condition,
+        )
+        for extension in self._extensions:
+            status = extension.describe(status, at_s)
+        return status
+
+    # ------------------------------------------------------------ episodes, the end, and errors
+
+    def start_episode(self, client: KnownClient, start: StartEpisode, at_s: float) -> bool:
+        """Drop the client's requests, and start its episode here and on the other nodes.
+
+        If no other client is present, the state that clients share is reset too. Returns whether it was.
+        """
+        client.asked_at_s = -math.inf  # it is not present until the first request of its new episode
+        for request in [each for each in self.pipeline.requests.values() if extract_client(each.request_id) == client.number]:
+            self.pipeline.finish(request, None, at_s)
+        is_reset = not self.pipeline.requests and not start.is_guest and self.clients.is_alone(client, at_s)
+        if is_reset:
+            self.scheduler.queue.clear_waiting()
+            self.pipeline.estimator.sizes.forget()
+        self.notify(EpisodeBegan(client.number, is_reset))
+        self.out += [*self.episodes.begin(client, start, at_s), *self.episodes.answer()]
+        return is_reset
+
+    def may_stop(self, at_s: float) -> bool:
+        """Whether, after a Stop, all accepted requests have ended, and no node below may still send one."""
+        return not self.pipeline.requests and not self.down.is_needed(at_s)
+
+    def on_fault(self, event: Event, exc: Exception) -> None:
+        """Report a programming error that an event revealed. Its sender gets a failure, or is cut off if no answer is possible."""
+        self.pipeline.note_fault(event, exc)
+        self.notify(Faulted(event))
+        if isinstance(event, Received) and event.source == "down":
+            answer = _make_fault_answer(event.message)
+            self.out.append(events.CutOff(peer=event.peer) if answer is None else self.down.send_control(event.peer, answer))
+
+
+def _make_fault_answer(message: messages.Message) -> messages.Message | None:
+    """The answer to a message that caused an error; None if its sender expects none."""
+    request_id = getattr(message, "request_id", None)
+    if not isinstance(request_id, int):
+        return None
+    if isinstance(message, messages.Submit):
+        text = "the request caused an error in the device"
+        return messages.Outcome(
+            request_id=request_id, status="internal", message=text, deadline_s=message.deadline_s, tenant=message.tenant
+        )
+    client, attempt = (message.client, message.attempt) if isinstance(message, messages.Work) else (0, 0)
+    text = "the message caused an error in this node"
+    return messages.Failure(request_id=request_id, status="internal", message=text, client=client, attempt=attempt)

@@ -1,0 +1,352 @@
+"""Estimates of a link's delay and of its rates up and down, from the times of pings, acknowledgements and answers.
+
+The delay is half the shortest recent round trip. The rate comes from many acknowledgements (runtime/transport/rate_filter.py).
+There are three round trips. `2 * delay_s` serves the estimates here. `round_trip_s` gives the deviation for the heartbeat.
+`filter.round_trip_s` is subtracted from an acknowledgement's time, which leaves the sending time.
+
+connection.py keeps a LinkEstimate, and passes it each measurement: `on_pong` for the delay, `on_ack` for the rate up, and `on_answer`
+for the rate down. The `estimate_*_s` functions serve admission control. Those for sending are optimistic, so that doubt refuses no request.
+The compiled simulator compiles this module.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from drlctl.runtime.core.admission import CURRENT_S
+from drlctl.runtime.core.latency import LEAD_S
+from drlctl.runtime.core.peers.congestion import Congestion, add_link_time, forget_congestion
+from drlctl.runtime.transport.rate_filter import SHORTEST_S, RateFilter, add_ping, add_sample, estimate_noise_s
+
+PROBE_BYTES = 4096
+"""Size of a probe, which is sent only to measure the rate. One or two packets tell little. A payload of this size or more is large."""
+RETEST_AFTER_S, RETEST_FACTOR = 0.1, 2.0
+"""A slow transfer is a reason to avoid the link for this time, plus this multiple of its own."""
+PROBE_AFTER_S = 5.0
+"""A rate estimate older than this is measured again with a probe, if the link is idle."""
+CONFIRM_AFTER_S = 0.25
+"""Replaces PROBE_AFTER_S after a sudden drop of the rate, because policies avoid a link for as long as it seems slow."""
+UNKNOWN_RATE_BYTES_PER_S = 1e6
+"""Estimate before any measurement: 8 Mbit/s, about the median LTE uplink of public measurements."""
+UNKNOWN_AGE_S = 1e3
+DELAY_MEMORY = 0.05
+"""How fast the shortest round trip moves towards longer ones, per ping."""
+EMPTY_FACTOR = 1.25
+"""A ping within this multiple of the shortest round trip has met no queue."""
+JITTER_S = 0.05
+"""A small payload can take this long on a fast link, so that is no reason for a probe."""
+PACKET_BYTES, SCHEDULING_S = 1500, 0.1
+"""A busy or throttled host can delay a packet this long (the default period of Linux's CPU quotas), which says nothing of the rate."""
+LARGE_LASTS_S = 10.0
+"""A payload that is smaller than a probe counts only if there was no larger one for this long."""
+ANSWER_LASTS = 20.0
+"""A downlink measurement is valid for LARGE_LASTS_S plus this many of its sending times. Then a request may try a slow link again."""
+CLOCK_DRIFT = 5e-4
+"""Largest relative difference between the speeds of two clocks: 500 ppm, the frequency limit of NTP (RFC 5905)."""
+MEAN_SMOOTHING, DEVIATION_SMOOTHING = 1 / 8, 1 / 4
+"""Weights of a new time. Source: RFC 6298, 2011, section 2."""
+
+
+@dataclass(slots=True)
+class Transfer:
+    """A payload that is not acknowledged yet."""
+
+    num_bytes: int = 0
+    sent_at_s: float = 0.0
+    reply_at_s: float = 0.0
+    """For Work, whose acknowledgement is delayed: when the next message with a receipt is expected. 0 for other payloads."""
+    budget_s: float = 0.0
+    """For Work that can be on time: its deadline, minus the time that it needs on machines."""
+    num_in_flight: int = 0
+    """For such Work: the attempts on its route when it was sent, itself included."""
+
+
+@dataclass(slots=True)
+class LinkEstimate:
+    """The estimates of one link."""
+
+    rate_bytes_per_s: float = UNKNOWN_RATE_BYTES_PER_S
+    """The rate up, as `filter` estimated it at `measured_at_s`."""
+    measured_at_s: float = -math.inf
+    is_current: bool = False
+    """False while the rate must be measured again: in a new episode, after a pause and after an outage."""
+    has_dropped: bool = False
+    """Whether the rate seems to have dropped: a payload took more than twice as long as expected. One lost packet can cause that."""
+    filter: RateFilter = field(default_factory=RateFilter)
+
+    has_pinged: bool = False
+    delay_s: float = 0.0
+    round_trip_s: float = 0.0
+    """Smoothed round-trip time of all pings."""
+    deviation_s: float = 0.0
+    """Mean deviation of the round-trip times."""
+
+    acknowledged_at_s: float = -math.inf
+    """When the last payload of any size was acknowledged."""
+    last_bytes: float = 1.0
+    """Size of the last acknowledged payload."""
+    last_s: float = 0.0
+    """Its sending time: at the filter's rate if it was a sample for the filter, else as measured."""
+    large_at_s: float = -math.inf
+    """When the last payload of at least the size of a probe was acknowledged."""
+    busy_until_s: float = -math.inf
+    """When the last byte of the acknowledged payloads left this node."""
+    answer_bytes: float = 0.0
+    """Mean size of the large answers on the way down."""
+    answer_s: float = 0.0
+    """Mean sending time of the large answers."""
+    answered_at_s: float = -math.inf
+    abandoned_until_s: float = -math.inf
+    """Until when the responses of abandoned attempts may occupy the downlink."""
+    clock_offset_s: float = math.inf
+    """The least recent difference between the arrival of a receipt and the peer's clock in it."""
+    clock_read_at_s: float = 0.0
+    down_s: float = 0.0
+    """The time that the last receipt has spent on the downlink, beyond the delay."""
+    mean_down_s: float = 0.0
+    """Its mean. The responses of a batch leave together, and wait there for each other."""
+    congestion: Congestion = field(default_factory=Congestion)
+
+
+# ---------------------------------------------------------------- measurements
+
+
+def date_receipt(link: LinkEstimate, clock_s: float, num_bytes: float, at_s: float) -> float:
+    """When a message of this size would have arrived if it were empty. `clock_s`: the peer's clock when it sent the message."""
+    link.clock_offset_s = min(at_s - clock_s, link.clock_offset_s + CLOCK_DRIFT * (at_s - link.clock_read_at_s))
+    link.clock_read_at_s = at_s
+    empty_at_s = min(at_s, max(0.0, clock_s + link.clock_offset_s))
+    may_have_queued = at_s - link.answered_at_s < CURRENT_S
+    if num_bytes < PROBE_BYTES and not may_have_queued:
+        empty_at_s = at_s
+    link.down_s = at_s - empty_at_s
+    link.mean_down_s += MEAN_SMOOTHING * (link.down_s - link.mean_down_s)
+    return empty_at_s
+
+
+def on_ack(link: LinkEstimate, transfer: Transfer, at_s: float) -> None:
+    """Measure the rate with the acknowledgement of a payload.
+
+    The payload's last byte left one round trip ago. Its first byte left at `sent_at_s`, or after the payloads before it.
+    For a delayed acknowledgement, `at_s` is when an immediate one would have come. It is useless if a later payload was measured first.
+    """
+    if at_s < link.acknowledged_at_s:
+        return
+    if transfer.num_in_flight:
+        link_s = at_s - transfer.sent_at_s + link.down_s
+        add_link_time(link.congestion, link_s, transfer.budget_s, estimate_extra_delay_s(link), transfer.num_in_flight, at_s)
+
+    left_at_s = at_s - link.filter.round_trip_s
+    sending_s = left_at_s - max(transfer.sent_at_s, link.busy_until_s)
+    link.busy_until_s = max(left_at_s, link.busy_until_s)
+    link.acknowledged_at_s = at_s
+    link.last_bytes = transfer.num_bytes
+    is_large = transfer.num_bytes >= PROBE_BYTES
+    is_noise = transfer.num_bytes <= PACKET_BYTES and transfer.num_bytes / link.rate_bytes_per_s < sending_s < SCHEDULING_S
+    lasts_s = math.inf if is_noise else LARGE_LASTS_S
+    if is_large:
+        link.large_at_s = at_s
+    elif at_s - link.large_at_s < lasts_s:  # a small payload tells little about the rate, but can call for a probe
+        link.has_dropped = link.has_dropped or sending_s > max(2 * PROBE_BYTES / link.rate_bytes_per_s, JITTER_S)
+        link.last_s = max(sending_s, SHORTEST_S)
+        return
+
+    # Compare the payload's time at the filter's rate before and after this sample. Before the first sample, that time is 0.
+    expected_s = transfer.num_bytes * link.filter.s_per_byte
+    add_sample(link.filter, float(transfer.num_bytes), sending_s, at_s)
+    link.last_s = transfer.num_bytes * link.filter.s_per_byte
+    # The filter holds back a slow sample that may be due to a lost packet. Then only the measured time shows the drop.
+    link.has_dropped = 0 < 2 * expected_s < (sending_s if link.filter.doubted_bytes else link.last_s)
+    link.last_s = min(link.last_s, expected_s or math.inf)  # it may have waited for another sender
+    link.rate_bytes_per_s = 1 / link.filter.s_per_byte
+    link.measured_at_s = at_s
+    # After a small payload a probe is still wanted, unless the link has never carried a large one.
+    link.is_current = is_large or link.large_at_s == -math.inf
+
+
+def on_answer(link: LinkEstimate, num_bytes: float, empty_at_s: float, at_s: float) -> None:
+    """Measure the way down with a large answer. One of under half the recent size is ignored, and one of twice that size starts anew.
+
+    An empty answer would have come at `empty_at_s`. The rest is jitter and sending time.
+    """
+    if num_bytes < PROBE_BYTES:
+        return
+    is_known = get_recent_answer_s(link, at_s) > 0
+    if is_known and 2 * num_bytes < link.answer_bytes:
+        return
+    weight = DEVIATION_SMOOTHING if is_known and num_bytes < 2 * link.answer_bytes else 1.0
+    # An answer cannot use the link before the previous one has arrived.
+    began_at_s = max(empty_at_s + _estimate_jitter_s(link), link.answered_at_s)
+    link.answer_s += weight * (max(at_s - began_at_s, SHORTEST_S) - link.answer_s)
+    link.answer_bytes += weight * (num_bytes - link.answer_bytes)
+    link.answered_at_s = at_s
+
+
+def on_abandon(link: LinkEstimate, answer_s: float, at_s: float) -> None:
+    """Reserve the downlink for the response of an abandoned attempt, which may be on its way.
+
+    If the next attempt took its place at once, a queue on the downlink that makes every response
+    late would hardly drain.
+    """
+    link.abandoned_until_s = max(link.abandoned_until_s, at_s) + answer_s
+
+
+def on_pong(link: LinkEstimate, round_trip_s: float, was_alone: bool) -> None:
+    """A ping was answered. `was_alone`: whether no payload was on the link before it."""
+    round_trip_s = max(round_trip_s, 0.0)
+    if was_alone:
+        add_ping(link.filter, round_trip_s)
+    if not link.has_pinged:
+        link.has_pinged = True
+        link.round_trip_s = round_trip_s
+        link.delay_s = round_trip_s / 2
+    if round_trip_s < EMPTY_FACTOR * 2 * link.delay_s:  # the queue that a pause should drain has gone
+        link.congestion.paused_until_s = -math.inf
+    # The delay falls at once, and rises slowly. A ping behind a payload shows a queue, not a longer way.
+    link.delay_s = min(round_trip_s / 2, link.delay_s)
+    if was_alone:
+        link.delay_s += DELAY_MEMORY * (round_trip_s / 2 - link.delay_s)
+    link.deviation_s += DEVIATION_SMOOTHING * (abs(round_trip_s - link.round_trip_s) - link.deviation_s)
+    link.round_trip_s += MEAN_SMOOTHING * (round_trip_s - link.round_trip_s)
+
+
+def forget_rate(link: LinkEstimate) -> None:
+    """The link has other rates from now on, so the next sample alone counts."""
+    link.is_current = link.has_dropped = False
+    link.filter.s_per_byte = link.filter.doubted_bytes = 0.0
+    link.last_s = link.answer_s = link.mean_down_s = 0.0
+    link.abandoned_until_s = -math.inf
+    forget_congestion(link.congestion)
+
+
+def share_rate(source: LinkEstimate, target: LinkEstimate) -> None:
+    """Copy the estimates that come from payloads to another connection over the same link. It keeps its own round-trip times."""
+    target.rate_bytes_per_s = source.rate_bytes_per_s
+    target.measured_at_s = source.measured_at_s
+    target.is_current = source.is_current
+    target.has_dropped = source.has_dropped
+    target.filter.s_per_byte = source.filter.s_per_byte
+    target.filter.variance = source.filter.variance
+    target.filter.sampled_at_s = source.filter.sampled_at_s
+    target.filter.doubted_bytes = source.filter.doubted_bytes
+    target.acknowledged_at_s = source.acknowledged_at_s
+    target.last_bytes = source.last_bytes
+    target.last_s = source.last_s
+    target.large_at_s = source.large_at_s
+    target.busy_until_s = source.busy_until_s
+
+
+def doubt_downlink(link: LinkEstimate, at_s: float) -> None:
+    """Only a large response can measure the downlink, so an old estimate improves until one is tried."""
+    if _is_outdated(link.answer_s, link.answered_at_s, at_s):
+        link.answer_s /= 2
+
+
+def doubt(link: LinkEstimate, at_s: float) -> bool:
+    """Distrust the rates that no recent transfer confirms. Returns whether a probe has become due."""
+    doubt_downlink(link, at_s)
+    is_due = link.is_current and _is_outdated(link.last_s, link.acknowledged_at_s, at_s)
+    if is_due:
+        link.is_current = False
+    return is_due
+
+
+def _is_outdated(took_s: float, measured_at_s: float, at_s: float) -> bool:
+    return at_s - measured_at_s > RETEST_AFTER_S + RETEST_FACTOR * min(took_s, CURRENT_S)
+
+
+def needs_probe(link: LinkEstimate, num_others: int, at_s: float) -> bool:
+    """Whether the rate should be measured again. Devices that may share a congested link take turns."""
+    turn_s = min(num_others * RETEST_AFTER_S, PROBE_AFTER_S / 2)
+    if link.congestion.window < math.inf and compute_age_s(link, at_s) < turn_s:
+        return False
+    return not link.is_current or compute_age_s(link, at_s) > (CONFIRM_AFTER_S if link.has_dropped else PROBE_AFTER_S)
+
+
+# ---------------------------------------------------------------- expectations
+
+
+def compute_age_s(link: LinkEstimate, at_s: float) -> float:
+    """Time since the last measurement of the rate."""
+    if link.measured_at_s > -math.inf:
+        return at_s - link.measured_at_s
+    return UNKNOWN_AGE_S
+
+
+def get_recent_answer_s(link: LinkEstimate, at_s: float) -> float:
+    """The sending time of a large answer; 0 if it was not measured lately."""
+    if at_s - link.answered_at_s < LARGE_LASTS_S + ANSWER_LASTS * link.answer_s:
+        return link.answer_s
+    return 0.0
+
+
+def estimate_sending_s(link: LinkEstimate, num_bytes: float, at_s: float) -> float:
+    """Least seconds to send a payload; 0 without a recent acknowledgement.
+
+    It scales the last payload's time by the size. A round trip and the jitter in that time do not grow for a larger payload.
+    """
+    if _is_outdated(link.last_s, link.acknowledged_at_s, at_s):
+        return 0.0
+    share = num_bytes / link.last_bytes
+    # `growing_s` is the part of the last time that surely grows with the size. A payload of up to two probes shows none.
+    if link.last_bytes > 2 * PROBE_BYTES:
+        growing_s = max(0.0, link.last_s - 2 * link.delay_s - JITTER_S)
+    else:
+        growing_s = 0.0
+    return min(share, 1.0) * link.last_s + max(share - 1.0, 0.0) * growing_s
+
+
+def estimate_until_sent_s(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> float:
+    """Least seconds until these payloads have left."""
+    free_at_s = link.busy_until_s
+    for transfer in transfers:
+        free_at_s = max(free_at_s, transfer.sent_at_s) + estimate_sending_s(link, transfer.num_bytes, at_s)
+    return max(0.0, free_at_s - at_s)
+
+
+def estimate_until_ack_s(link: LinkEstimate, transfers: Iterable[Transfer], num_bytes: float, at_s: float) -> float:
+    """Least seconds until the acknowledgement of a payload that is sent now, behind these."""
+    return estimate_until_sent_s(link, transfers, at_s) + estimate_sending_s(link, num_bytes, at_s) + 2 * link.delay_s
+
+
+def compute_lead_s(link: LinkEstimate) -> float:
+    """The backlog that a device may put on its uplink. Jitter blurs the rate, so it calls for more."""
+    return LEAD_S + estimate_extra_delay_s(link)
+
+
+def estimate_extra_delay_s(link: LinkEstimate) -> float:
+    """What jitter often adds to the shortest round trip."""
+    return 2 * _estimate_jitter_s(link)
+
+
+def _estimate_jitter_s(link: LinkEstimate) -> float:
+    """The spread of the delay. More than half of the delay is rather a queue of other senders."""
+    return min(estimate_noise_s(link.filter), link.delay_s / 2)
+
+
+def convert_deadline_s(link: LinkEstimate, due_at_s: float, answer_s: float, slack_s: float) -> float:
+    """When the peer must send a response, on its own clock. It is -inf before the first receipt.
+
+    The offset between the clocks includes the delay back. The reserve for the downlink is at most
+    half of the request's slack, because a peer that gives up too early wastes the upload.
+    """
+    reserve_s = min(max(answer_s, link.mean_down_s), max(0.0, slack_s) / 2)
+    return due_at_s - link.clock_offset_s - reserve_s
+
+
+def expect_queue(link: LinkEstimate, transfers: Iterable[Transfer], at_s: float) -> tuple[float, float]:
+    """The bytes of these payloads that have not left yet, and how late the next acknowledgement is.
+
+    Work is assumed to leave at the estimated rate. Other payloads count in full, because they are acknowledged at once.
+    """
+    free_at_s = link.busy_until_s
+    reply_at_s = math.inf
+    other_bytes = 0.0
+    for transfer in transfers:
+        free_at_s = max(free_at_s, transfer.sent_at_s) + transfer.num_bytes / link.rate_bytes_per_s
+        reply_at_s = min(reply_at_s, max(free_at_s + 2 * link.delay_s, transfer.reply_at_s))
+        if not transfer.reply_at_s:
+            other_bytes += transfer.num_bytes
+    return max(other_bytes, (free_at_s - at_s) * link.rate_bytes_per_s), max(0.0, at_s - reply_at_s)

@@ -1,0 +1,288 @@
+"""The table of peers: the nodes to which this one may send work.
+
+A device's peers are its edges. One of them is its home edge, the node above. It keeps the others ready (edge_choice.py), or uses them as
+further routes (runtime/core/routes.py).
+An edge's only peer is the cloud. The cloud has none.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+
+import msgspec
+
+from drlctl.runtime.core.events import Send
+from drlctl.runtime.core.node_spec import CLOUD, EDGE
+from drlctl.runtime.core.peers import congestion, contention, heartbeat, link_estimate
+from drlctl.runtime.core.peers.breaker import Breakers
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.request import Attempt, Request
+from drlctl.runtime.messages import (
+    Cancel,
+    Failure,
+    Offer,
+    Pong,
+    Receipt,
+    Result,
+    Work,
+    extract_client,
+    extract_request_id,
+    make_local_id,
+)
+from drlctl.runtime.messages.common import LARGEST
+from drlctl.runtime.transport.codecs.payload import Payload
+
+MAX_ABANDONED = 4096
+"""Most abandoned request ids that are remembered: four times the largest `max_in_flight`."""
+
+
+class RouteLoad(msgspec.Struct):
+    """The expected backlogs of a route's servers, and what this node's unfinished attempts need of them."""
+
+    edge_s: float = 0.0
+    cloud_s: float = 0.0
+    own_edge_s: float = 0.0
+    own_cloud_s: float = 0.0
+    num_on_edge: int = 0
+    num_in_cloud: int = 0
+    wan_bytes: int = 0
+    downlink_s: float = 0.0
+    """The time until their responses have crossed the downlink."""
+
+
+@dataclass(slots=True, eq=False)
+class Peer:
+    """What a node knows about one peer."""
+
+    connection: Connection
+    """Whether it is reachable, the speed of its link, and its latest reports: backlog, pace and versions of models."""
+    attempts: dict[int, Attempt] = field(default_factory=dict)
+    """The unfinished attempts that it has, or will get after this node's own stages, by local id. Each holds a share of its credits."""
+    abandoned: dict[int, int] = field(default_factory=dict)
+    """Local id -> how often this node has stopped waiting for a request with it.
+
+    Clients may use an id again. So a request carries this count as its `attempt`, and a late answer with an older count is ignored.
+    """
+    breakers: Breakers = field(default_factory=Breakers)
+    """The circuit breakers, with which a device avoids a failing tier on this route for a while."""
+
+    is_trusted: bool = True
+    """Whether a device may connect to this edge. The following fields are also those of a device's edges."""
+    is_open: bool = False
+    """Whether there is a connection. With keys, both sides have then proved theirs."""
+    offer: Offer | None = None
+    """The edge's latest offer."""
+    offered_at_s: float = 0.0
+    answers: bool = False
+    """Whether the edge answers the queries for its offer."""
+    is_leaving: bool = False
+    """Whether the edge has said that it is stopping."""
+    num_unanswered: int = 0
+    """Number of periodic queries for its offer since the last sign of the edge."""
+    round_trip_s: float = 0.0
+    """Round trip of the last answered query."""
+    num_sent: int = 0
+    """Number of requests sent to this peer."""
+    name: bytes = field(init=False)
+    """Its address, which identifies it in `Peers.by_name` and `Attempt.route`."""
+    label: str = field(init=False)
+    """The name of the peer's route: the name in its offer, or its address if that name is unknown or ambiguous."""
+
+    def __post_init__(self) -> None:
+        self.name = self.connection.name
+        self.label = self.name.decode()
+
+    @property
+    def successor(self) -> bytes:
+        """Address of the edge to which its service has moved; empty for none."""
+        if self.offer is None:
+            return b""
+        return (self.offer.moved_to or "").encode()
+
+    def expect_load(self, request: Request, at_s: float) -> RouteLoad:
+        """The servers' last reports, plus the attempts that those cannot contain, minus the work done since, as a request finds them."""
+        up = self.connection
+        load = RouteLoad()
+        edge = up.servers.get("edge")
+        cloud = up.servers.get("cloud")
+        edge_free_at_s = cloud_free_at_s = cloud_at_s = patient_edge_s = patient_cloud_s = 0.0
+        if edge is not None:
+            edge_free_at_s = contention.expect_free_at_s(edge.backlog_s, up.reported_at_s, up.others_load, at_s)
+        if cloud is not None:
+            cloud_at_s = up.date_report(cloud)
+            cloud_free_at_s = contention.expect_free_at_s(cloud.backlog_s, cloud_at_s, up.others_load * up.leads_to_cloud, at_s)
+        downlink_free_at_s = up.estimate.answered_at_s
+        for attempt in self.attempts.values():
+            if attempt.request.is_late:
+                continue
+            estimate = attempt.estimate
+            if request.overtakes(attempt.request):
+                patient_edge_s = max(patient_edge_s, estimate.edge_load_s)
+                patient_cloud_s = max(patient_cloud_s, estimate.cloud_load_s)
+                edge_free_at_s -= estimate.edge_load_s * (attempt.acknowledged_at_s <= up.reported_at_s)
+                cloud_free_at_s -= estimate.cloud_load_s * (attempt.acknowledged_at_s <= cloud_at_s)
+                continue
+            downlink_free_at_s = max(downlink_free_at_s, estimate.arrives_at_s) + estimate.answer_s
+            there_at_s = min(estimate.arrives_at_s, at_s)
+            if attempt.plan.has_stages[EDGE]:
+                load.num_on_edge += 1
+                load.own_edge_s += estimate.edge_load_s
+                if attempt.acknowledged_at_s > up.reported_at_s:
+                    edge_free_at_s = max(edge_free_at_s, there_at_s) + estimate.edge_load_s
+            if attempt.plan.has_stages[CLOUD]:
+                load.num_in_cloud += 1
+                load.own_cloud_s += estimate.cloud_load_s
+                load.wan_bytes += estimate.wan_bytes
+                if attempt.acknowledged_at_s > cloud_at_s:
+                    cloud_free_at_s = max(cloud_free_at_s, there_at_s) + estimate.cloud_load_s
+        # A patient job may be running. The request waits for it for at most half of its time, so on average for a quarter.
+        load.edge_s = max(min(patient_edge_s, request.deadline_s / 4), edge_free_at_s - at_s)
+        load.cloud_s = max(min(patient_cloud_s, request.deadline_s / 4), cloud_free_at_s - at_s)
+        load.downlink_s = max(0.0, downlink_free_at_s - at_s)
+        return load
+
+    def send(self, attempt: Attempt, stage: int, payload: Payload, round_trip_s: float, at_s: float) -> Send:
+        """Send the peer the rest of an attempt, from `stage` on. `round_trip_s`: its least time on the link, there and back."""
+        request = attempt.request
+        left_s = request.due_at_s - at_s - round_trip_s
+        estimate = attempt.estimate
+        slack_s = left_s - estimate.upstream_s
+        due_at_s = link_estimate.convert_deadline_s(self.connection.estimate, request.due_at_s, estimate.answer_s, slack_s)
+        work = Work(
+            request_id=extract_request_id(request.request_id),
+            client=extract_client(request.request_id),
+            decision=attempt.plan.decision,
+            stage=stage,
+            budget_s=max(0.0, left_s),
+            due_at_s=due_at_s if abs(due_at_s) < LARGEST else None,
+            grace_s=request.expires_at_s - request.due_at_s,
+            deadline_s=request.deadline_s,
+            is_late=request.is_late,
+            keeps_place=request.keeps_place,
+            member=request.member,
+            tenant=request.tenant,
+            fresh=request.fresh,
+            wants_objects=request.wants_objects,
+            omitted=request.omitted,
+            version=request.hosted.version,
+            attempt=self.abandoned.get(request.request_id, 0),
+        )
+        reply_at_s = math.inf if request.is_late else attempt.estimate.expected_at_s
+        send = self.connection.send_payload(request.request_id, work, payload, at_s, reply_at_s)
+        self.attempts[request.request_id] = attempt
+        if not request.is_late:
+            budget_s = request.deadline_s - attempt.estimate.local_s - attempt.estimate.upstream_s
+            self.connection.watch_congestion(request.request_id, budget_s, len(self.attempts))
+        self.num_sent += 1
+        attempt.state = "upstream"
+        attempt.sent_at_s = at_s
+        attempt.sent_to = self.label
+        attempt.sent_bytes = send.num_bytes
+        return send
+
+    def match_reply(self, reply: Result | Failure, num_bytes: int, at_s: float) -> Attempt | None:
+        """Take in a reply's receipt, and return its attempt's credit. Returns the attempt; None if that has ended."""
+        if reply.receipt is not None:
+            link_estimate.on_answer(self.connection.estimate, num_bytes, self._on_receipt(reply.receipt, num_bytes, at_s), at_s)
+        request_id = make_local_id(reply.client, reply.request_id)
+        attempt = self.attempts.get(request_id)
+        if attempt is None or attempt.state != "upstream" or reply.attempt != self.abandoned.get(request_id, 0):
+            return None
+        if attempt.acknowledged_at_s == math.inf:  # a server that has had no ping yet sends no receipts
+            self.connection.forget(request_id)
+        attempt.answered_at_s = at_s
+        self._note_end(attempt, at_s, has_response=isinstance(reply, Result))
+        return self.attempts.pop(request_id)
+
+    def _note_end(self, attempt: Attempt, at_s: float, *, has_response: bool) -> None:
+        """Measure the error of an attempt's estimate. Without a response, that is only a lower bound.
+
+        An outage does not count, or the requests that have waited through it would seem too risky.
+        """
+        if attempt.request.is_late or not self.connection.is_reachable:
+            return
+        late_s = at_s - attempt.estimate.expected_at_s
+        state = self.connection.estimate.congestion
+        if has_response or late_s > max(0.0, state.error_s):
+            congestion.add_error(state, min(late_s, attempt.request.deadline_s))
+
+    def abandon(self, attempt: Attempt, at_s: float) -> Send:
+        """Stop waiting for a reply that may still come, and tell the peer."""
+        request_id = attempt.request.request_id
+        self._note_end(attempt, at_s, has_response=False)
+        link_estimate.on_abandon(self.connection.estimate, attempt.estimate.answer_s, at_s)
+        self.abandoned[request_id] = self.abandoned.pop(request_id, 0) + 1
+        if len(self.abandoned) > MAX_ABANDONED:
+            del self.abandoned[next(iter(self.abandoned))]
+        heartbeat.hurry(self.connection.heartbeat, at_s)  # only a Pong will now acknowledge the Work, and correct the backlog
+        return self.connection.send_control(Cancel(request_id=extract_request_id(request_id), client=extract_client(request_id)))
+
+    def on_pong(self, pong: Pong, at_s: float) -> bool:
+        """A report arrived. True if it answers a probe."""
+        self.breakers.note_reports(pong.nodes, at_s)
+        if pong.receipt is not None:
+            self._on_receipt(pong.receipt, 0, at_s)
+        return self.connection.on_pong(pong, at_s)
+
+    def _on_receipt(self, receipt: Receipt, num_bytes: int, at_s: float) -> float:
+        empty_at_s = self.connection.on_receipt(receipt, num_bytes, at_s)
+        for request_id, age_s in receipt.arrivals:
+            if request_id in self.attempts:
+                self.attempts[request_id].acknowledged_at_s = empty_at_s - age_s
+        return empty_at_s
+
+
+class Peers:
+    """The peers of one node."""
+
+    def __init__(self, up: Connection | None = None) -> None:
+        self.above = Peer(up) if up is not None else None
+        """The peer that gets the stages of the next tier; None on the topmost node."""
+        self.up = up
+        """The connection to `above`."""
+        self.further: list[Peer] = []
+        """The other edges to which a device sends requests."""
+        self.routes = [self.above] if self.above is not None else []
+        """The peers that may get the stages of the next tier: `above`, then `further`."""
+        self.active = self.routes.copy()
+        """The peers that get heartbeats: all routes, and former edges that still have requests."""
+        self.by_name = {peer.name: peer for peer in self.active}
+        """Address -> peer, for all known peers. On a device, edge_choice.py adds the edges that are not in use."""
+
+    def find(self, route: bytes | None) -> Peer | None:
+        """The first server of a route. That is `above` for None, and for a route that was given up."""
+        for peer in self.further:
+            if peer.connection.name == route:
+                return peer
+        return self.above
+
+    def use(self, peer: Peer) -> None:
+        """Make this peer the node above."""
+        if peer in self.further:
+            self.further.remove(peer)
+        else:
+            self._activate(peer)
+        self.above = peer
+        self.up = peer.connection
+        self.routes = [peer, *self.further]
+
+    def add_route(self, peer: Peer) -> None:
+        """Use this edge beside the node above."""
+        self._activate(peer)
+        self.further.append(peer)
+        self.routes.append(peer)
+
+    def remove_route(self, peer: Peer) -> None:
+        """Send no more requests to one of the further edges."""
+        self.further.remove(peer)
+        self.routes.remove(peer)
+
+    def _activate(self, peer: Peer) -> None:
+        """Make a peer active, and discard the link estimates and failures from any earlier use."""
+        rest_s = self.up.heartbeat.rest_s if self.up is not None else 0.0
+        peer.connection = peer.connection.clone_for(peer.name)
+        peer.connection.heartbeat.rest_s = rest_s
+        peer.breakers = Breakers()
+        if peer not in self.active:
+            self.active.append(peer)

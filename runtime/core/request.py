@@ -1,0 +1,144 @@
+"""A request on one node, and its attempts. Times are on the node's own clock, and 0 for steps that were not reached."""
+
+from __future__ import annotations
+
+import math
+from typing import Literal
+
+import msgspec
+
+from drlctl.runtime.core.events import Inspected
+from drlctl.runtime.core.latency import Estimate
+from drlctl.runtime.core.node_spec import DEVICE, HostedModel, Plan
+from drlctl.runtime.messages import Span, Status, Tier
+from drlctl.runtime.messages.common import OmittedOutputs, Reused, WantsObjects
+from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
+
+PATIENT_FACTOR = 2.0
+"""A request counts as patient beside one that had less than its time divided by this."""
+LONGEST_S = 1e9
+"""Longer deadlines are cut to this, so that sums of times stay finite."""
+
+
+class Response(msgspec.Struct, frozen=True):
+    """The outputs of an exit: computed here or upstream, or reused."""
+
+    outputs: Payload
+    exit: int
+    reused: Reused = "no"
+    reused_at: Tier | None = None
+
+
+class Failed(msgspec.Struct, frozen=True):
+    """Why an attempt or a request has no response."""
+
+    status: Status
+    message: str
+    outputs: Payload = NO_PAYLOAD
+    """Outputs that are well-formed, but not finite."""
+
+
+class Request(msgspec.Struct, eq=False, kw_only=True):
+    """An unfinished request."""
+
+    request_id: int
+    """Its local id (runtime/messages/common.py)."""
+    hosted: HostedModel
+    payload: Payload
+    stage: int = 0
+    """The cut whose tensors are in `payload`."""
+    input_bytes: int = 0
+    is_file: bool = False
+    """Whether `payload` is an image file, which the node with the first stage decodes."""
+    scale: float = 1.0
+    """Size of the input relative to the model's typical one."""
+    tenant: str = ""
+    fresh: bool = False
+    """Whether caches and filters are skipped."""
+    wants_objects: WantsObjects = False
+    """Whether it wants a detector's objects in place of the output tensors."""
+    omitted: OmittedOutputs = ()
+
+    sender: bytes
+    """The client or node that gets the response; empty if the node itself has made the request."""
+    member: str = ""
+    """On a server: the name of the key with which its sender has authenticated; empty without keys."""
+
+    arrived_at_s: float
+    deadline_s: float = 0.0
+    """The time that its client has given it; 0 if that is unknown."""
+    due_at_s: float
+    """The deadline by which it is scheduled. For late work, this is the timeout."""
+    expires_at_s: float
+    """The timeout. It equals `due_at_s` if the deadline is hard."""
+    is_late: bool = False
+    """Whether it cannot meet its SLO any more, and so gives way to all other work."""
+    keeps_place: bool = False
+    """Whether requests with earlier deadlines may not overtake it in a queue."""
+
+    inspected: Inspected | None = None
+    """The fingerprint and thumbnail of its input, if a hook has asked for them."""
+    reuse_s: float = 0.0
+    """Time from its arrival until that inspection had ended."""
+    attempts: list[Attempt] = msgspec.field(default_factory=list)
+    """The attempts that have started. A server makes only one."""
+
+    def overtakes(self, other: Request) -> bool:
+        """Whether it is so much more urgent than another request of its tenant that it need not wait for that one."""
+        is_urgent = 0 < PATIENT_FACTOR * self.deadline_s < other.deadline_s and not self.is_late
+        return is_urgent and self.tenant == other.tenant and self.member == other.member and not other.keeps_place
+
+    @property
+    def has_failed_on_device(self) -> bool:
+        """Whether the device has failed to compute it. If a server fails too, the input is to blame."""
+        return any(attempt.has_failed_on_device for attempt in self.attempts)
+
+    @property
+    def has_typical_input(self) -> bool:
+        """Whether the input is an image file or has the model's usual shapes, for which sketches and thumbnails are calibrated."""
+        return self.is_file or (self.stage == 0 and self.payload.specs == self.hosted.manifest.inputs)
+
+
+class Attempt(msgspec.Struct, eq=False):
+    """One way to compute a request: a decision and a route."""
+
+    request: Request
+    plan: Plan
+    route: bytes | None = None
+    """Address of the first server. None stands for the home edge, or the cloud of an edge, whichever that is at the time."""
+    state: Literal["new", "queued", "computing", "upstream", "ended"] = "new"
+    end: Response | Failed | None = None
+    """None until it has ended, and if it was cancelled."""
+    estimate: Estimate = msgspec.field(default_factory=Estimate)
+    is_first_step: bool = False
+    """Whether it is the cheap step of a cascade."""
+
+    queued_at_s: float = 0.0
+    started_at_s: float = 0.0
+    computed_at_s: float = 0.0
+    codec_s: float = 0.0
+    """Part of the computation that was spent on decoding and encoding."""
+    inner_wait_s: float = 0.0
+    """The time for which its worker waited inside an accelerator or a backend. It counts as queueing."""
+    batch: int = 0
+    """Size of the batch that it was computed in here; 0 if nothing was computed."""
+    num_preempted: int = 0
+    """How often urgent requests have preempted it."""
+    is_suspect: bool = False
+    """Whether its job was stuck, or its batch has failed. It then joins no batch, and goes behind other late work."""
+
+    sent_at_s: float = 0.0
+    sent_to: str = ""
+    sent_bytes: int = 0
+    sending_joules: float = 0.0
+    """On a device: the marginal radio energy of sending it (runtime/energy/radio.py)."""
+    acknowledged_at_s: float = math.inf
+    """When an immediate acknowledgement of its Work would have arrived. Later reports of the server include the attempt."""
+    answered_at_s: float = 0.0
+    returned_bytes: int = 0
+    upstream_spans: tuple[Span, ...] = ()
+
+    @property
+    def has_failed_on_device(self) -> bool:
+        """Whether the device has tried to compute all of it, and failed. A refusal does not count."""
+        return isinstance(self.end, Failed) and self.computed_at_s > 0 and self.plan.top == DEVICE

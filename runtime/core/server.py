@@ -1,0 +1,252 @@
+"""The state machine of an edge or a cloud. It makes one attempt for each Work, and replies with a Result or a Failure.
+
+A node without a request's version of the model counts as lost for that model's requests (`peer_lost`). Senders know its version from its
+telemetry. Work carries the version too, because a node may have restarted since its last report.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.clients import NUM_NUMBERS
+from drlctl.runtime.core.events import Event, Inspected, Instruction, Received, Revoked, Send
+from drlctl.runtime.core.machine import NodeMachine
+from drlctl.runtime.core.node_spec import Plan, describe_other_version
+from drlctl.runtime.core.pipeline import is_encoded
+from drlctl.runtime.core.request import LONGEST_S, Attempt, Failed, Request, Response
+from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.messages import TIERS, Cancel, Failure, Result, Span, StatusQuery, StatusReport, Work, make_local_id
+from drlctl.runtime.transport.codecs.payload import Payload
+from drlctl.runtime.transport.frames import count_frame_bytes
+
+
+class ServerRequest(Request, kw_only=True):
+    """An unfinished request on a server."""
+
+    work: Work
+    plan: Plan
+    key_name: str
+    """The name of the sender's key. On a cloud, `member` also names the device behind that edge."""
+
+
+class ServerMachine:
+    """An edge or a cloud. Its NodeMachine gets the events that are not about accepting and answering requests."""
+
+    def __init__(self, node: NodeMachine, *, has_controller: bool = False) -> None:
+        self.node = node
+        self._has_controller = has_controller
+        self._requests = cast(dict[int, ServerRequest], node.pipeline.requests)
+
+    def handle(self, event: Event) -> list[Instruction]:
+        """Process one event, and return the instructions that follow from it. An error ends only that event."""
+        node = self.node
+        pipeline = node.pipeline
+        at_s = event.at_s
+        try:
+            if at_s >= pipeline.next_timeout_at_s:
+                for request, failed in pipeline.take_expired(at_s):
+                    self._reply(request, failed, at_s)
+            self._on_event(event)
+            pipeline.start_next(at_s)  # first, so that receipts show the queue with the next job started
+            while pipeline.ended:
+                attempt = pipeline.ended.popleft()
+                assert attempt.end is not None, "cancelled attempts are not listed"
+                self._reply(attempt.request, attempt.end, at_s)
+        except Exception as exc:  # noqa: BLE001  # whatever a message causes, the node goes on
+            node.on_fault(event, exc)
+        out = node.out.copy()
+        node.out.clear()
+        return out
+
+    def _on_event(self, event: Event) -> None:
+        node = self.node
+        match event:
+            case Received(source="down", message=Work() as work):
+                self._on_work(event, work)
+            case Received(source="down", message=Cancel(request_id=request_id, client=client)):
+                request = node.pipeline.requests.get(make_local_id(node.clients.find(event.peer, client).number, request_id))
+                if request is not None:
+                    node.counters["cancelled"] += 1
+                    node.pipeline.finish(request, None, event.at_s)
+            case Received(source="down", message=StatusQuery(request_id=request_id)):
+                node.out.append(Send(target="down", peer=event.peer, message=self.status(request_id, event.at_s)))
+            case Revoked():
+                for removed in [each for each in self._requests.values() if each.key_name == event.member]:
+                    node.counters["cancelled"] += 1
+                    node.pipeline.finish(removed, None, event.at_s)
+            case Inspected():
+                if (request := node.pipeline.record_inspection(event)) is not None:
+                    self._begin(request, event.at_s)
+            case _:
+                node.handle(event)
+
+    @property
+    def next_tick_at_s(self) -> float:
+        """When a Tick is due."""
+        return self.node.next_tick_at_s
+
+    def list_members(self) -> set[str]:
+        """The names of the keys with which the unfinished requests were sent."""
+        return {each.key_name for each in self._requests.values() if each.key_name}
+
+    def status(self, request_id: int, at_s: float) -> StatusReport:
+        """The node's status. `request_id`: the id of the status query."""
+        return self.node.status(request_id, at_s)
+
+    # ------------------------------------------------------------ accepting
+
+    def _on_work(self, event: Received, work: Work) -> None:
+        node = self.node
+        at_s = event.at_s
+        node.down.note_arrival(event.peer, make_local_id(work.client % NUM_NUMBERS, work.request_id), at_s)
+        request_id = make_local_id(node.clients.note_request(event.peer, work.client, at_s).number, work.request_id)
+        if request_id in node.pipeline.requests:
+            node.counters["duplicates"] += 1
+            return
+        request = self._build(request_id, event, work)
+        if isinstance(request, Failed):
+            self._send_failure(request_id, event.peer, event.member, work, request, at_s)
+            return
+        while (no_room := node.pipeline.explain_no_room(work.tenant, request.input_bytes)) is not None:
+            node.counters["refused_memory"] += 1
+            late = None if request.is_late else node.pipeline.find_late(request)
+            victim = late or node.pipeline.find_greedy(request)
+            if victim is None:
+                self._send_failure(request_id, event.peer, event.member, work, Failed("overload", no_room), at_s)
+                return
+            self._reply(victim, Failed("overload", no_room), at_s)
+        if not work.is_late:
+            self._count_load(request, at_s)
+        if not node.pipeline.accept(request):
+            self._begin(request, at_s)
+
+    def _count_load(self, request: ServerRequest, at_s: float) -> None:
+        """Count what a request adds to the backlog, which the other senders are told."""
+        node = self.node
+        capacity = node.scheduler.capacities.find(request.hosted)
+        reference_s = request.scale * request.plan.reference_s[TIERS.index(node.identity.tier)]
+        alone_s = capacity.pace.estimate(at_s) * node.identity.slowdown * reference_s
+        load_s = alone_s * capacity.contention / (capacity.num_workers * capacity.batch_gain)
+        node.down.count_work(request.sender, load_s, node.scheduler.queue.backlog_s(at_s), at_s)
+
+    def _build(self, request_id: int, event: Received, work: Work) -> ServerRequest | Failed:
+        node = self.node
+        model = work.decision.model
+        payload = event.payload
+        hosted = node.models.held.get((model, work.version))
+        # An unknown model is bad input, unless the node follows a controller, whose next release may bring that model.
+        if hosted is None and work.version and (self._has_controller or model in node.models.in_use):
+            node.counters["other_version"] += 1
+            return Failed(
+                "peer_lost",
+                describe_other_version(f"the {node.identity.tier}", model, node.models.versions.get(model, "none"), work.version),
+            )
+        try:
+            hosted = hosted or node.models.find(model)
+            plan = hosted.plan(work.decision)
+            self._check(hosted.manifest, work, payload)
+        except InvalidInput as exc:
+            node.counters["bad_input"] += 1
+            return Failed("bad_input", str(exc))
+        budget_s = work.budget_s if work.due_at_s is None else work.due_at_s - event.at_s
+        is_forwarded = node.identity.tier == "cloud" and work.member
+        return ServerRequest(
+            request_id=request_id,
+            hosted=hosted,
+            payload=payload,
+            stage=work.stage,
+            input_bytes=count_frame_bytes(payload.frames),
+            is_file=work.stage == 0 and hosted.manifest.is_file(payload.specs),
+            scale=hosted.manifest.measure_scale(work.decision.variant, work.stage, payload.specs),
+            tenant=work.tenant,
+            fresh=work.fresh,
+            wants_objects=work.wants_objects,
+            omitted=work.omitted,
+            sender=event.peer,
+            key_name=event.member,
+            member=f"{event.member}/{work.member}" if is_forwarded else event.member,
+            arrived_at_s=event.at_s,
+            deadline_s=work.deadline_s,
+            due_at_s=event.at_s + min(budget_s, LONGEST_S),
+            expires_at_s=event.at_s + min(budget_s + work.grace_s, LONGEST_S),
+            is_late=work.is_late,
+            keeps_place=work.keeps_place,
+            work=work,
+            plan=plan,
+        )
+
+    def _check(self, manifest: Manifest, work: Work, payload: Payload) -> None:
+        """Raise InvalidInput unless the decision gives this node the stage, and the tensors are those of its cut."""
+        decision = work.decision
+        start, _ = manifest.get_stage_range(decision, self.node.identity.tier)
+        if work.stage != start or start >= manifest.end(decision):
+            raise InvalidInput(f"cuts {decision.cuts} do not give the {self.node.identity.tier} work at stage {work.stage}")
+        if not is_encoded(payload, decision, manifest):
+            raise InvalidInput(f"expected tensors in the decision's codec {decision.codec!r}, got {payload.codec!r}")
+        manifest.check_tensors(decision.variant, start, payload.specs)
+
+    def _begin(self, request: Request, at_s: float) -> None:
+        assert isinstance(request, ServerRequest)
+        pipeline = self.node.pipeline
+        if request.inspected is not None and request.inspected.error:
+            self._reply(request, Failed("bad_input", request.inspected.error), at_s)
+        elif (reused := pipeline.recall(request, request.plan.decision, at_s)) is not None:
+            self._reply(request, reused, at_s)
+        else:
+            attempt = Attempt(request, request.plan)
+            if TIERS[request.plan.top] != self.node.identity.tier:
+                pipeline.estimator.update(attempt, self.node.peers.above, at_s)
+            pipeline.start(attempt, self.node.peers.above, at_s)
+
+    # ------------------------------------------------------------ replying
+
+    def _reply(self, request: Request, end: Response | Failed, at_s: float) -> None:
+        assert isinstance(request, ServerRequest)
+        node = self.node
+        work = request.work
+        computed = request.attempts[0] if request.attempts and isinstance(end, Response) else None
+        node.pipeline.finish(request, computed, at_s)
+        if isinstance(end, Failed):
+            node.counters[f"failed_{end.status}"] += 1
+            self._send_failure(request.request_id, request.sender, request.member, work, end, at_s)
+            return
+        node.counters["results"] += 1
+        result = Result(
+            request_id=work.request_id,
+            client=work.client,
+            attempt=work.attempt,
+            exit=end.exit,
+            spans=_list_spans(computed or Attempt(request, request.plan), at_s),
+            reused=end.reused,
+            reused_at=end.reused_at,
+            receipt=node.make_receipt(request.sender, request.member, at_s),
+        )
+        node.out.append(node.down.send_payload(request.sender, request.request_id, result, end.outputs))
+
+    def _send_failure(self, request_id: int, peer: bytes, member: str, work: Work, failed: Failed, at_s: float) -> None:
+        failure = Failure(
+            request_id=work.request_id,
+            client=work.client,
+            attempt=work.attempt,
+            status=failed.status,
+            message=failed.message,
+            receipt=self.node.make_receipt(peer, member, at_s),
+        )
+        self.node.out.append(self.node.down.send_control(peer, failure, request_id))
+
+
+def _list_spans(attempt: Attempt, at_s: float) -> tuple[Span, ...]:
+    """The durations of an attempt on this node if it replies now, then those on the nodes upstream."""
+    own = Span(
+        queue_s=max(0.0, attempt.started_at_s - attempt.queued_at_s),
+        compute_s=max(0.0, attempt.computed_at_s - attempt.started_at_s - attempt.codec_s),
+        codec_s=attempt.codec_s,
+        dwell_s=at_s - attempt.request.arrived_at_s,
+        upstream_s=attempt.answered_at_s - attempt.sent_at_s,
+        sent_bytes=attempt.sent_bytes,
+        returned_bytes=attempt.returned_bytes,
+        reuse_s=attempt.request.reuse_s,
+        batch=attempt.batch,
+    )
+    return (own, *attempt.upstream_spans)

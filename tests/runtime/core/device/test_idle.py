@@ -1,0 +1,87 @@
+"""Tests of a device without requests: it sends little, and its first request after the pause is safe."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import ConnectionChanged, Tick
+from drlctl.runtime.messages import DeviceReport, Message, NodeTelemetry, Observation, Ping, Pong, StatusQuery
+from tests.runtime.protocol_helpers import decision, make_device, pass_time, received, runs, sent, submit, tick
+
+NODES = (NodeTelemetry(tier="edge"), NodeTelemetry(tier="cloud"))
+
+
+def run(device: DeviceMachine, from_s: float, until_s: float, *, edge_answers: bool = True) -> list[Message]:
+    """All messages to edge and controller."""
+    messages, at_s = [], from_s
+    while (at_s := max(at_s, device.next_tick_at_s)) < until_s:
+        out = device.handle(tick(at_s))
+        messages += sent(out, "up") + sent(out, "controller")
+        for ping in sent(out, "up") if edge_answers else ():
+            device.handle(received(Pong(sequence=getattr(ping, "sequence", 0), nodes=NODES), at_s=at_s, source="up"))
+    return messages
+
+
+@pytest.fixture
+def seen() -> list[Observation]:
+    return []
+
+
+@pytest.fixture
+def idle(seen: list[Observation]) -> DeviceMachine:
+    """A device at 100 s.  Its fallback uses the edge if it may, and it notices a loss after 1 s."""
+
+    def decide(observation: Observation) -> object:
+        seen.append(observation)
+        return decision((0, 3) if observation.nodes[1].reachable else (3, 3))
+
+    device = make_device(fallback=decide)
+    run(device, 1.0, 100.0)
+    return device
+
+
+def test_an_idle_device_sends_a_ping_and_a_report_each_minute() -> None:
+    device = make_device(controller=True)
+    run(device, 1.0, 30.0)
+    messages = run(device, 30.0, 630.0)
+    assert Counter(map(type, messages)) == {Ping: 10, DeviceReport: 10}
+    assert device.node.peers.up.is_reachable
+
+
+def test_an_idle_device_reports_a_lost_edge_within_a_minute() -> None:
+    device = make_device(controller=True)
+    run(device, 1.0, 70.0)
+    run(device, 70.0, 125.0, edge_answers=False)
+    (report,) = sent(device.handle(Tick(at_s=125.0, memory_bytes=1)), "controller")
+    assert (len(report.nodes), report.is_idle) == (1, True)
+
+
+def test_after_a_pause_the_policy_sees_no_stale_telemetry_and_heartbeats_resume(idle: DeviceMachine, seen: list[Observation]) -> None:
+    assert sent(idle.handle(submit(1, 100.0, deadline_s=5.0)), "up")
+    assert max(node.age_s for node in seen[0].nodes) < 0.1
+    assert seen[0].links[0].age_s <= 5.0
+    assert len(run(idle, 100.0, 101.0)) >= 10
+
+
+@pytest.mark.parametrize(("deadline_s", "waits_s"), [(1.0, 0.5), (3.0, 1.5), (100.0, 4.0)])
+def test_after_a_pause_the_radio_may_be_slow_but_a_dead_edge_costs_no_request(
+    idle: DeviceMachine, deadline_s: float, waits_s: float
+) -> None:
+    """The device hedges after half of the spare time. The edge is lost 3 s later than usual."""
+    assert sent(idle.handle(submit(1, 100.0, deadline_s=deadline_s)), "up")
+    assert not runs(pass_time(idle, 100.0, 100.0 + waits_s - 0.1))
+    assert runs(pass_time(idle, 100.0 + waits_s - 0.1, 100.0 + waits_s + 0.1))
+    assert idle.node.peers.up.is_reachable == (waits_s < 4.0)
+
+
+@pytest.mark.parametrize("has_answered", [False, True])
+def test_without_time_to_wait_a_doubtful_edge_is_hedged_at_once(idle: DeviceMachine, has_answered: bool) -> None:
+    idle.handle(received(StatusQuery(request_id=0), at_s=100.0))
+    idle.handle(ConnectionChanged(source="up", change="moving", at_s=100.0))  # only the edge's system has answered
+    run(idle, 100.0, 100.001, edge_answers=has_answered)
+    out = idle.handle(submit(1, 100.001, deadline_s=0.05))
+    assert sent(out, "up")
+    assert bool(runs(out)) != has_answered

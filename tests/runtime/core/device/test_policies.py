@@ -1,0 +1,139 @@
+"""Tests of a device that decides with its own copy of a policy."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+from msgspec.structs import replace
+
+from drlctl.runtime.core.device.machine import DeviceMachine
+from drlctl.runtime.core.events import Instruction
+from drlctl.runtime.core.node_spec import HostedModels
+from drlctl.runtime.core.peers.connection import Connection
+from drlctl.runtime.core.policy import OwnDecision
+from drlctl.runtime.messages import (
+    Decision,
+    DeviceReport,
+    Message,
+    Observation,
+    Outcome,
+    Reason,
+    StartEpisode,
+)
+from drlctl.runtime.node.features.releases import HeldRelease
+from drlctl.runtime.topology import Topology
+from tests.runtime.protocol_helpers import (
+    LOGITS,
+    FixedFallback,
+    computed,
+    decision,
+    device_of,
+    hear_from_above,
+    make_device,
+    make_identity,
+    received,
+    runs,
+    sent,
+    submit,
+    tick,
+    tiny_manifest,
+)
+
+ON_EDGE, ON_DEVICE, EARLY = decision((0, 3)), decision((3, 3)), decision((2, 2), exit=0)
+
+
+@dataclass(eq=False)
+class FixedPolicy:
+    """A policy whose digest repeats one character."""
+
+    character: str
+    decision: Decision | None = ON_EDGE
+    reason: Reason = "policy"
+    failure: str = ""
+    seen: Observation | None = None
+    observed: tuple[int, ...] = ()
+    fallback = FixedFallback(lambda _: EARLY)
+
+    @property
+    def digest(self) -> str:
+        return self.character * 64
+
+    def decide(self, observation: Observation) -> OwnDecision:
+        self.seen = observation
+        return OwnDecision(self.decision, self.reason, 0.001)
+
+    def keep_to(self, manifest: object, allowance: object, measured: object = ()) -> None:
+        """It has only one decision."""
+
+    def read(self, report: DeviceReport, at_s: float) -> None:
+        """It has no drift."""
+
+    def observe(self, request_id: int, outcome: Outcome) -> None:
+        self.observed += (request_id,)
+
+
+def tell(device: DeviceMachine, message: Message, at_s: float = 1.0) -> list[Instruction]:
+    return device.handle(received(message, at_s=at_s, source="controller"))
+
+
+def finish(device: DeviceMachine, request_id: int, at_s: float) -> tuple[Outcome, DeviceReport]:
+    (outcome,) = sent(device.handle(computed(request_id, at_s + 0.002, at_s + 0.1, [LOGITS])), "down")
+    (report,) = sent(device.handle(tick(at_s + 0.1)), "controller")
+    return outcome, report
+
+
+def test_the_policy_decides_without_a_question_and_the_report_says_so() -> None:
+    device = make_device(controller=True, policy=FixedPolicy("a", ON_DEVICE))
+    out = device.handle(submit(1, 1.0))
+    assert (len(runs(out)), sent(out, "controller")) == (1, [])
+    outcome, report = finish(device, 1, 1.0)
+    assert (outcome.decided_by, outcome.breakdown.decision_s) == ("policy", pytest.approx(0.001))
+    assert outcome.breakdown.total_s() == pytest.approx(outcome.latency_s)
+    (origin,) = report.origins
+    assert (origin.reason, origin.digest, origin.age_s) == ("policy", "a" * 64, pytest.approx(0.1))
+
+
+@pytest.mark.parametrize(
+    ("policy", "reason", "taken"),
+    [
+        (FixedPolicy("a", ON_DEVICE, "drift"), "drift", ON_DEVICE),
+        (FixedPolicy("a", None, "no_decision"), "no_decision", EARLY),
+        (FixedPolicy("a", decision((0, 9))), "bad_decision", EARLY),
+    ],
+)
+def test_a_rule_in_place_of_the_policy_counts_as_the_fallback(policy: FixedPolicy, reason: str, taken: Decision) -> None:
+    device = make_device(controller=True, policy=policy)
+    device.handle(submit(1, 1.0))
+    outcome, report = finish(device, 1, 1.0)
+    assert (outcome.decided_by, outcome.decision, report.origins[0].reason) == ("fallback", taken, reason)
+    assert device.node.counters["fallbacks"] == 1
+
+
+def test_the_client_of_an_episode_is_asked() -> None:
+    device = make_device(controller=True, policy=FixedPolicy("a"))
+    device.handle(received(StartEpisode(seed=1, starts_in_s=0.0, decides=True), at_s=1.0))
+    assert [type(message) for message in sent(device.handle(submit(1, 1.0)), "down")] == [Observation]
+
+
+def test_in_an_episode_the_policy_decides_and_learns_but_nothing_is_reported() -> None:
+    device = make_device(controller=True, policy=(policy := FixedPolicy("a", ON_DEVICE)))
+    device.handle(received(StartEpisode(seed=1, starts_in_s=0.0), at_s=1.0))
+    device.handle(submit(1, 1.0))
+    outcome, report = finish(device, 1, 1.0)
+    assert (outcome.decided_by, report.ended, policy.observed) == ("policy", (), (policy.seen.request_id,))
+
+
+def test_each_model_has_its_policy_which_sees_the_load_of_the_other() -> None:
+    models = HostedModels([tiny_manifest(), replace(tiny_manifest(), model="other")])
+    first, second = FixedPolicy("a", ON_DEVICE), FixedPolicy("b", replace(ON_DEVICE, model="other"), failure="it is broken")
+    release = HeldRelease(None, models.in_use, {"tiny": first, "other": second})
+    power = {"compute_power": Topology().compute_power, "radio_power": Topology().radio_power}
+    up = Connection(period_s=0.1, timeout_s=1.0)
+    device = device_of(make_identity("device"), models, up, max_in_flight=9, decision_budget_s=0.02, release=release, **power)
+    hear_from_above(device, 0.9)
+    device.handle(event := submit(1, 1.0))
+    device.handle(replace(event, message=replace(event.message, request_id=2, model="other")))
+    assert [policy.seen.nodes[0].backlog_s for policy in (first, second)] == pytest.approx([0.0, 0.031])
+    assert (second.seen.model, second.seen.num_in_flight, device.node.counters["fallbacks"]) == ("other", 1, 0)
+    assert device.status(0, 1.0).policy.failure == "it is broken"

@@ -1,0 +1,177 @@
+"""Tests of the record of transfers on a link."""
+
+from __future__ import annotations
+
+import pytest
+
+from drlctl.runtime.core.events import ConnectionChanged, Send
+from drlctl.runtime.core.peers.connection import MAX_TRANSFERS, Connection
+from drlctl.runtime.messages import Ping, Pong
+from drlctl.runtime.transport.codecs.payload import pack
+from drlctl.runtime.transport.frames import from_frames
+from tests.runtime.protocol_helpers import features, work
+
+TIMEOUT_S = 1.0
+
+
+def connection() -> Connection:
+    return Connection(period_s=0.1, timeout_s=TIMEOUT_S)
+
+
+def give(up: Connection, request_id: int, at_s: float) -> int:
+    """Send work with a tensor, and return its size."""
+    return up.send_payload(request_id, work(request_id, at_s, (0, 3), 0).message, pack([features()]), at_s).num_bytes
+
+
+def probes(sends: list[Send]) -> list[Ping]:
+    read = [from_frames(send.frames) for send in sends]
+    return [message for message, tensors in read if isinstance(message, Ping) and tensors]
+
+
+def answer(up: Connection, sends: list[Send], at_s: float) -> None:
+    """The pings among the messages are answered."""
+    for message in (send.message for send in sends):
+        assert isinstance(message, Ping)
+        up.note_message(at_s)
+        up.on_pong(Pong(sequence=message.sequence, nodes=()), at_s)
+
+
+def test_a_transfer_is_awaited_however_slow_the_link_is() -> None:
+    """So its acknowledgement measures a rate that has dropped a thousand times."""
+    up = connection()
+    num_bytes = give(up, 7, 1.0)
+    for tenth in range(100):
+        up.tick(1.0 + tenth / 10)
+    assert sum(each.num_bytes for each in up.list_transfers()) == num_bytes
+    up.on_ack(7, 11.0)
+    assert up.estimate.rate_bytes_per_s == pytest.approx(num_bytes / 10)
+
+
+def test_a_transfer_is_lost_if_a_later_ping_is_answered() -> None:
+    """The link is then probed again."""
+    up = connection()
+    earlier = up.tick(1.0)
+    num_bytes = give(up, 7, 1.05)
+    later = up.tick(1.1)
+    answer(up, earlier, 1.12)
+    assert sum(each.num_bytes for each in up.list_transfers()) == num_bytes
+    answer(up, later, 1.13)
+    assert sum(each.num_bytes for each in up.list_transfers()) == 0
+    assert len(probes(up.tick(1.25))) == 1
+
+
+def test_a_probe_from_before_an_episode_measures_nothing() -> None:
+    """It has waited in an outage of another trace."""
+    up = connection()
+    old = up.probe(1.0)
+    up.restart(0, is_guest=False)
+    new = up.probe(3.0)
+    answer(up, [new], 3.001)
+    answer(up, [old], 3.5)
+    assert up.estimate.rate_bytes_per_s == pytest.approx(new.num_bytes / 0.001)
+
+
+def test_an_acknowledgement_in_time_measures_the_link() -> None:
+    """An acknowledgement in time updates the rate estimate."""
+    up = connection()
+    num_bytes = give(up, 7, 1.0)
+    up.tick(1.4)
+    up.on_ack(7, 1.5)
+    assert up.estimate.rate_bytes_per_s == pytest.approx(num_bytes / 0.5)
+    assert sum(each.num_bytes for each in up.list_transfers()) == 0
+
+
+def test_a_delay_longer_than_the_timeout_is_measured() -> None:
+    """Delays longer than the timeout can be measured."""
+    up = connection()
+    (first,) = up.tick(1.0)
+    for tenth in range(1, 12):
+        up.tick(1.0 + tenth / 10)
+    message, _ = from_frames(first.frames)
+    assert isinstance(message, Ping)
+    assert not up.on_pong(Pong(sequence=message.sequence, nodes=()), 2.2), "it answers a ping, no probe"
+    assert up.estimate.delay_s == pytest.approx(0.6)
+
+
+def listen(up: Connection, until_s: float, answer_until_s: float, busy: range = range(0)) -> float | None:
+    """Tick each 5 ms, except in the milliseconds `busy`. Pings are answered until `answer_until_s`. Returns when the node is lost."""
+    for at_ms in range(0, int(until_s * 1000), 5):
+        if at_ms in busy:
+            continue
+        at_s = 1.0 + at_ms / 1000
+        if any(isinstance(from_frames(send.frames)[0], Ping) for send in up.tick(at_s)) and at_s <= 1.0 + answer_until_s:
+            up.note_message(at_s)
+        if at_ms and not up.is_reachable:
+            return at_s - 1.0
+    return None
+
+
+def test_a_silent_node_is_lost_after_three_heartbeats() -> None:
+    """The third is late by a fifth of a period."""
+    up = Connection(period_s=0.1, timeout_s=0.32)
+    lost_s = listen(up, 2.0, answer_until_s=1.05)
+    assert lost_s == pytest.approx(1.32, abs=0.02)
+    assert [note.text for note in up.take_notes()] == ["a node is reachable", "a node is lost"]
+
+
+def test_a_node_that_hung_is_lost_as_soon_the_next_time() -> None:
+    """Its late answers to the pings are no round-trip times."""
+    up = Connection(period_s=0.1, timeout_s=0.32)
+    pings: list[int] = []
+    for at_ms in range(1000, 5000, 10):
+        for send in up.tick(at_ms / 1000):
+            message, _ = from_frames(send.frames)
+            pings += [message.sequence] if isinstance(message, Ping) else []
+        while pings and not 2000 < at_ms < 4000:
+            up.note_message(at_ms / 1000)
+            up.on_pong(Pong(sequence=pings.pop(0), nodes=()), at_ms / 1000)
+    assert [note.text for note in up.take_notes()] == ["a node is reachable", "a node is lost", "a node is reachable"]
+    assert up.estimate.deviation_s < 0.01
+
+
+def test_time_in_which_this_process_did_not_run_is_no_silence() -> None:
+    """A busy host delays both sides."""
+    up = Connection(period_s=0.1, timeout_s=0.32)
+    assert listen(up, 3.0, answer_until_s=3.0, busy=range(1005, 2500)) is None
+
+
+def test_a_closed_connection_loses_the_node_at_once() -> None:
+    """A new one is pinged at once."""
+    up = connection()
+    up.note_message(1.0)
+    up.tick(1.0)
+    up.note_change(ConnectionChanged(source="up", change="closed", at_s=1.01))
+    assert not up.is_reachable
+    up.note_change(ConnectionChanged(source="up", change="opened", at_s=1.02))
+    assert up.next_tick_at_s == 1.02
+    assert len(up.tick(1.02)) == 1
+    up.note_change(ConnectionChanged(source="up", change="moving", at_s=1.03))
+    assert not up.is_reachable, "only a message shows that the process above runs"
+
+
+def test_a_message_on_its_way_is_no_silence() -> None:
+    """A slow link carries a large answer for longer than the timeout."""
+    up = Connection(period_s=0.1, timeout_s=0.32)
+    up.note_message(1.0)
+    for tenth in range(20):
+        at_s = 1.0 + tenth / 10
+        up.note_change(ConnectionChanged(source="up", change="moving", at_s=at_s))
+        up.tick(at_s)
+        assert up.is_reachable
+
+
+@pytest.mark.parametrize(("second_s", "num_probes"), [(0.015, 0), (0.2, 1)])
+def test_a_sudden_drop_of_the_rate_is_measured_again_soon(second_s: float, num_probes: int) -> None:
+    """A transfer that waited for a lost packet does not make the link seem slow for PROBE_AFTER_S."""
+    up = connection()
+    for request_id, at_s, duration_s in ((1, 0.0, 0.01), (2, 0.1, second_s)):
+        give(up, request_id, at_s)
+        up.on_ack(request_id, at_s + duration_s)
+    up.note_message(0.6)
+    assert len(probes(up.tick(0.6))) == num_probes
+
+
+def test_a_peer_that_acknowledges_nothing_fills_no_memory() -> None:
+    up = connection()
+    sizes = [give(up, 2**20 + number, 1.0) for number in range(MAX_TRANSFERS + 5)]
+    assert sum(each.num_bytes for each in up.list_transfers()) == sum(sizes[5:])

@@ -1,0 +1,146 @@
+"""Tests of the accounts that turn goals into prices."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest import mock
+
+import msgspec
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from drlctl.runtime.core import accounts
+from drlctl.runtime.core.device.ledger import Ledger, load_ledger, save_ledger
+from drlctl.runtime.messages.goals import DeviceGoals, GoalView, summarise_goals
+from drlctl.runtime.messages.telemetry import Price
+
+
+def open_accounts(**goals: float) -> accounts.Accounts:
+    return accounts.set_goals(accounts.Accounts(), DeviceGoals(period_s=1000, **goals))
+
+
+@given(st.lists(st.tuples(st.floats(0, 700), st.integers(1, 120)), min_size=1, max_size=30))
+def test_no_period_exceeds_the_budget_wherever_it_begins(bursts: list[tuple[float, int]]) -> None:
+    balance, now_s, spent_at_s = open_accounts(traffic_bytes=100), 0.0, []
+    for pause_s, number in bursts:
+        now_s += pause_s
+        accounts.advance(balance, pause_s)
+        for _ in range(number):
+            if not accounts.is_used_up(balance.traffic):
+                accounts.spend(balance.traffic, 1)
+                spent_at_s.append(now_s)
+    assert spent_at_s
+    assert (np.searchsorted(spent_at_s, np.add(spent_at_s, 1000), "right") - np.arange(len(spent_at_s))).max() <= 100
+
+
+def test_the_price_settles_at_the_worth_of_the_last_affordable_request() -> None:
+    """A byte is worth 0 to 1e-5 misses, and the steady pace pays for the best 45 % of the requests."""
+    balance, prices = open_accounts(traffic_bytes=5000), []
+    for worth in np.random.default_rng(0).uniform(0, 1e-5, 8000):
+        accounts.advance(balance, 0.1)
+        prices.append(accounts.compute_prices(balance)[1])
+        accounts.spend(balance.traffic, float(worth > prices[-1]))
+    assert np.mean(prices[2000:]) == pytest.approx(0.55e-5, rel=0.05)
+
+
+def test_a_goal_is_at_risk_then_violated_and_met_again() -> None:
+    balance, states = open_accounts(in_time=0.9), []
+    for number, is_missed in ((1000, False), (20, True), (50, True), (150, True), (800, False), (1000, False)):
+        for _ in range(number):
+            accounts.count_request(balance, is_missed)
+        (view,) = accounts.view_goals(balance)
+        states.append((view.state, round(view.price)))
+    assert states == [("met", 0), ("met", 88), ("at risk", 99), ("violated", 99), ("violated", 0), ("met", 0)]
+
+
+def test_each_episode_begins_without_a_price() -> None:
+    balance = open_accounts(in_time=0.99)
+    accounts.count_request(balance, True)
+    assert accounts.compute_prices(accounts.set_goals(balance, DeviceGoals(in_time=0.9, period_s=1000)))[0] > 0
+    accounts.restart(balance)
+    assert accounts.compute_prices(balance) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("joules", [1e-3, 50.0])
+@pytest.mark.parametrize("num_misses", [0, 30])
+def test_at_the_highest_price_a_computed_answer_costs_just_less_than_a_miss(joules: float, num_misses: int) -> None:
+    balance = open_accounts(in_time=0.99, energy_joules=joules)
+    accounts.charge_energy(balance, joules, True)
+    for _ in range(num_misses):
+        accounts.charge_energy(balance, 0.0, False)
+        accounts.count_request(balance, True)
+    per_miss, _, per_joule = accounts.compute_prices(balance)
+    assert per_joule * joules == pytest.approx(0.99 * (1 + per_miss))
+
+
+@pytest.mark.parametrize("clock_s", [0.0, 4e9])
+def test_accounts_outlast_restarts_with_any_clock_and_other_limits(tmp_path: Path, clock_s: float) -> None:
+    ledger = Ledger()
+    ledger.advance(DeviceGoals(traffic_bytes=1e9), 5.0)
+    ledger.charge_traffic(9e7)
+    ledger.correct_traffic(50_000_000)
+    save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(ledger))
+    with mock.patch("time.time", return_value=clock_s):
+        save_ledger(tmp_path / "ledger.json", msgspec.to_builtins(load_ledger(tmp_path / "ledger.json")))
+    (tmp_path / "ledger.json").write_text("")
+    again = load_ledger(tmp_path / "ledger.json")
+    again.advance(DeviceGoals(traffic_bytes=5e8), 0.0)
+    again.correct_traffic(1000)
+    assert accounts.view_goals(again.balance)[0].value == 50_001_000
+    assert accounts.is_used_up(again.balance.traffic)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "{",
+        '{"balance": {"period_s": 0}}',
+        '{"balance": {"misses": {"slots": []}}}',
+        '{"balance": {"miss_debt": 1e6}}',
+        '{"balance": {"slot_left": 0}}',
+        '{"balance": {"energy": {"unknown_share": 1e9}}}',
+    ],
+)
+def test_a_damaged_ledger_begins_anew(tmp_path: Path, text: str) -> None:
+    (tmp_path / "ledger.json").write_text(text)
+    assert load_ledger(tmp_path / "ledger.json") == Ledger()
+
+
+def test_a_time_without_a_budget_saves_nothing_up() -> None:
+    ledger, budget = Ledger(), DeviceGoals(traffic_bytes=1e9, period_s=100)
+    for goals, at_s in ((budget, 0), (DeviceGoals(period_s=100), 200), (budget, 400)):
+        ledger.advance(goals, at_s)
+    assert accounts.measure_reserve(ledger.balance.traffic) == pytest.approx(0.08)
+
+
+@pytest.mark.parametrize(
+    ("target", "num_requests", "num_missed", "text"),
+    [
+        (0.99, 7, 6, "SLO violated on pi: 14.29% of requests were on time (target 99%)"),
+        (0.93, 100, 7, "SLO met on pi: 93.00% of requests were on time (target 93%)"),
+    ],
+)
+def test_an_slo_is_violated_below_its_target_at_any_price(target: float, num_requests: int, num_missed: int, text: str) -> None:
+    balance = open_accounts(in_time=target)
+    for number in range(num_requests):
+        accounts.count_request(balance, number < num_missed)
+    assert accounts.view_goals(balance)[0].describe("pi") == text
+
+
+def test_the_worst_device_has_the_lowest_attainment_or_the_highest_use() -> None:
+    devices = {
+        name: (GoalView("in_time", "violated", 0.99, value), GoalView("traffic_bytes", "met", 2e6, value * 1e6))
+        for name, value in (("low", 0.5), ("high", 0.9))
+    }
+    slo, traffic = summarise_goals(devices)
+    assert slo.device == "low"
+    assert traffic.describe() == "traffic budget met on high and 1 more: 0.90 of 2.00 MB used"
+
+
+def test_the_price_of_a_tiny_energy_fits_into_a_message() -> None:
+    balance = open_accounts(energy_joules=1e-7)
+    accounts.charge_energy(balance, 1e-7, True)
+    assert msgspec.convert(accounts.compute_prices(balance)[2], Price) > 0

@@ -1,0 +1,57 @@
+"""Tests of admission control: the rule, and the measurements that it uses."""
+
+from __future__ import annotations
+
+import pytest
+
+from drlctl.runtime.core.admission import CURRENT_S, USABLE_SLACK, Pace, refuse_if_late
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "needed_s", "left_s", "reason"),
+    [
+        (0.0, 0.2, 0.2, None),  # just in time, without waiting
+        (0.0, 0.21, 0.2, "deadline"),
+        (0.1 * USABLE_SLACK, 0.1, 0.2, None),
+        (0.1, 0.1, 0.2, "wait"),  # in time if everything takes as long as expected
+        (0.0, 0.1, -1.0, "deadline"),
+    ],
+)
+def test_a_request_may_wait_for_most_of_its_slack(wait_s: float, needed_s: float, left_s: float, reason: str | None) -> None:
+    """A request is refused if it would wait for nearly all its slack, or cannot be in time at all."""
+    refusal = refuse_if_late(wait_s, needed_s, left_s)
+    assert (refusal.reason if refusal is not None else None) == reason
+
+
+def test_a_slow_host_is_noticed_and_a_stall_is_not() -> None:
+    """The pace follows lasting changes, and a single very long computation hardly changes it."""
+    pace = Pace()
+    for number in range(30):
+        pace.add(0.03, 0.01, 0.03 * number)
+    assert pace.estimate(0.9) == pytest.approx(3.0, rel=0.05)
+    pace.add(100.0, 0.01, 0.9)
+    assert pace.estimate(0.9) < 4.0
+
+
+def test_a_fast_host_is_known_after_one_computation() -> None:
+    """One short computation suffices, so that requests which fit are not refused because the model was built on a slow host."""
+    pace = Pace(is_fixed=False)
+    pace.add(0.01, 0.1, 5.0)
+    assert pace.estimate_least(5.0) == pytest.approx(0.1)
+
+
+def test_old_measurements_refuse_nothing() -> None:
+    """After a while without measurements, an emulated tier is as fast as configured, and the speed of a real host is unknown."""
+    for is_fixed in (True, False):
+        pace = Pace(is_fixed)
+        pace.add(0.05, 0.01, 1.0)
+        assert pace.estimate_least(1.0) > 1.0
+        assert pace.estimate_least(1.1 + CURRENT_S) == is_fixed
+
+
+def test_one_quick_computation_ends_a_slow_time_but_is_no_faster_than_the_node_ever_was() -> None:
+    pace = Pace(is_fixed=False)
+    pace.assume(1.0)
+    pace.assume(10.0)
+    pace.add(0.05, 0.1, 1.0)
+    assert pace.estimate(1.0) == pytest.approx(0.9)
