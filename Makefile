@@ -4,7 +4,7 @@
 PYTHON ?= python3
 SEEDS ?= 20
 LOWEST_EXTRAS ?= report
-LOWEST_TESTS := tests/test_platforms.py tests/runtime/test_files.py tests/runtime/keys tests/runtime/transport
+LOWEST_TESTS := tests/test_platforms.py tests/runtime/storage/test_files.py tests/runtime/keys tests/runtime/transport
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed

@@ -18,9 +18,9 @@ from drlctl.agents.heuristics import HEURISTICS, ONE_SERVER, HeuristicFactory
 from drlctl.agents.heuristics.selection import Server
 from drlctl.agents.heuristics.tuned import TUNED_NAMES, parse_tuned
 from drlctl.envs.cost.model import CostModel
+from drlctl.runtime.config.factories import import_factory, import_from_here
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
-from drlctl.runtime.extras import require
-from drlctl.runtime.factory import import_factory, import_from_here
+from drlctl.runtime.host.extras import require
 from drlctl.runtime.messages import Decision, Observation, Outcome
 
 AGENT_SUFFIX = ".zip"

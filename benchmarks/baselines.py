@@ -31,8 +31,8 @@ from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT, Sim
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, PolicySummary, Summary
 from drlctl.experiments.studies.reports import write_report
-from drlctl.runtime.files import write_json
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.host.progress import Progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.workflows.comparison.policies import LEARNED, get_default_simulated_names
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
 from drlctl.workflows.training.policy_training import Training, train_seeds

@@ -25,8 +25,8 @@ from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.envs.workload import DrawnRequests, draw_requests
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.node.features.reports import summarise_outcome
+from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import load_profile
-from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import TraceRate, draw_trace
 
 NUM_DRIVES, NUM_REQUESTS, DRIVE_S, STEP_S = 3, 200, 60.0, 0.5

@@ -18,7 +18,7 @@ import msgspec
 from drlctl.runtime.messages import Architecture, DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession

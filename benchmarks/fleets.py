@@ -39,10 +39,10 @@ from drlctl.experiments.results.metrics import find_worst_device_cost
 from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED, simulate
 from drlctl.runtime.core.routes import ROUTINGS
+from drlctl.runtime.node.topology import EdgeGroup
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.config import load_tables
-from drlctl.runtime.topology import EdgeGroup
 from drlctl.runtime.transport.link_rates import TraceRate
 
 UNEQUAL = {"rack": EdgeGroup(cores=2), "desktop": EdgeGroup(), "box": EdgeGroup(time_factor=2.0), "board": EdgeGroup(time_factor=5.0)}

@@ -29,7 +29,7 @@ from drlctl.console.output import note
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.simulation.supported import list_event_driven_features
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.host.progress import Progress
 from drlctl.workflows.spread import Part, spread
 
 NUM_EPISODES, NUM_EPISODES_SLOW = 128, 8

@@ -18,11 +18,11 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 from drlctl.runtime.inference.engine import Engine
+from drlctl.runtime.media.images import Frame, read_pictures
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.zoo import ModelSpec
-from drlctl.runtime.pictures import Frame, read_pictures
 
 NUM_PICTURES = 1500
 """Of each part.  With 97 % equal answers, the standard error of a difference in accuracy is then below half a point."""

@@ -22,7 +22,7 @@ from drlctl.runtime.messages import Decision, Failure, Result, Work
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import launch_node
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, Poller

@@ -19,7 +19,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import TIERS, Decision, Result, Span, Submit, Work
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context

@@ -31,7 +31,7 @@ from PIL import Image
 
 from drlctl.client.client import Client
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 
 DRLCTL = (sys.executable, "-m", "drlctl")
 NUM_EXAMPLES = 4

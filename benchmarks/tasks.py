@@ -29,8 +29,8 @@ import drlctl
 from drlctl.console.output import ProgressLine
 from drlctl.envs.tasks import TASKS
 from drlctl.experiments.results.stats import estimate_saving
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.host.software import SOFTWARE_VERSION
-from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
 from drlctl.workflows.tasks import TaskBaselines, score_baselines
 

@@ -29,9 +29,9 @@ from drlctl.envs.workload import WorkloadConfig
 from drlctl.policy.generalist import pack_generalist, restrict_to_profile
 from drlctl.runtime.artifacts.losses import PICTURE_CODECS
 from drlctl.runtime.messages import Speed, Tier
+from drlctl.runtime.node.topology import LinkConfig, Topology
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
-from drlctl.runtime.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 
 NUM_EPISODES = 24

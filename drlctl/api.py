@@ -38,12 +38,12 @@ from drlctl.experiments.studies.policies.sweep import read_sweep
 from drlctl.experiments.studies.reports import write_report
 from drlctl.operate.local_site import launch_site
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.config import decode_config
-from drlctl.runtime.extras import is_installed, require
+from drlctl.runtime.config.parsing import decode_config
+from drlctl.runtime.host.extras import is_installed, require
 from drlctl.runtime.host.platforms import require_posix
+from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.progress import ignore_progress
 from drlctl.workflows.comparison.policies import LEARNED
 from drlctl.workflows.comparison.simulation import SimulatedPart, check_bundles, evaluate_simulated, make_part_policies
 from drlctl.workflows.comparison.sweep import evaluate_sweep

@@ -23,8 +23,8 @@ from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
+from drlctl.runtime.node.topology import TierConfig
 from drlctl.runtime.profiling.profile import Machine, Profile
-from drlctl.runtime.topology import TierConfig
 
 
 class Pair(NamedTuple):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from drlctl.runtime.extras import make_extra_error
+from drlctl.runtime.host.extras import make_extra_error
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome
 
 if TYPE_CHECKING:

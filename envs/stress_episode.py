@@ -10,7 +10,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.transport.link_rates import TraceRate
 
 

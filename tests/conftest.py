@@ -17,9 +17,9 @@ from unittest import mock
 import pytest
 from hypothesis import settings
 
-from drlctl.runtime.files import get_cache_dir
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
 from drlctl.runtime.models.build import ensure_model
+from drlctl.runtime.storage.files import get_cache_dir
 
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # so that only the first process compiles this project
 sys.dont_write_bytecode = False

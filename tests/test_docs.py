@@ -16,7 +16,7 @@ from benchmarks.replay.settings import Replay
 from drlctl.cli import app
 from drlctl.client.inference import LABEL
 from drlctl.envs.scenario import read_scenario
-from drlctl.runtime.config import decode_config
+from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.profiling.tables.config import TablesFile
 
 ROOT = Path(__file__).parents[1]

@@ -19,7 +19,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 import drlctl
-from drlctl.runtime.extras import EXTRAS
+from drlctl.runtime.host.extras import EXTRAS
 from scripts import install
 
 ROOT = Path(__file__).parents[1]

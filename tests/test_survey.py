@@ -18,8 +18,8 @@ import pytest
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.records import Record, group_by_policy, read_records
 from drlctl.operate.local_site import launch_site
+from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.models.spec.options import ModelOptions
-from drlctl.runtime.progress import ignore_progress
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from drlctl.site.description import read_site_scenario

@@ -33,8 +33,8 @@ from drlctl.envs.job_config import JobConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidBundle
-from drlctl.runtime.files import encode_json, open_regular, replace_directory
-from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
+from drlctl.runtime.storage.files import encode_json, open_regular, replace_directory
+from drlctl.runtime.storage.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
 
 MANIFEST_NAME = "manifest.json"
 WEIGHTS_NAME = "weights.safetensors"

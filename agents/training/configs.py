@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from drlctl.agents.learned.network import Activation
-from drlctl.runtime.config import Config, decode_config
+from drlctl.runtime.config.parsing import Config, decode_config
 from drlctl.runtime.messages.common import AtLeastOne, Fraction, NotNegative, Positive
 
 Algorithm = Literal["ppo", "dqn"]

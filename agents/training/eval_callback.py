@@ -22,7 +22,7 @@ from drlctl.agents.training.algorithms import get_scorer
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
 from drlctl.envs.features.encoder import Features
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.host.progress import Progress
 
 
 class TrainingPhase(NamedTuple):

@@ -21,7 +21,7 @@ from drlctl.agents.training.configs import Algorithm, DQNConfig, PPOConfig
 from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, decode_scenario
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import read_json, write_atomically, write_json
+from drlctl.runtime.storage.files import read_json, write_atomically, write_json
 
 if TYPE_CHECKING:  # reports read the curve without the `train` extra
     from stable_baselines3.common.base_class import BaseAlgorithm

@@ -55,9 +55,9 @@ from drlctl.envs.simulation.compiled.simulator import POOL_SIZE
 from drlctl.envs.simulation.supported import choose_training_steps, list_event_driven_features
 from drlctl.envs.vector_env import OffloadVectorEnv, OffloadWrapper
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress, ignore_progress
 
 NUM_HELD_OUT, NUM_HELD_OUT_SLOW = 192, 48
 """Most held-out episodes in the compiled and in the event-driven simulator.  192 show a difference of about 1 %."""

@@ -20,9 +20,9 @@ from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.choose import choose_simulator
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress
 
 NUM_ROUNDS, NUM_FACTORS = 4, 32
 """In six scenarios, among them a fleet of 64, most of the saving came within three rounds of this size."""

@@ -23,7 +23,7 @@ from benchmarks.busy_site.quotas import time_probe
 from benchmarks.busy_site.rival import PlainModel, load_model
 from benchmarks.busy_site.sequences import LENGTHS, write_encoder, write_sequences
 from drlctl.runtime.artifacts.manifest import load_manifest, name_segment, read_stored
-from drlctl.runtime.pictures import find_all_pictures
+from drlctl.runtime.media.images import find_all_pictures
 
 PICTURES = {"small": (600, 256, 85), "large": (200, 768, 80), "scenes": (300, 256, 85), "examples": (100, 256, 85)}
 """Folder -> the number of its pictures, their side and their JPEG quality."""

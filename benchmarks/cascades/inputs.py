@@ -19,7 +19,7 @@ from scipy.special import log_softmax
 from benchmarks.busy_site.inputs import export_variants, run_models_add, write_certificate
 from benchmarks.busy_site.rival import PlainModel
 from drlctl.runtime.host.threads import map_in_threads
-from drlctl.runtime.pictures import find_all_pictures
+from drlctl.runtime.media.images import find_all_pictures
 
 MODEL = "classifier"
 PREPROCESSING = "--fit stretch --interpolation bilinear"

@@ -17,7 +17,7 @@ from drlctl.experiments.output.page import write_page
 from drlctl.experiments.output.tables import write_tables
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.files import read_json
+from drlctl.runtime.storage.files import read_json
 
 
 def main() -> None:

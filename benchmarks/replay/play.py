@@ -23,12 +23,12 @@ from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.runs import RunFolder, create_run
 from drlctl.experiments.running.rollout import run_episode
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, describe_unknown_name
-from drlctl.runtime.files import write_atomically, write_json
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile, list_tier_stages
 from drlctl.runtime.profiling.tables.assemble import build_table_profile
 from drlctl.runtime.profiling.tables.cells import CsvRow, read_rows
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.storage.files import write_atomically, write_json
 
 PLAYED_NAME = "replay.json"
 NUM_REQUESTS = 100

@@ -9,7 +9,7 @@ import msgspec
 
 from benchmarks.replay.measures import MEASURES
 from drlctl.envs.scenario import Scenario, merge_tables
-from drlctl.runtime.config import decode_config, load_toml, locate_files
+from drlctl.runtime.config.parsing import decode_config, load_toml, locate_files
 from drlctl.runtime.errors import InvalidConfig, InvalidTable, describe_unknown_name
 from drlctl.runtime.profiling.tables.cells import read_rows
 from drlctl.runtime.profiling.tables.config import TableConfig

@@ -32,8 +32,8 @@ from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.node.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.profiling.profile import Overheads, Profile, SpeedTrace
-from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, RateConfig, TraceRate
 
 BASE_MODELS = ("digits-cnn", "grocery")

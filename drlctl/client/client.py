@@ -28,8 +28,8 @@ from drlctl.client.request_inputs import Data, is_quick_to_convert
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, Submitter, check_options, check_version
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.media.images import find_all_pictures
 from drlctl.runtime.messages import Outcome
-from drlctl.runtime.pictures import find_all_pictures
 from drlctl.runtime.transport.multiplexer import Reply
 
 BATCH_IN_FLIGHT = 4

@@ -8,8 +8,8 @@ import numpy as np
 from PIL import Image, ImageFilter, ImageOps
 
 from drlctl.runtime.errors import InvalidTensor
+from drlctl.runtime.media.images import Buffer, convert_picture, read_picture
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.pictures import Buffer, convert_picture, read_picture
 
 INK_FRACTION = 0.25
 """Pixels brighter than this share of the brightest count as ink."""

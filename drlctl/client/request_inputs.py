@@ -18,9 +18,9 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, decode_text, tokenize
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
+from drlctl.runtime.media.images import MAX_PIXELS, Frame, convert_picture, put_channels_first, read_file, read_header
 from drlctl.runtime.models.datasets.arrays import has_dtype, is_array_file, order_inputs, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
-from drlctl.runtime.pictures import MAX_PIXELS, Frame, convert_picture, put_channels_first, read_file, read_header
 
 Data = str | os.PathLike[str] | bytes | bytearray | memoryview | Image.Image | ArrayLike | Mapping[str, ArrayLike]
 """The input of one request.  docs/deploy/python-client.md has all kinds."""

@@ -42,7 +42,7 @@ def command(
     from drlctl.experiments.output.terminal import print_report
     from drlctl.experiments.studies.policies.conclusions import write_headline
     from drlctl.experiments.studies.policies.verdict import make_verdict_blocks
-    from drlctl.runtime.extras import require
+    from drlctl.runtime.host.extras import require
     from drlctl.runtime.host.platforms import require_posix
 
     chosen = load_scenario(scenario, settings=settings)

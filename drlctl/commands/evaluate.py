@@ -136,7 +136,7 @@ def command(
         raise typer.BadParameter("a live evaluation has one scenario and at most one bundle; add --simulated to compare several")
 
     from drlctl.envs.scenario import load_scenario
-    from drlctl.runtime.extras import require
+    from drlctl.runtime.host.extras import require
     from drlctl.workflows.comparison.evaluation import evaluate_live, override_evaluation, plan_live
     from drlctl.workflows.comparison.policies import read_bundled_model
     from drlctl.workflows.profiles.profiling import ensure_pair

@@ -121,7 +121,7 @@ def command(
     """
     from drlctl.experiments.output.terminal import print_grid
     from drlctl.operate.releasing import adopt_versions_in_use
-    from drlctl.runtime.factory import identify_code
+    from drlctl.runtime.config.factories import identify_code
     from drlctl.site.folder import find_site_dir
     from drlctl.site.members import has_members
     from drlctl.site.releases import read_site_key

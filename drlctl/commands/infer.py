@@ -97,8 +97,8 @@ def command(
     from drlctl.client.answers import RequestFailed
     from drlctl.client.client import Client
     from drlctl.client.submitter import RequestOptions
+    from drlctl.runtime.media.video import is_video
     from drlctl.runtime.messages import ANSWERED
-    from drlctl.runtime.video import is_video
 
     options = RequestOptions(
         model=model,

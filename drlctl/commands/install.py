@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from drlctl.runtime.extras import make_install_command
+from drlctl.runtime.host.extras import make_install_command
 
 
 def command(

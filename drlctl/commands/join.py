@@ -93,10 +93,10 @@ def command(
     from drlctl.operate import services
     from drlctl.operate.joined_node import run_machine
     from drlctl.operate.systemd_units import install
-    from drlctl.runtime.files import get_machine_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
     from drlctl.runtime.messages import TIERS
+    from drlctl.runtime.storage.files import get_machine_dir
     from drlctl.site.first_boot import FirstBoot, save_first_boot
     from drlctl.site.machine import NodeOptions, check_host, choose_machine_name
     from drlctl.site.tokens import decode_token

@@ -10,7 +10,7 @@ from drlctl.console.output import print_table, print_text
 from drlctl.experiments.results.metrics import describe_saving
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
-from drlctl.runtime.extras import is_installed
+from drlctl.runtime.host.extras import is_installed
 from drlctl.runtime.inference.quality import KINDS
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.settings import ASSUMED

@@ -33,7 +33,7 @@ def command(
 def show_run(folder: RunFolder, *, wide: bool, as_json: bool, html: bool | None = None, quiet: bool = False) -> None:
     """Write a run's tables and page, and print its results unless `quiet`.  By default the page is written if its extra is installed."""
     from drlctl.experiments.studies.reports import write_report
-    from drlctl.runtime.extras import is_installed, make_extra_error
+    from drlctl.runtime.host.extras import is_installed, make_extra_error
 
     has_page = is_installed("report") if html is None else html
     value, report = write_report(folder, html=has_page)

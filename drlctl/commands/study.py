@@ -90,7 +90,7 @@ def levels(
     table has accuracy, offloaded bytes, path length, latency, energy (modelled), privacy and WAN traffic.
     """
     from drlctl.envs.scenario import load_scenario
-    from drlctl.runtime.extras import require
+    from drlctl.runtime.host.extras import require
 
     chosen = load_scenario(scenario, settings=[*(settings or ()), "topology.num_edges=1"])
     chosen.check_usual_nodes("the study of levels")

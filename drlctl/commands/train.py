@@ -80,7 +80,7 @@ def command(
     """
     from drlctl.agents.training.configs import build_config
     from drlctl.envs.scenario import load_scenario
-    from drlctl.runtime.extras import require
+    from drlctl.runtime.host.extras import require
 
     if site and (profile or resume):
         raise typer.BadParameter("it uses the latest requests; leave out --profile and --resume", param_hint="--site")

@@ -83,9 +83,9 @@ def command(
     from drlctl.operate.restarts import keep_running
     from drlctl.operate.status import fetch_slo_warnings
     from drlctl.policy.model_policy import ModelPolicy
-    from drlctl.runtime.files import get_log_dir
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.platforms import require_posix
+    from drlctl.runtime.storage.files import get_log_dir
     from drlctl.site.folder import find_site_dir
     from drlctl.workflows.comparison.policies import make_learned_rule
     from drlctl.workflows.jobs.beside_requests import attend_job

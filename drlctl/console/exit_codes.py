@@ -20,10 +20,10 @@ from drlctl.runtime.errors import (
     SystemFailure,
     UnknownModel,
 )
-from drlctl.runtime.extras import EXTRAS, make_extra_error
+from drlctl.runtime.host.extras import EXTRAS, make_extra_error
+from drlctl.runtime.host.safe_text import make_printable_block
 from drlctl.runtime.host.signals import Terminated
-from drlctl.runtime.newer_data import UPGRADE
-from drlctl.runtime.text import make_printable_block
+from drlctl.runtime.storage.newer_data import UPGRADE
 
 FAILURE = 1
 INTERNAL = SystemFailure.exit_code

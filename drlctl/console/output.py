@@ -15,8 +15,8 @@ import msgspec
 
 from drlctl.experiments.output.report import Grid, Report
 from drlctl.experiments.output.terminal import print_grid, print_lines, print_report, wrap_line
-from drlctl.runtime.files import encode_json
-from drlctl.runtime.text import make_printable
+from drlctl.runtime.host.safe_text import make_printable
+from drlctl.runtime.storage.files import encode_json
 
 if TYPE_CHECKING:
     from rich.progress import Progress

@@ -21,9 +21,9 @@ from pathlib import Path
 import msgspec
 
 from drlctl.envs.cost.speeds import TierSpeed
-from drlctl.runtime.files import open_regular
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.messages import Ended, Observation, Tier
+from drlctl.runtime.storage.files import open_regular
 
 log = logging.getLogger(__name__)
 

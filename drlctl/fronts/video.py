@@ -13,8 +13,8 @@ from drlctl.client.submitter import RequestOptions
 from drlctl.fronts.summary import report_computation, report_findings
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
-from drlctl.runtime.pictures import find_all_pictures
-from drlctl.runtime.video import follow_frames
+from drlctl.runtime.media.images import find_all_pictures
+from drlctl.runtime.media.video import follow_frames
 
 
 def answer_frames(client: Client, source: str, options: RequestOptions, is_live: bool | None = None) -> Generator[dict[str, object]]:

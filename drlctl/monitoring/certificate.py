@@ -24,8 +24,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.transport.ip_version import hosts_for_others
 
 VALIDITY = datetime(1970, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)

@@ -21,13 +21,13 @@ from drlctl.operate.joined_node import make_node_config
 from drlctl.operate.publishing import change_description, publish
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_name
-from drlctl.runtime.files import write_json
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.keys.identity import OwnKey, generate_seed
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.site import MemberKind
 from drlctl.runtime.models.build import ensure_trained_model
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.runtime.transport.sockets import check_listen, format_tcp_address, from_this_host, is_wildcard, parse_host, parse_port
 from drlctl.site.description import (
     LABORATORY_KEYS,

@@ -27,8 +27,8 @@ from drlctl.operate.publishing import publish
 from drlctl.operate.services import make_controller_unit, make_node_unit, start_unit
 from drlctl.policy.choosers import allow_policy
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.config import list_named_files
-from drlctl.runtime.factory import identify_code
+from drlctl.runtime.config.factories import identify_code
+from drlctl.runtime.config.parsing import list_named_files
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.config import NodeConfig, make_node_configs
 from drlctl.runtime.node.launch import RunningNodes, check_fits_host

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import load_manifest, write_manifest
 from drlctl.runtime.errors import MissingExtra, UnknownModel
-from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.host.extras import needs_extra
+from drlctl.runtime.host.progress import Progress, divide_progress
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.datasets.sample import SIZES, examples_of
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress, divide_progress
 
 with needs_extra("train", "the attack network that measures privacy"):
     from drlctl.runtime.models.privacy.leakage import CutPrivacy, measure_privacy

@@ -17,7 +17,7 @@ import onnxruntime
 
 from drlctl.operate.services import Unit
 from drlctl.runtime.errors import SystemFailure
-from drlctl.runtime.files import get_user_id
+from drlctl.runtime.storage.files import get_user_id
 from drlctl.runtime.training.access import list_allowed_names
 from drlctl.site.first_boot import read_first_boot
 from drlctl.site.machine import NodeOptions, read_machine

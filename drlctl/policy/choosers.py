@@ -39,8 +39,8 @@ from drlctl.agents.policy import NoDecision
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds
 from drlctl.policy.model_policy import REFUSAL
+from drlctl.runtime.config.factories import find_allowed_code, identify_code
 from drlctl.runtime.errors import InvalidDecision, InvalidInput, NotAllowed
-from drlctl.runtime.factory import find_allowed_code, identify_code
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome, Tier
 
 PATIENCE_S = 120.0

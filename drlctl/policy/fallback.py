@@ -14,7 +14,7 @@ from pathlib import Path
 from drlctl.envs.cost.model import CostModel
 from drlctl.policy.drift import DriftWatch
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.storage.files import read_json, write_json
 
 NODE_ENTRY = "drlctl.operate.node"
 """The module that runs a node with such a fallback."""

@@ -34,7 +34,7 @@ class ModelPolicy(NamedTuple):
     bundle: Bundle
     """Its cost model is the catalogue, with which the fallback decides too."""
     chooser: str = ""
-    """The name of the rule, class or agent, from `identify_code` (runtime/factory.py); empty if the bundle's network chooses."""
+    """The name of the rule, class or agent, from `identify_code` (runtime/config/factories.py); empty if the bundle's network chooses."""
     all_decisions: CostModel | None = None
     """With a chooser: the cost model of all allowed decisions, because it may choose outside of the catalogue."""
     is_substitute: bool = False

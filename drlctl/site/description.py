@@ -18,7 +18,7 @@ import tomli_w
 
 from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, decode_scenario, extend_tables, merge_tables
-from drlctl.runtime.config import list_named_files, parse_setting
+from drlctl.runtime.config.parsing import list_named_files, parse_setting
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import TIERS

@@ -28,8 +28,8 @@ from drlctl.envs.workload import BackgroundConfig, draw_requests
 from drlctl.experiments.running.rollout import EvaluatedPolicy, PlayedEpisode
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_sample, save_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import DrlctlError, InvalidInput, SystemFailure
-from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import Decision, DeviceAnswer, DeviceCall, StatusQuery, StatusReport
 from drlctl.runtime.transport.session import Session, make_session_ids
 from drlctl.runtime.transport.sockets import Context

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.storage.files import read_json, write_json
 from drlctl.site.machine import NodeOptions, read_machine
 
 FIRST_BOOT_NAME = "first-boot.json"

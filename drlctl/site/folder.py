@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.files import get_models_dir
+from drlctl.runtime.storage.files import get_models_dir
 
 NODE_NAME = "node"
 RELEASES_NAME = "releases"

@@ -9,9 +9,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidConfig, PeerLost
-from drlctl.runtime.files import get_machine_dir
 from drlctl.runtime.keys.identity import insert_key
 from drlctl.runtime.keys.keyring import Keyring
+from drlctl.runtime.storage.files import get_machine_dir
 from drlctl.runtime.transport.sockets import from_this_host
 from drlctl.site.folder import NODE_NAME, find_site_dir, is_occupied, is_served
 from drlctl.site.machine import Machine, read_machine

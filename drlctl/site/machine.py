@@ -25,12 +25,12 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, MalformedMessage, NotAllowed, PeerLost
-from drlctl.runtime.files import encode_json, hold_lock, read_with_spare, write_atomically, write_with_spare
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key, make_keys
 from drlctl.runtime.messages import TIERS, DeviceCall, JoinQuery, Membership, MembershipQuery, Refused, ServerPlace
 from drlctl.runtime.messages.site import Host, MachineName
+from drlctl.runtime.storage.files import encode_json, hold_lock, read_with_spare, write_atomically, write_with_spare
 from drlctl.runtime.training.data.allowed import DATASET
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.runtime.transport.ip_version import has_only_ipv6, hosts_for_others

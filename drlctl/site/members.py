@@ -23,11 +23,11 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, NotAllowed, describe_unknown_name
-from drlctl.runtime.files import encode_json, get_spare_path, hold_lock, read_with_spare, write_json, write_with_spare
 from drlctl.runtime.keys.identity import derive_curve_key, is_signed
 from drlctl.runtime.keys.keyring import Holder, Role, write_allowed
 from drlctl.runtime.messages import TIERS, JoinQuery, Membership, Place, ServerPlace
 from drlctl.runtime.messages.site import Member, MemberKind
+from drlctl.runtime.storage.files import encode_json, get_spare_path, hold_lock, read_with_spare, write_json, write_with_spare
 from drlctl.runtime.transport.ip_version import hosts_for_others
 from drlctl.runtime.transport.sockets import from_this_host, is_wildcard, parse_host
 from drlctl.site.folder import describe_disk

@@ -41,8 +41,8 @@ from drlctl.experiments.running.rollout import PlayedEpisode, run_episode
 from drlctl.policy.choosers import PATIENCE_S, ChooserProcess
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import InvalidDecision, MalformedMessage, SystemFailure
-from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import Decision, DeviceCall, Observation, Outcome, StatusQuery, StatusReport
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.session import Session

@@ -24,7 +24,6 @@ from msgspec.structs import replace
 
 from drlctl.monitoring.health import blame
 from drlctl.runtime.errors import DrlctlError, NotAllowed
-from drlctl.runtime.files import encode_json, read_file_state
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.keys.keyring import Holder, Keyring, hold_allowed
 from drlctl.runtime.messages import (
@@ -40,6 +39,7 @@ from drlctl.runtime.messages import (
 )
 from drlctl.runtime.messages.health import Problem
 from drlctl.runtime.messages.site import Member
+from drlctl.runtime.storage.files import encode_json, read_file_state
 from drlctl.site.description import read_description
 from drlctl.site.folder import describe_disk
 from drlctl.site.members import MEMBERS_NAME, Members, add_source_host, edit_members, read_members

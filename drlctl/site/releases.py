@@ -36,11 +36,11 @@ from drlctl.runtime.artifacts.release import (
 )
 from drlctl.runtime.artifacts.store import ArtifactStore, list_stored_files
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, InvalidRelease, NotStored, UnknownModel, describe_unknown_name
-from drlctl.runtime.files import encode_json, get_spare_path, hold_lock, read_with_spare, write_with_spare
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Keyring, has_key
 from drlctl.runtime.messages import RolloutView
-from drlctl.runtime.newer_data import UPGRADE
+from drlctl.runtime.storage.files import encode_json, get_spare_path, hold_lock, read_with_spare, write_with_spare
+from drlctl.runtime.storage.newer_data import UPGRADE
 from drlctl.site.folder import RELEASES_NAME
 
 RESTORE_FILE = "restore it from a backup, or from the folder files/ of a device"

@@ -34,11 +34,11 @@ from drlctl.experiments.studies.policies.simulated import FIRST_SEED, choose_sim
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, select_heuristics
 from drlctl.experiments.studies.reports import write_report
-from drlctl.runtime.files import write_json
 from drlctl.runtime.host.imports import import_for_good
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.models.build import ensure_model
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.workflows.comparison.matchup import open_live_matchup
 from drlctl.workflows.comparison.policies import LEARNED
 from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part

@@ -16,12 +16,12 @@ import psutil
 from drlctl.envs.scenario import list_shipped_scenarios, load_scenario
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.errors import DrlctlError
-from drlctl.runtime.extras import list_requirements
-from drlctl.runtime.files import get_cache_dir, get_models_dir
+from drlctl.runtime.host.extras import list_requirements
 from drlctl.runtime.host.limits import count_usable_processors, read_free_memory_bytes
 from drlctl.runtime.host.software import find_version
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import Ping
+from drlctl.runtime.storage.files import get_cache_dir, get_models_dir
 from drlctl.runtime.transport.frames import from_frames, to_frames
 from drlctl.runtime.transport.sockets import Context, Poller
 

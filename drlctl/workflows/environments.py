@@ -24,7 +24,7 @@ from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.tasks import TASKS, get_task
 from drlctl.envs.vector_env import OffloadVectorEnv
 from drlctl.runtime.errors import InvalidInput, InvalidProfile, UnknownModel, describe_unknown_name
-from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.registry import find_folder
 from drlctl.runtime.profiling.profile import Profile

@@ -32,8 +32,8 @@ from drlctl.operate.publishing import publish
 from drlctl.policy.model_policy import PRETRAINED, ModelPolicy
 from drlctl.runtime.artifacts.examples import load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import DrlctlError, InvalidInput, describe_unknown_name
-from drlctl.runtime.factory import identify_code
 from drlctl.runtime.models.build import ensure_model
 from drlctl.workflows.serving import name_inputs
 

@@ -22,7 +22,7 @@ from drlctl.envs.pairing import Pair
 from drlctl.envs.simulation.supported import choose_training_steps
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.host.progress import Progress
 from drlctl.workflows.comparison.on_site import SiteComparison
 from drlctl.workflows.comparison.policies import LEARNED
 from drlctl.workflows.comparison.simulation import evaluate_simulated

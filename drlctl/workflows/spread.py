@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from drlctl.runtime.errors import InvalidInput, PeerLost, SystemFailure
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.host.limits import count_usable_processors
-from drlctl.runtime.progress import Progress, ignore_progress
+from drlctl.runtime.host.progress import Progress, ignore_progress
+from drlctl.runtime.storage.files import write_atomically
 
 Result = TypeVar("Result")
 Files = dict[str, bytes]

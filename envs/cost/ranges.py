@@ -14,8 +14,8 @@ from drlctl.envs.arrivals import find_burst_gap
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
+from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import LinkProfile
-from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import draw_trace
 
 RATE_FACTOR, DELAY_FACTOR, HEAVIER = 16.0, 16.0, 2.0

@@ -18,11 +18,11 @@ from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.manifest import load_manifest, write_manifest
-from drlctl.runtime.files import get_cache_dir
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.models.folders import ensure_folder, name_folder
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.storage.files import get_cache_dir
 
 
 def ensure_emulated_models(scenario: Scenario, profile: Profile | None) -> tuple[Path, ...]:

@@ -13,7 +13,7 @@ from drlctl.envs.job_config import make_endless
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.system import JobReport
 from drlctl.runtime.errors import DrlctlError, PeerLost, SystemFailure
-from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.messages import FitJob, FitReport, NetworkSpec, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.profiling.profile import Profile

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.topology import TierConfig
+from drlctl.runtime.node.topology import TierConfig
 from drlctl.runtime.transport.codecs import is_lossless
 
 

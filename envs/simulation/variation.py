@@ -20,8 +20,8 @@ from drlctl.envs.cost.ranges import HEAVIER, RATE_FACTOR, compute_delay_range_s
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, compute_mean_rate_per_s, make_background_decision
 from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
-from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate, ConstantRate, RateConfig, TraceRate, draw_trace
 
 CHANGED = 0.6

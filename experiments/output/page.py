@@ -11,8 +11,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from drlctl.experiments.output.report import Block, Cell, Facts, Grid, Plot, Report, Section, Sheet, Text
-from drlctl.runtime.files import write_atomically
-from drlctl.runtime.text import make_printable
+from drlctl.runtime.host.safe_text import make_printable
+from drlctl.runtime.storage.files import write_atomically
 
 STYLE = """
 :root { color-scheme: light dark; --paper: #ffffff; --panel: #f5f6f8; --ink: #1b1f24; --soft: #59636e; --line: #d9dee4;

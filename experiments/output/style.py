@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from drlctl.experiments.output.palette import GRID, INK, PAPER, SOFT
-from drlctl.runtime.extras import make_extra_error
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.host.extras import make_extra_error
+from drlctl.runtime.storage.files import write_atomically
 
 try:
     from matplotlib import rc_context

@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 
 from drlctl.experiments.output.report import Grid, Report, Sheet
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.host.safe_text import make_printable
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.text import make_printable
+from drlctl.runtime.storage.files import write_atomically
 
 PLACES: dict[str, tuple[str, ...]] = {
     "accuracy_range": ("low", "high"),

@@ -11,7 +11,7 @@ from typing import TextIO
 from msgspec.structs import replace
 
 from drlctl.experiments.output.report import Facts, Grid, Report, Text
-from drlctl.runtime.text import make_printable
+from drlctl.runtime.host.safe_text import make_printable
 
 GAP = 2
 """Blanks between two columns."""

@@ -37,9 +37,9 @@ import tomli_w
 
 from drlctl.envs.scenario import Scenario, read_scenario
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import hold_lock, read_json, write_atomically, write_json
 from drlctl.runtime.host.software import find_version
 from drlctl.runtime.models.registry import is_unlabelled
+from drlctl.runtime.storage.files import hold_lock, read_json, write_atomically, write_json
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _LOCK_NAME = ".lock"

@@ -10,7 +10,7 @@ from pathlib import Path
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 

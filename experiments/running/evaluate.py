@@ -24,8 +24,8 @@ from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, run_on_all_devices
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.keep_awake import keep_host_awake
+from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress, scale_progress
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
-from drlctl.runtime.progress import Progress, divide_progress, ignore_progress, scale_progress
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from drlctl.experiments.studies.techniques.effects import EFFECTS_NAME, Effect
 from drlctl.experiments.studies.techniques.report import make_technique_report
 from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun, make_video_report
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import read_json
+from drlctl.runtime.storage.files import read_json
 
 WHAT = "the results of a study"
 

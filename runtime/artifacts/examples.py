@@ -14,8 +14,8 @@ from numpy.lib.npyio import NpzFile
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import UnknownModel
+from drlctl.runtime.media.images import Frame, PictureFiles, PictureSpec
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec
 
 EXAMPLES_NAME = "examples.npz"
 SPLITS = ("validation", "test")

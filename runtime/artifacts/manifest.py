@@ -29,11 +29,11 @@ from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION, compute_version
 from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, describe_unknown_name
-from drlctl.runtime.files import resolve_below, write_json
+from drlctl.runtime.media.images import Frame, PictureSpec, decode_picture
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 from drlctl.runtime.messages.artifacts import Sha256
-from drlctl.runtime.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
-from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture
+from drlctl.runtime.storage.files import resolve_below, write_json
+from drlctl.runtime.storage.newer_data import describe_newer_file, find_unknown_fields, has_unknown_name
 from drlctl.runtime.transport.codecs import find_codec
 from drlctl.runtime.transport.codecs.raw import count_raw_bytes, format_specs
 

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from drlctl.runtime.artifacts.manifest import Manifest, StoredFile
 from drlctl.runtime.errors import MissingFile, NotStored, WrongContent
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.storage.files import write_atomically
 
 log = logging.getLogger(__name__)
 

@@ -15,11 +15,11 @@ from typing import Any, Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime import pictures
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
+from drlctl.runtime.media import images as pictures
 from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.messages.health import Condition

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from drlctl.runtime.config import Config
+from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import NotNegative
 

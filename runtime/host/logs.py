@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from drlctl.runtime.text import make_printable, make_printable_block
+from drlctl.runtime.host.safe_text import make_printable, make_printable_block
 
 FORMAT_VARIABLE = "DRLCTL_LOG"
 """Environment variable that selects the format: `json`, or text for any other value. Child processes inherit it."""

@@ -15,7 +15,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import Config
+from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages.common import Fraction, NotNegative
 

@@ -18,7 +18,7 @@ from typing import Annotated, Generic, Literal, TypeVar
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import Config
+from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.inference.thumbnails import average_blocks
 from drlctl.runtime.messages.common import NotNegative, Positive
 

@@ -15,8 +15,8 @@ import numpy as np
 from PIL import Image
 
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_texts
+from drlctl.runtime.media.images import PictureSpec
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.pictures import PictureSpec
 
 
 class HasOwnInputs(Protocol):

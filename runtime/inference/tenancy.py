@@ -17,7 +17,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from drlctl.runtime.config import Config
+from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import MAX_NAME_CHARS, Status
 from drlctl.runtime.messages.common import LARGEST, AtLeastOne, Fraction, Name, NotNegative, Positive

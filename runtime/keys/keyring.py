@@ -21,7 +21,8 @@ from typing import Literal, get_args
 import msgspec
 
 from drlctl.runtime.errors import DrlctlError, InvalidConfig
-from drlctl.runtime.files import (
+from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, generate_seed
+from drlctl.runtime.storage.files import (
     encode_json,
     get_machine_dir,
     get_user_id,
@@ -31,7 +32,6 @@ from drlctl.runtime.files import (
     write_atomically,
     write_if_changed,
 )
-from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, generate_seed
 
 log = logging.getLogger(__name__)
 

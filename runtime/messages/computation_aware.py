@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
-from drlctl.runtime.config import Config
+from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.messages.common import AtLeastOne, Count, Finite, NotNegative, Positive
 
 if TYPE_CHECKING:

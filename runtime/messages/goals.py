@@ -13,7 +13,7 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
-from drlctl.runtime.config import Config
+from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.messages.common import Count, Fraction, Name, NotNegative, Positive
 
 GoalState = Literal["met", "at risk", "violated"]

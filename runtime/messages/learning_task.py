@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from drlctl.runtime.config import Config, NameOrPath
+from drlctl.runtime.config.parsing import Config, NameOrPath
 from drlctl.runtime.messages.common import AtLeastOne, Count, Positive, TensorSpec, Version
 
 

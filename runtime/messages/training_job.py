@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from drlctl.runtime.config import Config
+from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import MAX_NAME_CHARS, AtLeastOne, Count, Name, NotNegative, Positive
 from drlctl.runtime.messages.computation_aware import SUMMED, AirSpec, StragglerSpec, check_air, check_stragglers

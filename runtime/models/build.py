@@ -21,15 +21,15 @@ from typing import NamedTuple
 import msgspec
 
 from drlctl.runtime.errors import InvalidInput, UnknownModel
-from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.files import get_cache_dir, get_models_dir
+from drlctl.runtime.host.extras import needs_extra
+from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.added.imported_files import import_file
 from drlctl.runtime.models.folders import TRAINED_NAME, ensure_folder, is_whole, name_folder, write_new_folder
 from drlctl.runtime.models.registry import Addition, ModelSource, check_name, find_folder, find_spec, register
 from drlctl.runtime.models.spec.zoo import ZOO, ZOO_VERSION, ModelSpec
-from drlctl.runtime.progress import Progress, ignore_progress
+from drlctl.runtime.storage.files import get_cache_dir, get_models_dir
 
 
 def ensure_model(name: str, progress: Progress = ignore_progress) -> Path:

@@ -16,8 +16,8 @@ from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest, read_stored, store
 from drlctl.runtime.artifacts.store import list_stored_files
 from drlctl.runtime.errors import UnknownModel
-from drlctl.runtime.files import hold_lock, resolve_below
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN
+from drlctl.runtime.storage.files import hold_lock, resolve_below
 
 KEY_DIGITS = 16
 IMPORTED = "imported"

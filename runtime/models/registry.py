@@ -18,10 +18,10 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, UnknownModel, describe_unknown_name
-from drlctl.runtime.files import get_models_dir, read_json, write_json
 from drlctl.runtime.models.folders import IMPORTED, check_whole, copy_folder, is_whole, list_folders
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import NAME_PATTERN, ZOO, ModelSpec
+from drlctl.runtime.storage.files import get_models_dir, read_json, write_json
 
 _SUFFIX = ".model.json"
 

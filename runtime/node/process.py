@@ -34,6 +34,7 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.core import events
 from drlctl.runtime.core.device.ledger import Ledger, load_ledger, save_ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
@@ -42,14 +43,15 @@ from drlctl.runtime.core.peers.cloud_choice import CloudChoice
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.core.policy import Fallback, PolicyStore
 from drlctl.runtime.errors import DrlctlError, InvalidPicture, PeerLost, SystemFailure
-from drlctl.runtime.factory import import_from_here
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.limits import read_peak_memory_bytes
 from drlctl.runtime.host.logs import configure, log_state
 from drlctl.runtime.host.platforms import require_posix
+from drlctl.runtime.host.safe_text import make_printable_block
 from drlctl.runtime.host.signals import Terminated, stop_on_signals
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
+from drlctl.runtime.media.images import Frame
 from drlctl.runtime.messages import Cancel, Outcome, StatusReport, Submit
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.build import build_machine
@@ -63,8 +65,6 @@ from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.provision import Provision
 from drlctl.runtime.node.workers.release_loader import Configurator, ReleaseLoader
 from drlctl.runtime.node.workers.supervisor import WorkerSupervisor
-from drlctl.runtime.pictures import Frame
-from drlctl.runtime.text import make_printable_block
 from drlctl.runtime.training.worker import TrainingWorker
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload
 from drlctl.runtime.transport.discovery import Announcer, Browser

@@ -17,9 +17,9 @@ from pathlib import Path
 import msgspec
 
 from drlctl.runtime.errors import InvalidRelease
-from drlctl.runtime.files import encode_json, read_with_spare, write_if_changed, write_with_spare
 from drlctl.runtime.messages import ReleaseRef
 from drlctl.runtime.messages.releases import KILLS
+from drlctl.runtime.storage.files import encode_json, read_with_spare, write_if_changed, write_with_spare
 
 log = logging.getLogger(__name__)
 

@@ -17,12 +17,12 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.config import FilePath, NameOrPath, list_named_files
+from drlctl.runtime.config.factories import find_allowed_code
+from drlctl.runtime.config.parsing import FilePath, NameOrPath, list_named_files
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
-from drlctl.runtime.factory import find_allowed_code
-from drlctl.runtime.files import resolve_below
 from drlctl.runtime.messages import DataSpec, FitJob, NetworkSpec, Role
 from drlctl.runtime.models.networks import NETWORKS
+from drlctl.runtime.storage.files import resolve_below
 from drlctl.runtime.training.data.allowed import DATASET, AllowedDataset
 
 LIBRARIES = {f"drlctl.runtime.models.added.hub_architectures:{name}": name for name in ("timm", "transformers")}

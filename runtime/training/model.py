@@ -27,10 +27,10 @@ from torch import nn
 from drlctl.runtime.artifacts.examples import draw_tensor
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.reading import CLASS, PROBABILITIES
+from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.factory import import_from_here
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.inference.own_inputs import is_channels_last
+from drlctl.runtime.media.images import PictureSpec, is_picture
 from drlctl.runtime.messages import FitJob, ModelFacts, NetworkSpec
 from drlctl.runtime.models.added.hub_architectures import read_architecture
 from drlctl.runtime.models.added.spec import HUB_FACTORY
@@ -44,7 +44,7 @@ from drlctl.runtime.models.learn.transfer import resize_heads
 from drlctl.runtime.models.networks.factories import make_network
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
-from drlctl.runtime.pictures import PictureSpec, is_picture
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.minibatches import seed_step_randomness
 from drlctl.runtime.training.common.network import hash_layout, load_weights, make_job_network, return_logits, take_examples

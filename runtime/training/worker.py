@@ -22,8 +22,8 @@ from msgspec.structs import replace
 
 from drlctl.runtime.core.events import TrainingResult, TrainingTask
 from drlctl.runtime.errors import DrlctlError, InvalidModel
-from drlctl.runtime.extras import make_extra_error
 from drlctl.runtime.host.durations import ShortestDurations
+from drlctl.runtime.host.extras import make_extra_error
 from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.host.job_thread import JobThread, lower_priority
 from drlctl.runtime.training.access import TrainingAccess

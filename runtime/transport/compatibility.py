@@ -18,7 +18,7 @@ import re
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.host.software import SOFTWARE_VERSION
 from drlctl.runtime.messages import WIRE_VERSION
-from drlctl.runtime.newer_data import has_unknown_name
+from drlctl.runtime.storage.newer_data import has_unknown_name
 
 MAGIC = b"drl%d" % WIRE_VERSION
 NOTICE = MAGIC + b"!" + SOFTWARE_VERSION.encode()

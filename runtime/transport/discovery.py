@@ -20,7 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from drlctl.runtime.extras import require
+from drlctl.runtime.host.extras import require
 from drlctl.runtime.keys.identity import KEY_PATTERN, OwnKey, is_signed, split_address
 from drlctl.runtime.transport.ip_version import list_own_hosts
 

@@ -17,7 +17,7 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import Config, FilePath
+from drlctl.runtime.config.parsing import Config, FilePath
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages.common import Positive
 

@@ -34,9 +34,9 @@ from zmq.utils.monitor import recv_monitor_message
 
 from drlctl.runtime.core.accounts import estimate_traffic
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.files import hold_lock
 from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, insert_key, split_address
 from drlctl.runtime.keys.keyring import Holder, Keyring, get_keys_dir
+from drlctl.runtime.storage.files import hold_lock
 from drlctl.runtime.transport.authentication import Gatekeeper, read_key, use_keys
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES
 from drlctl.runtime.transport.codecs.raw import Frame

@@ -20,9 +20,9 @@ import pytest
 
 from drlctl.operate.founding import issue_token, prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.runtime.files import get_cache_dir
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.messages import Message
+from drlctl.runtime.storage.files import get_cache_dir
 from drlctl.runtime.transport.codecs.payload import Payload
 from drlctl.runtime.transport.codecs.raw import Frame
 from drlctl.runtime.transport.frames import from_frames, to_frames, unseal

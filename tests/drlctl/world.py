@@ -60,7 +60,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.features.reports import summarise_outcome
-from drlctl.runtime.topology import LinkConfig, Topology
+from drlctl.runtime.node.topology import LinkConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate

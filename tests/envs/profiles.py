@@ -11,6 +11,7 @@ from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.workload import WorkloadConfig
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.messages import LinkView, NodeView, Observation, Trends
+from drlctl.runtime.node.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.profiling.profile import (
     CodecProfile,
     Cores,
@@ -21,7 +22,6 @@ from drlctl.runtime.profiling.profile import (
     Profile,
     VariantProfile,
 )
-from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 
 HEADER_BYTES = 300

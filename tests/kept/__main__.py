@@ -16,7 +16,6 @@ from PIL import Image
 
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.runtime.files import write_json
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import WIRE_VERSION, Work
 from drlctl.runtime.models.added.spec import add_spec
@@ -24,6 +23,7 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.reference import build_reference_profile
+from drlctl.runtime.storage.files import write_json
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.compatibility import NOTICE

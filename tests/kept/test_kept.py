@@ -18,10 +18,10 @@ from drlctl.runtime.artifacts.manifest import FORMAT, load_manifest
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, decode_limits
 from drlctl.runtime.errors import InvalidBundle, InvalidProfile, OtherVersion, UnknownModel
-from drlctl.runtime.files import read_json
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import WIRE_VERSION, Message
 from drlctl.runtime.profiling.profile import SCHEMA, load_profile
+from drlctl.runtime.storage.files import read_json
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.site.description import parse_description, read_limits
 from tests.kept.contents import KEPT, PRESENT, KeptAnswers, KeptDecisions, KeptMessages, KeptSettings, plain

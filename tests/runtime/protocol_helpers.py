@@ -36,7 +36,7 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.build import Equipment, Machine, assemble
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 

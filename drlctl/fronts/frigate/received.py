@@ -10,13 +10,13 @@ import numpy as np
 
 from drlctl.fronts.frigate.decoding import decode_outputs
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.inference.sessions import Graph, ProviderSession
-from drlctl.runtime.topology import TierConfig
+from drlctl.runtime.node.topology import TierConfig
+from drlctl.runtime.storage.files import write_atomically
 
 FILE_NAME = "frigate.onnx"
 

@@ -47,8 +47,8 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import DrlctlError, InvalidInput, OutOfMemory, PeerError, UnknownModel, describe_unknown_name, find_similar_name
 from drlctl.runtime.host.limits import read_free_memory_bytes
 from drlctl.runtime.host.software import SOFTWARE_VERSION
+from drlctl.runtime.media.images import JPEG_OR_PNG
 from drlctl.runtime.messages import ANSWERED, Outcome
-from drlctl.runtime.pictures import JPEG_OR_PNG
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES, Payload, pack, unpack
 
 JSON_LENGTH = "inference-header-content-length"

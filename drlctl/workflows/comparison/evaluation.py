@@ -18,8 +18,8 @@ from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.comparison import compare
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.runtime.errors import InvalidProfile
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.runtime.progress import Progress
 from drlctl.workflows.comparison.matchup import open_live_matchup
 from drlctl.workflows.comparison.policies import BESIDE_A_JOB, BY_DEFAULT, FOR_SLOW_MODELS, LEARNED, choose_reference, copy_learning_curve
 from drlctl.workflows.profiles.profiling import ensure_pair

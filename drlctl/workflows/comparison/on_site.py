@@ -31,11 +31,11 @@ from drlctl.experiments.studies.policies.comparison import Matchup, compare, sum
 from drlctl.experiments.studies.policies.conclusions import ENOUGH_SEEDS
 from drlctl.experiments.studies.policies.simulated import SPLIT
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary, select_heuristics
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.factory import identify_code
-from drlctl.runtime.files import write_json
+from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.progress import Progress, scale_progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.site.devices import SiteDevice
 from drlctl.workflows.comparison.evaluation import count_live_requests, override_evaluation
 from drlctl.workflows.comparison.matchup import find_heuristics, make_record_sources

@@ -31,9 +31,9 @@ from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice, WithTau
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import TauSpec
 from drlctl.runtime.profiling.profile import Profile
+from drlctl.runtime.storage.files import write_atomically
 
 LEARNED = "learned"
 """Name of the bundle's policy."""

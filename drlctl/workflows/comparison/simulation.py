@@ -40,9 +40,9 @@ from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
 from drlctl.experiments.studies.policies.traces import collect_traces
 from drlctl.policy.generalist import keep_learned
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import write_json
+from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.runtime.progress import Progress, ignore_progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.workflows.comparison.matchup import choose_candidates, find_heuristics, make_policies
 from drlctl.workflows.comparison.policies import (
     BESIDE_A_JOB,

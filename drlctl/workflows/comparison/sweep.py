@@ -16,8 +16,8 @@ from drlctl.experiments.running.evaluate import adapt_for_evaluation
 from drlctl.experiments.studies.policies.simulated import FIRST_SEED
 from drlctl.experiments.studies.policies.sweep import SWEEP_NAME, Sweep
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import write_json
-from drlctl.runtime.progress import Progress, divide_progress
+from drlctl.runtime.host.progress import Progress, divide_progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.workflows.comparison.simulation import evaluate_simulated
 
 _SEPARATOR = re.compile(r",(?![^\[{]*[\]}])")

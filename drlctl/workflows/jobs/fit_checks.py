@@ -7,7 +7,7 @@ import numpy as np
 
 from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidModel
-from drlctl.runtime.extras import require
+from drlctl.runtime.host.extras import require
 from drlctl.runtime.host.imports import import_for_good
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.training.aggregation import find_aggregator

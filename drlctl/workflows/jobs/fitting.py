@@ -20,13 +20,13 @@ from drlctl.console.output import note
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.runs import JOBS_NAME, RunFolder, create_run, lock_run, open_run
 from drlctl.experiments.studies.fit.run import FitLedger, FitRun
-from drlctl.runtime.config import decode_config
+from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
-from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import ensure_models
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.storage.files import read_json, write_json
 from drlctl.runtime.training.access import make_access
 from drlctl.workflows.jobs.fit_checks import check_data, resolve_job
 from drlctl.workflows.jobs.machines import MACHINES_NAME, Machines

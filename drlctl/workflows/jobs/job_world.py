@@ -24,9 +24,9 @@ from drlctl.envs.job_config import TAUS, JobConfig, check_beside, make_fixed_tau
 from drlctl.envs.pairing import Pair
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.errors import DrlctlError, InvalidInput
-from drlctl.runtime.files import read_json, write_json
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import FitJob, NetworkSpec, TauSpec
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.storage.files import read_json, write_json
 from drlctl.runtime.training.profile.job_profile import JobProfile, hash_job
 from drlctl.runtime.training.profile.job_profiler import measure_step_s, profile_job
 from drlctl.runtime.training.profile.recording import Recording

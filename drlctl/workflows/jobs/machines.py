@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, describe_unknown_name
-from drlctl.runtime.files import get_machine_dir, write_atomically, write_json
 from drlctl.runtime.messages import FitJob, Tier
+from drlctl.runtime.storage.files import get_machine_dir, write_atomically, write_json
 from drlctl.runtime.training.role_assignment import AssignedRole, assign_roles
 from drlctl.runtime.transport.sockets import format_tcp_address, from_this_host, parse_host
 from drlctl.site.description import COPY_NAME, check_no_files

@@ -10,13 +10,13 @@ from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.comparison import VersionComparison
 from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.factory import import_from_here
-from drlctl.runtime.files import write_json
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.build import build_version, ensure_model
 from drlctl.runtime.models.registry import keep_trained_version
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.workflows.jobs.fitting import read_jobs
 
 

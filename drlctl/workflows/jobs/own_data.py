@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from drlctl.console.output import note
 from drlctl.experiments.output.report import Grid
 from drlctl.runtime.errors import InvalidInput, PeerLost
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import FitJob, FitReady, FitReport, RoundRecord
-from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.aggregation.update import cap_claimed_examples
 from drlctl.runtime.training.federated.sampling import count_drawn
 from drlctl.runtime.training.session import EnrolledClient, FitSession

@@ -9,9 +9,9 @@ from drlctl.console.output import note
 from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.experiments.studies.fit.summary import explain_left_out
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidModel, PeerLost, RoundFailed, SystemFailure
+from drlctl.runtime.host.progress import Progress, divide_progress, scale_progress
 from drlctl.runtime.messages import DataSpec, FitJob, FitReport, RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
-from drlctl.runtime.progress import Progress, divide_progress, scale_progress
 from drlctl.runtime.training.role_assignment import assign_roles
 from drlctl.runtime.training.session import FitSession
 from drlctl.workflows.jobs.fit_checks import resolve_job

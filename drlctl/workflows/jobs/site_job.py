@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from drlctl.agents.own_policies import find_rule
 from drlctl.console.output import note
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.files import read_json, write_json
 from drlctl.runtime.messages import FitJob, RoundRecord
+from drlctl.runtime.storage.files import read_json, write_json
 from drlctl.site.releases import ReleaseFolder
 
 MAX_ROUNDS = 200

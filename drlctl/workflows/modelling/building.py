@@ -18,9 +18,10 @@ from drlctl.runtime.artifacts.examples import load_examples, load_exit_results
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, Manifest, load_manifest
 from drlctl.runtime.artifacts.tensor_types import TensorType
+from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.host.extras import needs_extra
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import take_exits
 from drlctl.runtime.inference.engine import Engine
@@ -43,7 +44,6 @@ from drlctl.runtime.models.registry import (
 from drlctl.runtime.models.remembered import choose_name, choose_origin, make_portable, merge_options, recall_options, select_given
 from drlctl.runtime.models.spec.options import ModelOptions, add_variant, name_option
 from drlctl.runtime.models.spec.zoo import ZOO
-from drlctl.runtime.progress import Progress
 
 
 class Confidence(msgspec.Struct, frozen=True, kw_only=True):

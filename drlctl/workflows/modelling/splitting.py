@@ -9,8 +9,8 @@ import numpy as np
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.artifacts.examples import draw_examples
-from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.factory import import_from_here
+from drlctl.runtime.config.factories import import_from_here
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.building.builder import make_converter, prepare_graph

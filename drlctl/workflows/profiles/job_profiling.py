@@ -23,10 +23,10 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.variation import emulate_link
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import RoundRecord, TauSpec
 from drlctl.runtime.node.launch import RunningNodes
 from drlctl.runtime.profiling.profile import LinkProfile
-from drlctl.runtime.progress import Progress
 from drlctl.runtime.training.profile.job_profile import JobProfile
 from drlctl.runtime.training.profile.recording import Recording
 from drlctl.runtime.transport.emulated_link import draw_rates

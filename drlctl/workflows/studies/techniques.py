@@ -36,9 +36,9 @@ from drlctl.experiments.studies.techniques.trials import Technique, TechniqueTri
 from drlctl.policy.fallback import NODE_ENTRY
 from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
-from drlctl.runtime.files import write_json
+from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.runtime.progress import Progress, scale_progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.workflows.comparison.evaluation import override_evaluation
 from drlctl.workflows.comparison.matchup import make_record_sources
 from drlctl.workflows.modelling.models import show_model

@@ -17,9 +17,9 @@ from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, RUN_NAME
 from drlctl.agents.training.train import train
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Grid
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress
 from drlctl.workflows.spread import Part, spread
 
 

@@ -14,8 +14,8 @@ from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.comparison import VersionComparison
 from drlctl.experiments.studies.fit.summary import FitSummary, summarise_fit
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import write_atomically, write_json
 from drlctl.runtime.messages import FitJob, RoundRecord
+from drlctl.runtime.storage.files import write_atomically, write_json
 
 
 class LeftOut(msgspec.Struct, frozen=True, kw_only=True):

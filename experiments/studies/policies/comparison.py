@@ -22,8 +22,8 @@ from drlctl.experiments.running.sim_to_live import compare_sim_to_live
 from drlctl.experiments.studies.policies.episodes import write_episodes
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_failures, load_summary
-from drlctl.runtime.files import write_json
-from drlctl.runtime.progress import Progress, ignore_progress
+from drlctl.runtime.host.progress import Progress, ignore_progress
+from drlctl.runtime.storage.files import write_json
 
 
 class Matchup(msgspec.Struct, frozen=True, kw_only=True):

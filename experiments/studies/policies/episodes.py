@@ -12,7 +12,7 @@ import numpy as np
 from drlctl.experiments.output.tables import as_csv
 from drlctl.experiments.results.columns import Results
 from drlctl.experiments.results.metrics import Figures, measure
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.storage.files import write_atomically
 
 
 def write_episodes(path: Path, results: Mapping[str, Results], training_seeds: Mapping[str, Sequence[int]]) -> None:

@@ -22,9 +22,9 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.goal_prices import run_goals
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.output.report import Block, Grid, Plot, Text
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages.goals import GOAL_STATES, GoalName, GoalState, summarise_goals
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -33,9 +33,9 @@ from drlctl.experiments.running.make_records import Annotator, RecordSources
 from drlctl.experiments.running.rollout import EvaluatedPolicy, WithTau, is_batched, run_on_all_devices
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Simulator
 from drlctl.runtime.core.placement import describe_placement
+from drlctl.runtime.host.progress import Progress, divide_progress, ignore_progress
 from drlctl.runtime.messages import Decision, Observation
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.progress import Progress, divide_progress, ignore_progress
 
 logger = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from drlctl.experiments.running.evaluate import EpisodeFailure
 from drlctl.experiments.running.sim_to_live import SimToLive
 from drlctl.experiments.studies.policies.goals import GoalRow
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import read_json
+from drlctl.runtime.storage.files import read_json
 
 SCHEMA = 3
 CLAIRVOYANT = "clairvoyant"

@@ -13,7 +13,7 @@ from drlctl.experiments.results.metrics import COST
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.episodes import make_row
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
-from drlctl.runtime.files import read_json
+from drlctl.runtime.storage.files import read_json
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -25,7 +25,7 @@ from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Tier
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 
 REFERENCE_VARIANT = "fp32"
 POPULARITY = 0.83

@@ -13,8 +13,8 @@ import numpy as np
 from PIL import Image
 
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.pictures import find_pictures, read_picture
-from drlctl.runtime.video import hide_password, is_video, read_frames
+from drlctl.runtime.media.images import find_pictures, read_picture
+from drlctl.runtime.media.video import hide_password, is_video, read_frames
 
 MIN_FRAMES = 16
 DIVISORS = (1, 2, 4, 8)

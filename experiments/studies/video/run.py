@@ -16,10 +16,10 @@ from drlctl.experiments.studies.video.report import VIDEO_NAME, VideoRun
 from drlctl.experiments.studies.video.strategies import NUM_CANDIDATES, Analysis, CameraTuner, CostName, FrameCost
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.errors import InvalidInput, SystemFailure
-from drlctl.runtime.files import write_json
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.messages import Decision, Tier
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.storage.files import write_json
 from drlctl.runtime.transport.session import Session
 
 DEADLINE_S = 60.0

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from drlctl.runtime.core import accounts
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import encode_json, read_with_spare, write_with_spare
 from drlctl.runtime.inference.audit_log import AuditLog
 from drlctl.runtime.messages.goals import DeviceGoals
+from drlctl.runtime.storage.files import encode_json, read_with_spare, write_with_spare
 
 log = logging.getLogger(__name__)
 

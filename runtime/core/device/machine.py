@@ -53,7 +53,7 @@ from drlctl.runtime.core.request import Failed, Response
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.messages import StartEpisode, StatusReport, Submit, Trends, Work, make_local_id
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 

@@ -19,7 +19,7 @@ from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.messages import JobView, NodeView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.telemetry import NO_PRICES
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.codecs import PACKED
 
 

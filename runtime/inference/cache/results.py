@@ -23,7 +23,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from drlctl.runtime.config import Config
+from drlctl.runtime.config.parsing import Config
 from drlctl.runtime.inference.cache.hamming_index import HammingIndex
 from drlctl.runtime.inference.cache.key import Question
 from drlctl.runtime.inference.fingerprint import Fingerprint

@@ -8,8 +8,8 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
+from drlctl.runtime.media.images import PictureSpec
 from drlctl.runtime.models.spec.settings import ASSUMED
-from drlctl.runtime.pictures import PictureSpec
 
 SHOWN_CLASSES = 3
 _FITS = {

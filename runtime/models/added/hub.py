@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel, describe_unknown_name
-from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.models.added.published import (
     CONFIG,
     MODULES,

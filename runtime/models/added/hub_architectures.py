@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.models.added.published import read_config
 
 _FETCHES = re.compile(

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.runtime.files import get_models_dir, write_atomically
 from drlctl.runtime.models.datasets import check_exists
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.folders import IMPORTED
 from drlctl.runtime.models.spec.fingerprints import hash_data
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import ModelSpec
+from drlctl.runtime.storage.files import get_models_dir, write_atomically
 
 
 def apply_options(spec: ModelSpec, options: ModelOptions, default_name: str) -> ModelSpec:

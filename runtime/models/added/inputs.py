@@ -18,10 +18,10 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
+from drlctl.runtime.media.images import IMAGENET, MAX_MEAN_OR_STD, PictureSpec
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
-from drlctl.runtime.pictures import IMAGENET, MAX_MEAN_OR_STD, PictureSpec
 
 PICTURE_SIDE = 224
 OTHER_LENGTH = 64

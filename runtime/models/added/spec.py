@@ -30,8 +30,9 @@ from drlctl.runtime.artifacts.source import hash_source
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import are_token_inputs
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
-from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.inference.own_inputs import OwnInputs
+from drlctl.runtime.media.images import PictureSpec, find_pictures
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added import hub, texts
 from drlctl.runtime.models.added.imported_files import apply_options, import_file
@@ -65,7 +66,6 @@ from drlctl.runtime.models.spec.formats import IS_GENERATIVE
 from drlctl.runtime.models.spec.options import ModelOptions, name_option
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
 from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, ZOO, ModelSpec
-from drlctl.runtime.pictures import PictureSpec, find_pictures
 from drlctl.runtime.transport.codecs.payload import check_fits
 from drlctl.runtime.transport.codecs.raw import format_specs, make_tensor_spec
 

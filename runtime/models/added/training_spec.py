@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
+from drlctl.runtime.media.images import IMAGENET, PictureSpec
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added.imported_files import apply_options
 from drlctl.runtime.models.datasets import load_dataset
@@ -17,7 +18,6 @@ from drlctl.runtime.models.networks.factories import filter_arguments
 from drlctl.runtime.models.spec.options import ModelOptions, make_default_name
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, TRANSFER, ZOO, FitSpec, ModelSpec
-from drlctl.runtime.pictures import IMAGENET, PictureSpec
 
 MANY = 10_000
 """With fewer training pictures, the batch size is at most SMALL_BATCH."""

@@ -36,8 +36,10 @@ from drlctl.runtime.artifacts.examples import SPLITS, Examples
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInput, write_manifest
 from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.own_inputs import OwnInputs
+from drlctl.runtime.media.images import PictureSpec, is_picture
 from drlctl.runtime.models.building.adapted_variants import lower_resolution
 from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, attach_variants
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
@@ -54,8 +56,6 @@ from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.untouched import Untouched
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
 from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
-from drlctl.runtime.pictures import PictureSpec, is_picture
-from drlctl.runtime.progress import Progress
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec

@@ -29,8 +29,8 @@ from drlctl.runtime.inference.deviation import Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import compute_normalised_entropy, take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import KINDS, make_answer_kind
+from drlctl.runtime.media.images import PictureFiles
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.pictures import PictureFiles
 from drlctl.runtime.transport.codecs import is_for_pictures
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.frames import count_frame_bytes

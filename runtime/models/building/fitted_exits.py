@@ -28,11 +28,11 @@ from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.calibration import calibrate, compute_checks
 from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.inference.own_inputs import OwnInputs
+from drlctl.runtime.media.images import Frame, PictureFiles
 from drlctl.runtime.models.graph.basics import append_node, find_channel_axis
 from drlctl.runtime.models.graph.cut_points import find_cuts
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.graph.trial import open_trial_session
-from drlctl.runtime.pictures import Frame, PictureFiles
 
 MAX_FITTED = 1000
 """Largest number of examples that fit or judge the exits."""

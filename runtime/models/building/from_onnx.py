@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.models.building.builder import Exported, Original, make_converter, write_model
 from drlctl.runtime.models.datasets.sample import examples_of
 from drlctl.runtime.models.graph.onnx_file import measure_graph, read_graph, replace_maps
 from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.variant_names import DENSE
-from drlctl.runtime.progress import Progress
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec

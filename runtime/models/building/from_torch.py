@@ -17,6 +17,7 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel
+from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.models.building.any_length import check_lengths
 from drlctl.runtime.models.building.builder import Exported, Original, make_converter, plan_ordered_exits, stage_as_specified, write_model
@@ -32,7 +33,6 @@ from drlctl.runtime.models.learn.train import use_one_thread
 from drlctl.runtime.models.learn.trained_network import make_untrained_network
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS, take_calibration_inputs
 from drlctl.runtime.models.spec.variant_names import DENSE, parse_variant
-from drlctl.runtime.progress import Progress, scale_progress
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec

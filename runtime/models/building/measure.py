@@ -21,15 +21,15 @@ from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sam
 from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.calibration import thin_checks
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import stack_summaries
+from drlctl.runtime.media.images import PictureFiles
 from drlctl.runtime.models.building.doubts import list_doubts
 from drlctl.runtime.models.building.evidence import collect_evidence, collect_results, grade_example
-from drlctl.runtime.pictures import PictureFiles
-from drlctl.runtime.progress import Progress
 from drlctl.runtime.transport.codecs.payload import pack
 
 NUM_ROUNDS = 60

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.models.datasets import folder
 from drlctl.runtime.models.datasets.built_in import BUILT_IN, load_built_in
 from drlctl.runtime.models.datasets.dataset import Dataset

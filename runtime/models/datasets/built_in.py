@@ -18,8 +18,8 @@ import numpy as np
 from numpy.lib.npyio import NpzFile
 
 from drlctl.runtime.artifacts.examples import Examples
-from drlctl.runtime.files import get_cache_dir, write_atomically
 from drlctl.runtime.models.datasets.dataset import PARTS, Dataset
+from drlctl.runtime.storage.files import get_cache_dir, write_atomically
 
 BUILT_IN = ("digits",)
 """Names of the modules in this package that have CLASSES and `load_splits(seed)`."""

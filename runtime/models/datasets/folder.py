@@ -18,9 +18,9 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.files import list_visible
+from drlctl.runtime.media.images import Mode, are_grey, find_pictures, read_pictures
 from drlctl.runtime.models.datasets.dataset import Dataset
-from drlctl.runtime.pictures import Mode, are_grey, find_pictures, read_pictures
+from drlctl.runtime.storage.files import list_visible
 
 PART_NAMES = {
     "train": "train",

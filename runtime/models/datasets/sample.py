@@ -19,13 +19,13 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, draw_examples
 from drlctl.runtime.errors import InvalidDataset
+from drlctl.runtime.media.images import Frame, PictureFiles, PictureSpec, find_all_pictures, find_pictures, read_pictures
 from drlctl.runtime.models.datasets import folder, load_dataset
 from drlctl.runtime.models.datasets.arrays import LABELS, is_array_file, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.dataset import PARTS
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
 from drlctl.runtime.models.spec.fingerprints import hash_data
-from drlctl.runtime.pictures import Frame, PictureFiles, PictureSpec, find_all_pictures, find_pictures, read_pictures
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.codecs.raw import count_raw_bytes
 

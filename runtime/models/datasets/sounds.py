@@ -11,9 +11,9 @@ from pathlib import Path
 import numpy as np
 
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.extras import needs_extra
-from drlctl.runtime.files import list_visible
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.limits import check_free_memory
+from drlctl.runtime.storage.files import list_visible
 
 SUFFIX = ".wav"
 MIN_VARIANCE = 1e-7

@@ -19,12 +19,12 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.media.images import is_picture
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.narrowing import add_narrow_layer
 from drlctl.runtime.models.learn.pruning import prune
 from drlctl.runtime.models.learn.train import Progress, train_network, use_seed
 from drlctl.runtime.models.networks.pixels import LowResolution
-from drlctl.runtime.pictures import is_picture
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 
 if TYPE_CHECKING:

@@ -15,12 +15,12 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.models.learn.compression import FORMS, TrainedNetwork
 from drlctl.runtime.models.learn.pruning import check_prunable
 from drlctl.runtime.models.learn.trained_network import load_or_train_network, make_trainable_network
 from drlctl.runtime.models.networks.factories import filter_arguments
 from drlctl.runtime.models.spec.variant_names import DENSE, FORM_NAMES, parse_variant
-from drlctl.runtime.progress import Progress
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec

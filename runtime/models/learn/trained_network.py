@@ -21,7 +21,6 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.export import Example, KeywordInputs, Untraceable, check_outputs, name_tensors
 from drlctl.runtime.models.learn.train import train_network, use_seed
@@ -29,6 +28,7 @@ from drlctl.runtime.models.learn.transfer import freeze_old_layers, freeze_start
 from drlctl.runtime.models.networks.factories import call_factory, make_network
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
 from drlctl.runtime.models.networks.state_dicts import match_state_names
+from drlctl.runtime.storage.files import write_atomically
 
 if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec

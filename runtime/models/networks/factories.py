@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from drlctl.runtime.config.factories import import_factory
 from drlctl.runtime.errors import DrlctlError, InvalidInput, InvalidModel
-from drlctl.runtime.factory import import_factory
 
 
 def find_factory(target: str) -> Callable[..., Any]:

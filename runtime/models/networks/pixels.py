@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from drlctl.runtime.pictures import PictureSpec
+from drlctl.runtime.media.images import PictureSpec
 
 WHITE = 255.0
 

@@ -12,12 +12,12 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.networks.pixels import WHITE
 from drlctl.runtime.models.privacy.reconstruction import Attacker, AttackSpec, Method
 from drlctl.runtime.models.privacy.similarity import distance_correlation, nmse, ssim
-from drlctl.runtime.progress import Progress, ignore_progress
 
 LEAKAGE_PICTURES = 200
 """Largest number of pictures for the distance correlation.  Its bias depends on this number."""

@@ -6,7 +6,7 @@ import hashlib
 from pathlib import Path
 
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.files import list_visible
+from drlctl.runtime.storage.files import list_visible
 
 
 def hash_data(source: Path) -> str:

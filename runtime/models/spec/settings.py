@@ -14,7 +14,7 @@ ASSUMED = "assumed"
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a model that one source provides, such as the options or a file.  None means that the source gives no value.
 
-    `PictureSpec` (runtime/pictures.py) and `Reading` (runtime/artifacts/reading.py) explain the values.
+    `PictureSpec` (runtime/media/images.py) and `Reading` (runtime/artifacts/reading.py) explain the values.
     """
 
     size: tuple[int, int] | None = None

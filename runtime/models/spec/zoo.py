@@ -18,9 +18,9 @@ from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
 from drlctl.runtime.errors import InvalidConfig
+from drlctl.runtime.media.images import PictureSpec
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.variant_names import DENSE, GRAPH_NAMES, SHARED_FORMS, parse_variant
-from drlctl.runtime.pictures import PictureSpec
 
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@+-]{0,63}")
 """Valid names of models, which are also names of files."""

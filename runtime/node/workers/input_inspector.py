@@ -15,8 +15,8 @@ from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.inference.cache import Fingerprint
 from drlctl.runtime.inference.fingerprint import hash_payload
 from drlctl.runtime.inference.thumbnails import make_thumbnail
+from drlctl.runtime.media.images import decode_picture, read_header
 from drlctl.runtime.node.workers.compute_worker import classify_error
-from drlctl.runtime.pictures import decode_picture, read_header
 from drlctl.runtime.transport.codecs.payload import unpack
 
 

@@ -30,6 +30,7 @@ from drlctl.runtime.host.job_thread import lower_priority
 from drlctl.runtime.host.limits import count_usable_cores, read_peak_memory_bytes, return_free_memory
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
 from drlctl.runtime.inference.sessions import Cancellation, RunCancelled
+from drlctl.runtime.media.images import load_formats
 from drlctl.runtime.messages import Status
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.channel import (
@@ -49,7 +50,6 @@ from drlctl.runtime.node.workers.channel import (
 from drlctl.runtime.node.workers.compute_worker import ComputeWorker, classify_error
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.node.workers.speed_meter import SpeedMeter
-from drlctl.runtime.pictures import load_formats
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 log = logging.getLogger(__name__)

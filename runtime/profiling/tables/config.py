@@ -12,7 +12,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.runtime.config import Config, FilePath, decode_config, load_toml, locate_files
+from drlctl.runtime.config.parsing import Config, FilePath, decode_config, load_toml, locate_files
 from drlctl.runtime.messages import Tier
 
 

@@ -15,7 +15,7 @@ from safetensors.numpy import load, save
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common.tasks import Held
 
 SUFFIX = ".examples.safetensors"

@@ -17,8 +17,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
 from drlctl.runtime.errors import InvalidCheckpoint
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import RoundRecord
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.aggregation.update import find_defect
 from drlctl.runtime.training.common.tasks import Prepared, Save
 from drlctl.runtime.training.tau.control import TauState

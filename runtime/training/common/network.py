@@ -21,11 +21,11 @@ from torch.nn import functional
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel, InvalidTensor
+from drlctl.runtime.media.images import PictureSpec
 from drlctl.runtime.messages import FitJob, ModelFacts
 from drlctl.runtime.models.learn.export import name_tensors
 from drlctl.runtime.models.learn.transfer import make_resized_layer
 from drlctl.runtime.models.networks.factories import make_network
-from drlctl.runtime.pictures import PictureSpec
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.layers import freeze_lowest_layers
 from drlctl.runtime.training.common.probe import is_same_answer, probe_network

@@ -20,15 +20,15 @@ import numpy as np
 from PIL import Image
 
 from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.config.factories import import_factory
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.factory import import_factory
+from drlctl.runtime.media.images import Frame, Mode, PictureSpec, convert_picture, find_pictures, put_channels_first, read_pictures
 from drlctl.runtime.messages import DataSpec, ModelFacts
 from drlctl.runtime.models.datasets import check_exists, load_dataset
 from drlctl.runtime.models.datasets.arrays import is_array_file, read_arrays
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
 from drlctl.runtime.models.datasets.folder import Finder, describe_unused, list_files
 from drlctl.runtime.models.datasets.sounds import find_sounds, fit_samples, read_samples
-from drlctl.runtime.pictures import Frame, Mode, PictureSpec, convert_picture, find_pictures, put_channels_first, read_pictures
 from drlctl.runtime.training.data.allowed import AllowedDataset
 
 

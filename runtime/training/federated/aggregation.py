@@ -15,8 +15,8 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.errors import InvalidTensor, MalformedMessage
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import AirCost, FitJob, Role
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.aggregation import find_aggregator
 from drlctl.runtime.training.aggregation.differential_privacy import account, compute_private_mean
 from drlctl.runtime.training.aggregation.drift import measure_drift

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.runtime.config.factories import import_factory
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.factory import import_factory
 from drlctl.runtime.training.aggregation.update import find_defect
 from drlctl.runtime.training.common.checkpoint import resume_prepared
 from drlctl.runtime.training.common.tasks import Evaluate, Evaluated, Prepare, Prepared, Save

@@ -21,8 +21,8 @@ import torch
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import Contribution, Round, Scores, Tally, UpdateHeader
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import LocalResult, LocalTrainer, make_client_spec
 from drlctl.runtime.training.common.network import compute_logits, count_outcomes, make_job_network, score_logits

@@ -14,8 +14,8 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidInput
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.aggregation.update import Update, find_defect
 from drlctl.runtime.training.common.parts import pack_weights
 from drlctl.runtime.training.common.tasks import Prepare

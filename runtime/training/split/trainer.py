@@ -24,9 +24,9 @@ from msgspec.structs import replace
 from torch import nn
 
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.messages import FitJob, LocalSpec
 from drlctl.runtime.models.learn.train import set_training_mode
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.local import load_training, make_client_spec, save_training
 from drlctl.runtime.training.common.minibatches import draw_minibatch, seed_step_randomness

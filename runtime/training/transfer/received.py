@@ -9,7 +9,7 @@ import torch
 from safetensors.numpy import save
 
 from drlctl.runtime.errors import InvalidCheckpoint, InvalidTensor
-from drlctl.runtime.files import write_atomically
+from drlctl.runtime.storage.files import write_atomically
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.common.checkpoint import read_array
 from drlctl.runtime.training.transfer.base_model import hash_vector

@@ -12,8 +12,8 @@ import numpy as np
 from PIL import Image
 
 from drlctl.runtime.errors import InvalidPicture, MalformedMessage
+from drlctl.runtime.media.images import Frame, PictureSpec, decode_picture, is_picture
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.pictures import Frame, PictureSpec, decode_picture, is_picture
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
 from drlctl.runtime.transport.codecs.raw import AsIs, Encoded, TensorHeader, count_raw_bytes, read_raw
 from drlctl.runtime.transport.codecs.raw import Frame as Content

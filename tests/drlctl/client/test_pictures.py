@@ -11,8 +11,8 @@ from PIL import Image, ImageDraw
 
 from drlctl.client.pictures import load_drawing
 from drlctl.runtime.errors import InvalidPicture, InvalidTensor
+from drlctl.runtime.media.images import PIXEL_BYTES
 from drlctl.runtime.messages import TensorSpec
-from drlctl.runtime.pictures import PIXEL_BYTES
 
 SPEC = TensorSpec(shape=(1, 1, 64, 64), dtype="uint8")
 

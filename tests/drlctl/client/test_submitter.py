@@ -25,7 +25,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.node.launch import launch_node
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.site.folder import find_site_dir, occupy
 from drlctl.site.machine import NodeOptions
 from tests.drlctl.operate.test_own_models import CLASSES, INPUTS, LABELS, add, host, node  # noqa: F401  # `host` is a fixture

@@ -17,7 +17,7 @@ from drlctl.experiments.output.report import Grid
 from drlctl.experiments.output.terminal import print_grid
 from drlctl.monitoring.http_server import parse_host_port
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, MissingExtra, PeerLost
-from drlctl.runtime.extras import EXTRAS, require
+from drlctl.runtime.host.extras import EXTRAS, require
 from drlctl.runtime.host.signals import Terminated
 
 HOSTILE = "Bär\x1b]0;title\x07\x9b2J\u202e[/bold]\r\nforged"

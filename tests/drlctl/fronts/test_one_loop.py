@@ -29,9 +29,9 @@ from drlctl.monitoring.http_status import PagesConfig
 from drlctl.runtime.core.events import Event, Received
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidInput, PeerLost
+from drlctl.runtime.media.images import read_header
 from drlctl.runtime.messages import Cancel, Submit
 from drlctl.runtime.node.process import NodeLoop
-from drlctl.runtime.pictures import read_header
 from tests.drlctl.fronts.conftest import device_config, serving_http
 from tests.drlctl.fronts.pictures import LIMIT_S, as_png, tomato
 from tests.drlctl.fronts.test_http import GOOD, NUMBERS, PICTURES, ask

@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from drlctl.runtime import video
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.video import follow_frames, is_video
+from drlctl.runtime.media import video
+from drlctl.runtime.media.video import follow_frames, is_video
 
 av = pytest.importorskip("av", reason="needs the extra `video`")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("ffmpeg") is None, reason="needs ffmpeg on the PATH")]

@@ -21,10 +21,10 @@ from drlctl.client.client import Client
 from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.fronts.summary import report_findings
 from drlctl.fronts.video import answer_frames
-from drlctl.runtime import video
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.video import follow_frames, hide_password, read_frames
+from drlctl.runtime.media import video
+from drlctl.runtime.media.video import follow_frames, hide_password, read_frames
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.fronts.conftest import device_config
 from tests.drlctl.fronts.pictures import LIMIT_S, tomato

@@ -29,10 +29,10 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedMove
 from drlctl.runtime.artifacts.store import list_stored_files
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.events import LoadRelease
 from drlctl.runtime.energy.model import ComputePower
 from drlctl.runtime.errors import DrlctlError, InvalidBundle, InvalidInput, InvalidRelease, PeerLost
-from drlctl.runtime.factory import identify_code
 from drlctl.runtime.keys.keyring import Keyring, make_keys
 from drlctl.runtime.messages import DevicesQuery, DevicesReport, ReleaseRef, RolloutView
 from drlctl.runtime.models.added.spec import add_spec

@@ -25,7 +25,7 @@ from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.service import Service
 from drlctl.runtime.node.process import NodeLoop
-from drlctl.runtime.topology import Topology, strip_emulation
+from drlctl.runtime.node.topology import Topology, strip_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.keys import allow

@@ -22,12 +22,12 @@ from drlctl.policy.choosers import allow_policy
 from drlctl.policy.device_policy import MAX_FAILED, NUM_RECENT, PolicyLoader, RunningPolicy
 from drlctl.policy.generalist import make_general_policy
 from drlctl.policy.model_policy import open_policy, pack_policy
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import InvalidInput, NotAllowed
-from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.topology import Topology
 from drlctl.site.player import _AllowedPolicy
 from tests.drlctl.policy.test_generalist import MANIFEST, speeds
 from tests.drlctl.processes import until

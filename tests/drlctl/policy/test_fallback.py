@@ -9,8 +9,8 @@ import pytest
 from drlctl.operate.node import serve
 from drlctl.policy.fallback import load_fallback
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.files import write_json
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.storage.files import write_json
 from tests.drlctl.bundles import make_cost_model
 
 

@@ -21,10 +21,10 @@ from drlctl.controller.supervisor import STUCK_S
 from drlctl.runtime.core import accounts
 from drlctl.runtime.core.device.ledger import Ledger, load_ledger
 from drlctl.runtime.core.policy import RequestLimits
-from drlctl.runtime.files import write_if_changed
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.messages import Membership, Tier
 from drlctl.runtime.node.release_record import ReleaseRecord
+from drlctl.runtime.storage.files import write_if_changed
 from drlctl.runtime.transport.frames import MAX_HEADER_BYTES
 from drlctl.site.follower import RunningMember
 from drlctl.site.machine import save_machine

@@ -24,7 +24,7 @@ import numpy as np
 import pytest
 
 from drlctl.operate.local_site import find_free_port
-from drlctl.runtime.files import read_file_state
+from drlctl.runtime.storage.files import read_file_state
 from tests.drlctl.processes import ENVIRONMENT, page, until
 from tests.runtime.models.onnx_files import write
 

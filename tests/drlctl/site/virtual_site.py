@@ -20,7 +20,6 @@ import pytest
 
 from drlctl.controller.daemon import Daemon
 from drlctl.operate.founding import issue_token, prepare_site
-from drlctl.runtime import files
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import Release, ReleasedModel
 from drlctl.runtime.core import accounts
@@ -35,6 +34,7 @@ from drlctl.runtime.messages import DeviceReport, JoinQuery, Message, NodeReport
 from drlctl.runtime.messages.health import Condition, Problem
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.release_record import ReleaseRecord
+from drlctl.runtime.storage import files
 from drlctl.runtime.transport.frames import MAX_LIST_BYTES, from_frames, to_frames
 from drlctl.site.description import parse_description, read_limits
 from drlctl.site.follower import RunningMember, make_query

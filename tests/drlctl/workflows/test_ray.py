@@ -12,7 +12,7 @@ import pytest
 from drlctl.agents.training.configs import PPOConfig
 from drlctl.agents.training.folder import CURVE_NAME, read_curve
 from drlctl.envs.scenario import override_settings
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.host.progress import Progress
 from drlctl.workflows.spread import Part, spread
 from drlctl.workflows.training.policy_training import Trained, Training, train_part
 from tests.agents.scenarios import short_scenario

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.progress import Progress
+from drlctl.runtime.host.progress import Progress
 from drlctl.workflows.spread import Part, spread
 
 

@@ -20,7 +20,7 @@ from drlctl.envs.features.encoder import STATE
 from drlctl.envs.features.job import JOB_FIELDS
 from drlctl.envs.scenario import SCENARIO_DIR, extend_tables
 from drlctl.envs.tasks import TASKS, TEST_SEEDS
-from drlctl.runtime.config import load_toml
+from drlctl.runtime.config.parsing import load_toml
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.workflows.environments import load_task
 from drlctl.workflows.tasks import score_baselines

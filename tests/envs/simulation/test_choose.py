@@ -18,8 +18,8 @@ from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import Overheads
-from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.workflows.environments import make_sim
 from tests.envs.busy import busy_scenario, without_admission

@@ -20,7 +20,7 @@ from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.node.topology import TierConfig, Topology
 
 WATCHED = WorkloadConfig(inputs=InputsConfig(stream="camera"))
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")))

@@ -14,7 +14,7 @@ from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.policies.comparison import summarise_run
 from drlctl.experiments.studies.policies.summary import PolicySummary
 from drlctl.experiments.studies.techniques.effects import TrialFigures, compute_change, measure_setting
-from drlctl.runtime.files import encode_json
+from drlctl.runtime.storage.files import encode_json
 from tests.experiments.results.test_records import make_record
 from tests.experiments.studies.policies.test_summarise import summary_of
 

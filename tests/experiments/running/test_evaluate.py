@@ -22,7 +22,7 @@ from drlctl.experiments.running.make_records import RecordSources, make_latency_
 from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from tests.envs.profiles import make_observation, make_profile, make_scenario
 from tests.experiments.worlds import (
     EDGE,

@@ -16,7 +16,7 @@ from drlctl.runtime.energy.model import ComputePower, RadioPower, RadioStates, e
 from drlctl.runtime.energy.radio import IDLE_SINCE_EVER, Radio, Transmission, compute_active_joules
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 
 POWER = RadioPower(
     slope_watts_per_byte_per_s=0.01,

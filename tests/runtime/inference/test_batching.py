@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.config import decode_config
+from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.errors import InvalidConfig, InvalidTensor
 from drlctl.runtime.inference.batching import BatchingConfig, estimate_batch_s, fit_fixed_fraction, stack, unstack
 from drlctl.runtime.messages import DType, TensorSpec

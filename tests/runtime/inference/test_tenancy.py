@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from drlctl.runtime.config import decode_config
+from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, Quota, Refusal, TenancyConfig, TenantConfig, TokenBucket
 

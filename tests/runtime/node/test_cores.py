@@ -25,8 +25,8 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Failure, Result
 from drlctl.runtime.node.config import NodeConfig
+from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.node.workers.thread_choice import TRY_EVERY, ThreadChoice
-from drlctl.runtime.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime.node.test_process import serving
 from tests.runtime.protocol_helpers import LOGITS, computed, image, make_identity, runs, sent, server_of, tick, tiny_manifest, work

@@ -15,7 +15,7 @@ from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers

@@ -16,7 +16,7 @@ from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Decision, EpisodeStarted, Failure, Message, Outcome, Result, StartEpisode, Work
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import seal
 from drlctl.runtime.transport.session import Session

@@ -18,7 +18,7 @@ from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Failure, Outcome, Result, Submit, Work
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.node.test_process import serving

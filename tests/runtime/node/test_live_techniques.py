@@ -16,7 +16,7 @@ from drlctl.runtime.inference.early_exit import compute_normalised_entropy
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.session import Session

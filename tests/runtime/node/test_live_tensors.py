@@ -16,7 +16,7 @@ from drlctl.runtime.messages import Decision, TensorSpec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.topology import TierConfig, Topology
+from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers

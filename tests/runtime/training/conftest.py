@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from drlctl.runtime.factory import identify_code
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.messages import (
     Call,
     DataSpec,

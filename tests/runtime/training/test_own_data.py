@@ -13,8 +13,8 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import AirSpec, DataSpec, FitJob, LocalSpec, Message, PrivacyConfig, Round, StragglerSpec, TauSpec, TensorPart
 from drlctl.runtime.models.added.hub_architectures import transformers
 from drlctl.runtime.models.added.spec import add_spec

@@ -16,7 +16,7 @@ from drlctl.experiments.studies.policies.figures.learning import draw_learning_c
 from drlctl.experiments.studies.policies.figures.timeline import draw_timeline
 from drlctl.experiments.studies.policies.summary import Summary
 from drlctl.experiments.studies.policies.traces import PolicyTrace, collect_traces
-from drlctl.runtime.files import read_json
+from drlctl.runtime.storage.files import read_json
 
 
 def make_run_plots(folder: RunFolder, summary: Summary, live: Summary | None, records: Sequence[Record]) -> list[Plot]:

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario
+from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.profiling.profile import save_profile
-from drlctl.runtime.progress import ignore_progress
 from drlctl.workflows.comparison.evaluation import describe_duration, plan_live
 from drlctl.workflows.comparison.simulation import evaluate_simulated
 

@@ -24,7 +24,7 @@ from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.experiments.studies.policies.summary import PolicySummary
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.progress import Progress, ignore_progress
+from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.workflows.comparison import simulation
 from drlctl.workflows.comparison.on_site import _find_chooser
 from drlctl.workflows.comparison.simulation import evaluate_simulated

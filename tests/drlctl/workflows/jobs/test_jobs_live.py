@@ -18,8 +18,8 @@ from drlctl.experiments.studies.fit.run import FitLedger
 from drlctl.runtime.errors import InvalidConfig, PeerLost, SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, TauSpec
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
+from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.profiling.profile import LinkProfile
-from drlctl.runtime.topology import Topology
 from drlctl.runtime.training.model import build_model_job
 from drlctl.runtime.training.profile.convergence import PowerLaw
 from drlctl.runtime.training.profile.job_profile import hash_job

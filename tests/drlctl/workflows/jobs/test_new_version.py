@@ -21,8 +21,8 @@ from drlctl.experiments.studies.fit.report import make_fit_report
 from drlctl.experiments.studies.fit.run import FitRun, TrainedVersion
 from drlctl.experiments.studies.fit.summary import summarise_fit
 from drlctl.operate.releasing import release_trained
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.errors import InvalidRelease
-from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import (
     Contribution,
     DataSpec,

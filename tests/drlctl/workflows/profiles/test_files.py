@@ -10,8 +10,8 @@ import pytest
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
+from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
-from drlctl.runtime.progress import Progress
 from drlctl.workflows.profiles import files, profiling
 from drlctl.workflows.profiles.files import choose_profile_path, find_pair, get_profile_path
 from tests.envs.profiles import make_profile

@@ -22,8 +22,8 @@ from drlctl.policy.generalist import restrict_to_profile
 from drlctl.runtime.artifacts.manifest import PictureInput
 from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier
 from drlctl.runtime.node.features.reports import summarise_outcome
+from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
-from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.environments import make_sim
 from drlctl.workflows.profiles.recorded_world import Timeline, keep_world, replay_arrivals, replay_topology, trace_uplink

@@ -10,7 +10,7 @@ from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig, build_config
 from drlctl.envs.scenario import load_scenario, override_settings
 from drlctl.runtime.errors import InvalidConfig, InvalidInput
-from drlctl.runtime.progress import ignore_progress
+from drlctl.runtime.host.progress import ignore_progress
 from drlctl.workflows.training.policy_training import Trained, Training, find_free_folder, forget_checkpoints, tabulate_seeds, train_seeds
 from tests.agents.scenarios import short_scenario
 from tests.drlctl.conftest import RunHere

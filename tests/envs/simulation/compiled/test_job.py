@@ -13,8 +13,8 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import FitJob, TauSpec
+from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.topology import LinkConfig
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.job_profiler import profile_job
 from drlctl.runtime.training.tau.control import MORE_BYTES

@@ -19,8 +19,8 @@ from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
+from drlctl.runtime.node.topology import LinkConfig, TierConfig
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.topology import LinkConfig, TierConfig
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 from tests.envs.busy import busy_scenario
 from tests.envs.profiles import (

@@ -16,7 +16,7 @@ from drlctl.experiments.studies.levels.scale import (
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import AirSpec, DataSpec, Decision, FitJob, PrivacyConfig, StragglerSpec, TauSpec, TensorSpec
-from drlctl.runtime.topology import LinkConfig, TierConfig, Topology
+from drlctl.runtime.node.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 
 TOPOLOGY = Topology(

@@ -17,8 +17,8 @@ from drlctl.experiments.studies.policies.conclusions import list_caveats, write_
 from drlctl.experiments.studies.policies.summarise import split_latency, summarise
 from drlctl.experiments.studies.policies.summary import Summary, load_summary
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.files import encode_json, write_json
 from drlctl.runtime.messages import Breakdown
+from drlctl.runtime.storage.files import encode_json, write_json
 from tests.experiments.results.test_records import make_record
 from tests.experiments.worlds import DEVICE, EDGE, toy_scenario
 

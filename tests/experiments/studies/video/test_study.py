@@ -19,7 +19,7 @@ from drlctl.experiments.studies.video.frames import encode_frames
 from drlctl.experiments.studies.video.run import analyse_frames, compare_settings
 from drlctl.experiments.studies.video.strategies import Analysis, CameraSetting, CameraTuner, FrameCost
 from drlctl.runtime.errors import InvalidDataset, InvalidInput
-from drlctl.runtime.progress import ignore_progress
+from drlctl.runtime.host.progress import ignore_progress
 from tests.experiments.studies.video.camera import draw_frames
 
 PLAIN = Scenario(name="plain")

@@ -22,7 +22,7 @@ from drlctl.runtime.messages import (
     StartEpisode,
 )
 from drlctl.runtime.node.features.releases import HeldRelease
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 from tests.runtime.protocol_helpers import (
     LOGITS,
     FixedFallback,

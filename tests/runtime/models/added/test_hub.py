@@ -16,9 +16,9 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from drlctl.runtime.errors import InvalidModel, MissingExtra, PeerLost, UnknownModel
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.models.added.hub import Fetched, fetch, network
 from drlctl.runtime.models.learn.export import export_graph
+from drlctl.runtime.storage.files import write_atomically
 
 BERT = b'{"architectures": ["BertModel"]}'
 

@@ -12,7 +12,6 @@ import torch
 from torch import nn
 
 from drlctl.runtime.errors import InvalidModel
-from drlctl.runtime.files import write_atomically
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.models.added import hub
 from drlctl.runtime.models.added.spec import add_spec
@@ -22,6 +21,7 @@ from drlctl.runtime.models.graph.pooling import pool_answers
 from drlctl.runtime.models.graph.untouched import wrap_onnx_model
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
+from drlctl.runtime.storage.files import write_atomically
 from tests.runtime.models.onnx_files import answers, arrays, write
 
 TABLE = np.array([[50, 50], [1, -2], [4, -8], [-2, -5]], np.float32)

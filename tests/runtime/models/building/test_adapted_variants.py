@@ -11,6 +11,7 @@ import pytest
 
 from drlctl.runtime.artifacts.reading import softmax
 from drlctl.runtime.errors import InvalidConfig, InvalidModel, InvalidTensor
+from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.inference.boxes import find_objects
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.own_inputs import OwnInputs
@@ -19,7 +20,6 @@ from drlctl.runtime.models.build import build_own, ensure_model
 from drlctl.runtime.models.building import measure
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from drlctl.runtime.progress import ignore_progress
 from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from drlctl.workflows.modelling.building import add_model
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, answers, arrays, paint, write

@@ -10,10 +10,10 @@ import pytest
 from PIL import Image
 
 from drlctl.experiments.studies.video.frames import encode_frames
+from drlctl.runtime.media.images import find_all_pictures
 from drlctl.runtime.models.datasets.folder import list_pictures
 from drlctl.runtime.models.datasets.sounds import find_sounds
 from drlctl.runtime.models.spec.fingerprints import hash_data
-from drlctl.runtime.pictures import find_all_pictures
 
 READERS: dict[str, Callable[[Path], object]] = {
     "classes of pictures": list_pictures,

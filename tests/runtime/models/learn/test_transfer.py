@@ -14,6 +14,7 @@ from torch import nn
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
+from drlctl.runtime.media.images import PictureSpec
 from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.learn.exits import add_exits
@@ -23,7 +24,6 @@ from drlctl.runtime.models.learn.transfer import FrozenLayers, freeze_start, rep
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import FitSpec
-from drlctl.runtime.pictures import PictureSpec
 from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
 
 SIDE = 16

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 from drlctl.cli import app
 from drlctl.operate.joined_node import make_node_config
+from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.events import TrainingResult, TrainingTask
 from drlctl.runtime.errors import NotAllowed
-from drlctl.runtime.factory import identify_code
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, TauSpec
 from drlctl.runtime.training.access import make_access
 from drlctl.runtime.training.aggregation.update import Update

@@ -23,9 +23,9 @@ from urllib.request import url2pathname
 import numpy as np
 
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.extras import needs_extra
+from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.host.logs import log_state
-from drlctl.runtime.pictures import MAX_PIXELS
+from drlctl.runtime.media.images import MAX_PIXELS
 
 if TYPE_CHECKING:
     import av

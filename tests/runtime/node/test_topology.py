@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from drlctl.runtime.config import decode_config
+from drlctl.runtime.config.parsing import decode_config
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
-from drlctl.runtime.topology import Topology
+from drlctl.runtime.node.topology import Topology
 
 
 def test_a_scenario_switches_reuse_with_a_table() -> None:

@@ -24,9 +24,9 @@ import numpy as np
 from PIL import ExifTags, GifImagePlugin, Image, ImageOps, UnidentifiedImageError
 
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture
-from drlctl.runtime.files import get_cache_dir, list_visible
 from drlctl.runtime.host.limits import check_free_memory
-from drlctl.runtime.plain_jpeg import decode_plain, read_plain_size
+from drlctl.runtime.media.plain_jpeg import decode_plain, read_plain_size
+from drlctl.runtime.storage.files import get_cache_dir, list_visible
 
 Mode = Literal["L", "RGB"]
 """Pillow's names for greyscale and colour."""

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from drlctl.runtime import extras
 from drlctl.runtime.errors import InvalidInput
+from drlctl.runtime.host import extras
 
 
 def test_the_command_names_this_python_and_the_packages(monkeypatch: pytest.MonkeyPatch) -> None:

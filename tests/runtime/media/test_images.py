@@ -11,8 +11,8 @@ import pytest
 from PIL import ExifTags, Image, ImageDraw
 
 from drlctl.runtime.errors import InvalidPicture, OutOfMemory
+from drlctl.runtime.media.images import MAX_PIXELS, Frame, PictureFiles, PictureSpec, are_grey, read_header, read_picture
 from drlctl.runtime.models.datasets import load_dataset
-from drlctl.runtime.pictures import MAX_PIXELS, Frame, PictureFiles, PictureSpec, are_grey, read_header, read_picture
 
 ORIENTATION = 0x0112
 STORED_AS = {

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from drlctl.runtime.errors import InvalidPicture
-from drlctl.runtime.pictures import Frame, read_header, read_picture
-from drlctl.runtime.plain_jpeg import read_plain_size
+from drlctl.runtime.media.images import Frame, read_header, read_picture
+from drlctl.runtime.media.plain_jpeg import read_plain_size
 
 FRAME = Frame(16, 16)
 

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.runtime import files
 from drlctl.runtime.errors import InvalidConfig, InvalidProfile
-from drlctl.runtime.files import (
+from drlctl.runtime.storage import files
+from drlctl.runtime.storage.files import (
     get_cache_dir,
     get_models_dir,
     hold_lock,

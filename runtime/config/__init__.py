@@ -1,0 +1,1 @@
+"""Reading configuration: typed settings from TOML and JSON, and functions that a setting names."""

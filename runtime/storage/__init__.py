@@ -1,0 +1,1 @@
+"""Files on disk: atomic writes, locks, standard folders, and files from newer versions."""
