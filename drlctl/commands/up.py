@@ -78,7 +78,7 @@ def command(
     """
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.envs.scenario import override_settings
-    from drlctl.monitoring.http_server import parse_host_port
+    from drlctl.http_server.server import parse_host_port
     from drlctl.operate.local_site import find_free_port, launch_site
     from drlctl.operate.restarts import keep_running
     from drlctl.operate.status import fetch_slo_warnings

@@ -1,1 +1,1 @@
-"""Health checks, metrics and traces of nodes and controller, and the HTTP server for them."""
+"""Health checks, metrics and traces of nodes and the controller."""

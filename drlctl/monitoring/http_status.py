@@ -21,9 +21,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from drlctl.monitoring.http_connection import Handler, HttpRequest, HttpResponse
-from drlctl.monitoring.http_server import HttpServer, parse_host_port
-from drlctl.monitoring.tls import LoadCertificate
+from drlctl.http_server.connection import Handler, HttpRequest, HttpResponse
+from drlctl.http_server.server import HttpServer, parse_host_port
+from drlctl.http_server.tls import LoadCertificate
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import read_token
 from drlctl.runtime.transport.sockets import is_local
@@ -85,7 +85,7 @@ class PagesConfig(msgspec.Struct, frozen=True, kw_only=True):
         """Serve the status pages of `health`, the further pages in `more`, and `api` below /v2."""
         if self.keys is None:
             return HttpStatus(self.address, health, more=more, api=api)
-        from drlctl.monitoring.certificate import load_certificate  # so that a device with open pages starts sooner
+        from drlctl.http_server.certificate import load_certificate  # so that a device with open pages starts sooner
 
         certificate = partial(load_certificate, self.keys, [*self.hosts, parse_host_port(self.address)[0]])
         return HttpStatus(self.address, health, read_token(self.keys), certificate, more, api)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from drlctl.agents.learned.bundle import find_outdated, load_bundle, read_bundle
 from drlctl.console.output import ProgressLine, note
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
-from drlctl.monitoring.http_server import parse_host_port
+from drlctl.http_server.server import parse_host_port
 from drlctl.operate.joined_node import make_node_config
 from drlctl.operate.publishing import change_description, publish
 from drlctl.policy.model_policy import ModelPolicy

@@ -26,8 +26,8 @@ from drlctl.client.client import AsyncClient
 from drlctl.client.request_inputs import Data
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import draw_requests
-from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
-from drlctl.monitoring.http_server import HttpServer
+from drlctl.http_server.connection import HttpRequest, HttpResponse
+from drlctl.http_server.server import HttpServer
 from drlctl.operate.publishing import publish
 from drlctl.policy.model_policy import PRETRAINED, ModelPolicy
 from drlctl.runtime.artifacts.examples import load_sample

@@ -14,8 +14,9 @@ import pytest
 from drlctl.controller.daemon import STRANGER_BYTES
 from drlctl.fronts.frigate.server import MAX_OPEN_BYTES
 from drlctl.fronts.http.api import MAX_HELD_BYTES
-from drlctl.monitoring import http_connection, stranger_budget
-from drlctl.monitoring.http_connection import HttpResponse
+from drlctl.http_server import connection as http_connection
+from drlctl.http_server import stranger_budget
+from drlctl.http_server.connection import HttpResponse
 from drlctl.monitoring.http_status import HttpStatus
 from drlctl.runtime.host.logs import MAX_NOTES, MAX_WARNINGS, LineBudget
 from drlctl.runtime.inference import sessions

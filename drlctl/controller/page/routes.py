@@ -20,7 +20,7 @@ from drlctl.controller.page.explanation import explain
 from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.page.training import read_latest_job
 from drlctl.controller.supervisor import Supervisor
-from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
+from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_asset_routes, make_file_route
 
 PERIOD_S = 1.0

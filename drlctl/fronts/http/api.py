@@ -41,7 +41,7 @@ from drlctl.fronts.inference_protocol import (
     takes_files,
 )
 from drlctl.fronts.summary import report_computation, report_findings
-from drlctl.monitoring.http_connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
+from drlctl.http_server.connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import DrlctlError, InvalidInput, OutOfMemory, PeerError, UnknownModel, describe_unknown_name, find_similar_name

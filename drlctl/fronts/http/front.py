@@ -11,7 +11,7 @@ from functools import partial
 from drlctl.fronts.http.api import InferenceApi
 from drlctl.fronts.http.device import LocalDevice
 from drlctl.fronts.http.pages import forward, make_page_routes
-from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
+from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import CONTROLS, Health, PagesConfig
 from drlctl.runtime.node.process import NodeLoop
 

@@ -13,7 +13,7 @@ from email import message_from_bytes
 from functools import partial
 from urllib.parse import urlsplit
 
-from drlctl.monitoring.http_connection import HttpRequest, HttpResponse
+from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import PAGE_HEADERS, Routes, make_asset_routes, make_file_route
 
 LIVE_PAGE = "drlctl.controller.page"

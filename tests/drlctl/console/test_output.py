@@ -15,7 +15,7 @@ from drlctl.console.exit_codes import EXIT_CODES, report
 from drlctl.console.output import ProgressLine, note, print_json, print_line, print_text
 from drlctl.experiments.output.report import Grid
 from drlctl.experiments.output.terminal import print_grid
-from drlctl.monitoring.http_server import parse_host_port
+from drlctl.http_server.server import parse_host_port
 from drlctl.runtime.errors import InvalidBundle, InvalidConfig, MissingExtra, PeerLost
 from drlctl.runtime.host.extras import EXTRAS, require
 from drlctl.runtime.host.signals import Terminated

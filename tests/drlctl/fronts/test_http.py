@@ -22,7 +22,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from drlctl.fronts.http import api
-from drlctl.monitoring import http_connection
+from drlctl.http_server import connection as http_connection
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
 from drlctl.operate.publishing import publish

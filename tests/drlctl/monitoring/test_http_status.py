@@ -19,8 +19,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from drlctl.monitoring import http_connection, tls
-from drlctl.monitoring.http_connection import HttpResponse
+from drlctl.http_server import connection as http_connection
+from drlctl.http_server import tls
+from drlctl.http_server.connection import HttpResponse
 from drlctl.monitoring.http_status import HttpStatus, PagesConfig
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.keyring import make_keys
@@ -170,9 +171,9 @@ def test_a_client_keeps_its_trust_when_the_address_changes(tmp_path: Path, monke
         with pytest.raises(ssl.SSLCertVerificationError):
             shake_hands(pages, trusted, "10.9.8.7")
         assert (tmp_path / "http.pem").read_text() == first, "a browser's exception is for this certificate"
-        monkeypatch.setattr("drlctl.monitoring.certificate.hosts_for_others", lambda: ["10.9.8.7"])
+        monkeypatch.setattr("drlctl.http_server.certificate.hosts_for_others", lambda: ["10.9.8.7"])
         if not can_write:
-            monkeypatch.setattr("drlctl.monitoring.certificate.write_atomically", Mock(side_effect=OSError))
+            monkeypatch.setattr("drlctl.http_server.certificate.write_atomically", Mock(side_effect=OSError))
         for name in ("10.9.8.7", "hub"):
             shake_hands(pages, trusted, name)
 

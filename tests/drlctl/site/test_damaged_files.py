@@ -30,7 +30,7 @@ from tests.runtime.models.onnx_files import arrays, write
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
 READY = '"ready":'
-IMPORTED_LATE = ("drlctl.monitoring.certificate", "filelock", "numpy.random", "typer._adapters")
+IMPORTED_LATE = ("drlctl.http_server.certificate", "filelock", "numpy.random", "typer._adapters")
 """Commands import these while they run, which takes half of their time.  The server skips one that does not exist."""
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from drlctl.monitoring.certificate import load_certificate
+from drlctl.http_server.certificate import load_certificate
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference import backend
 from drlctl.runtime.inference.engine import Engine

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from drlctl.monitoring.http_connection import MAX_HEADER_BYTES, HttpRequest, HttpResponse
-from drlctl.monitoring.http_server import HttpServer
+from drlctl.http_server.connection import MAX_HEADER_BYTES, HttpRequest, HttpResponse
+from drlctl.http_server.server import HttpServer
 from tests.drlctl.monitoring.test_http_status import certificate, connect, from_file, make_request, read_all  # noqa: F401  # a fixture
 
 

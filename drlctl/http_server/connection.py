@@ -24,8 +24,8 @@ from urllib.parse import unquote
 import httptools
 import msgspec
 
-from drlctl.monitoring.stranger_budget import StrangerBudget
-from drlctl.monitoring.tls import TlsSession
+from drlctl.http_server.stranger_budget import StrangerBudget
+from drlctl.http_server.tls import TlsSession
 from drlctl.runtime.transport.tcp import measure_unread_s
 
 log = logging.getLogger(__name__)

@@ -11,11 +11,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from drlctl.monitoring import http_connection, stranger_budget
-from drlctl.monitoring.http_connection import OVERHEAD_S, HttpConnection
+from drlctl.http_server import connection as http_connection
+from drlctl.http_server import stranger_budget
+from drlctl.http_server.connection import OVERHEAD_S, HttpConnection
+from drlctl.http_server.stranger_budget import BURST_S, StrangerBudget
 from drlctl.monitoring.http_status import HttpStatus
-from drlctl.monitoring.stranger_budget import BURST_S, StrangerBudget
-from tests.drlctl.monitoring.test_http_server import echo
+from tests.drlctl.http_server.test_server import echo
 from tests.drlctl.monitoring.test_http_status import TOKEN, Healthy, certificate, connect, from_file, make_request, read_all  # noqa: F401
 from tests.runtime.live_helpers import wait_until
 

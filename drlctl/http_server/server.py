@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from drlctl.monitoring.http_connection import MAX_CONNECTIONS, Handler, HttpConnection, HttpResponse
-from drlctl.monitoring.stranger_budget import StrangerBudget
-from drlctl.monitoring.tls import LoadCertificate, make_tls_context
+from drlctl.http_server.connection import MAX_CONNECTIONS, Handler, HttpConnection, HttpResponse
+from drlctl.http_server.stranger_budget import StrangerBudget
+from drlctl.http_server.tls import LoadCertificate, make_tls_context
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.limits import allow_open_files
