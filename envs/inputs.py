@@ -8,10 +8,10 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.config.parsing import Config
+from drlctl.runtime.core.topology import require
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.messages import MAX_NAME_CHARS
 from drlctl.runtime.messages.common import LARGEST, Fraction
-from drlctl.runtime.node.topology import require
 
 # ----------------------------------------------------------------
 # Perturbations: small synthetic changes that make near-duplicates of pictures.

@@ -8,9 +8,9 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.config.parsing import Config
+from drlctl.runtime.core.topology import require
 from drlctl.runtime.messages import FitJob, TauSpec
 from drlctl.runtime.messages.common import AtLeastOne
-from drlctl.runtime.node.topology import require
 
 TAUS = (1, 2, 5, 10, 20, 50, 100)
 """Default choices of tau.  Source: a selection of the fixed taus in Wang et al., JSAC 2019, figure 4."""

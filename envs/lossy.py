@@ -9,10 +9,10 @@ import msgspec
 
 from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, DEFAULT_AGREEMENT, EXITS, Allowance, name_codec
 from drlctl.runtime.config.parsing import Config
+from drlctl.runtime.core.topology import require
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
 from drlctl.runtime.models.spec.zoo import ZOO
-from drlctl.runtime.node.topology import require
 from drlctl.runtime.transport.codecs import CODECS, is_for_pictures
 
 DEFAULT_CODECS = ("jpeg20", "webp1", "webp30")

@@ -12,10 +12,10 @@ from functools import reduce
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from drlctl.runtime.config.parsing import Config
+from drlctl.runtime.core.topology import require
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import ANSWERED, Breakdown, Outcome, Status
 from drlctl.runtime.messages.common import NotNegative
-from drlctl.runtime.node.topology import require
 
 Value_co = TypeVar("Value_co", covariant=True)
 """A float for one request, an array for several."""

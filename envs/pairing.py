@@ -21,9 +21,9 @@ from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.cost.ranges import compute_median_rate
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios
+from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidConfig, InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.node.topology import TierConfig
 from drlctl.runtime.profiling.profile import Machine, Profile
 
 

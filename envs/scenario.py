@@ -18,11 +18,11 @@ from drlctl.envs.workload import BackgroundConfig, WorkloadConfig, compute_mean_
 from drlctl.runtime.artifacts.losses import CONFIDENT_EXITS, Allowance
 from drlctl.runtime.config.parsing import Config, FilePath, decode_config, load_toml, locate_files, parse_setting
 from drlctl.runtime.core.policy import RequestLimits
+from drlctl.runtime.core.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
-from drlctl.runtime.node.topology import UNPROFILED_KEYS, UNPROFILED_TIER_KEYS, Topology
 from drlctl.runtime.training.access import check_files, list_allowed_names
 from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
 

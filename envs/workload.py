@@ -14,9 +14,9 @@ import numpy as np
 from drlctl.envs.arrivals import replay_arrival_times
 from drlctl.envs.inputs import InputsConfig, draw_examples, draw_perturbed
 from drlctl.runtime.config.parsing import Config, FilePath
+from drlctl.runtime.core.topology import require
 from drlctl.runtime.messages import MAX_NAME_CHARS, Decision, Work
 from drlctl.runtime.messages.common import Fraction, NotNegative, Positive
-from drlctl.runtime.node.topology import require
 
 
 class WorkloadConfig(Config, kw_only=True):

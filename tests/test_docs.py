@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 import typer.main
 
-from benchmarks.replay.settings import Replay
+from benchmarks.__main__ import find_benchmarks
+from benchmarks.policies.replay.settings import Replay
 from drlctl.cli import app
 from drlctl.client.inference import LABEL
 from drlctl.envs.scenario import read_scenario
@@ -64,8 +65,7 @@ def test_files_and_links_exist(page: Path) -> None:
 @pages()
 def test_benchmarks_exist(page: Path) -> None:
     """Every `make bench ARGS=name` names a benchmark."""
-    names = {path.stem for path in (ROOT / "benchmarks").glob("*.py")}
-    assert set(BENCHMARK.findall(page.read_text(encoding="utf-8"))) <= names
+    assert set(BENCHMARK.findall(page.read_text(encoding="utf-8"))) <= set(find_benchmarks())
 
 
 @pytest.mark.slow

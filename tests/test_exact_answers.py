@@ -1,10 +1,10 @@
-"""The verdict of benchmarks/exact_answers.py can fail."""
+"""The verdict of benchmarks/models/exact_answers.py can fail."""
 
 import numpy as np
 import pytest
 
-from benchmarks.exact_answers import TOLERANCE, TRIALS, find_lossy_choices, measure_difference
-from benchmarks.real_models import MODELS
+from benchmarks.models.exact_answers import TOLERANCE, TRIALS, find_lossy_choices, measure_difference
+from benchmarks.models.real_models import MODELS
 
 
 def test_every_real_model_has_a_trial() -> None:

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.extras import is_installed
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import Topology
 
 WITHOUT_POSIX = """
 import builtins, os, signal, socket, sys, types

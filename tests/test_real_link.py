@@ -1,4 +1,4 @@
-"""A deployment with keys on a delayed link that the kernel shapes, in network namespaces (benchmarks/network.py).
+"""A deployment with keys on a delayed link that the kernel shapes, in network namespaces (benchmarks/network/namespaces.py).
 
 The device's host is a process of its own, which runs this module.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from benchmarks.network import Network, Site, become_device, why_impossible
+from benchmarks.network.namespaces import Network, Site, become_device, why_impossible
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import ControllerReport, Decision, Outcome, StatusQuery
 from drlctl.runtime.node.release_record import ReleaseRecord

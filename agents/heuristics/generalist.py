@@ -2,7 +2,7 @@
 
 It is one network that scores each candidate decision by its features (agents/learned/network.py), so it fits any model.  This module loads
 its weights, and pairs them with a catalogue: the cost model of the candidates.  The pair is a bundle, like the result of any training.
-`python -m benchmarks.train_generalist` has trained the weights by imitation and PPO in many random scenarios.
+`python -m drlctl.experiments.pretraining` has trained the weights by imitation and PPO in many random scenarios.
 """
 
 from __future__ import annotations
@@ -68,5 +68,5 @@ def _load_weights() -> dict[str, Float32]:
     arrays: dict[str, Float32] = load_file(WEIGHTS)
     found = arrays["state_weight"].shape[1], arrays["candidate_weight"].shape[1]
     if found != (len(STATE_FIELDS), len(CANDIDATE_FIELDS)):
-        raise RuntimeError(f"{WEIGHTS} is for other features; train it again with python -m benchmarks.train_generalist")
+        raise RuntimeError(f"{WEIGHTS} is for other features; train it again with python -m drlctl.experiments.pretraining")
     return arrays

@@ -7,7 +7,7 @@ A *hopeless* decision is far more likely to miss its deadline than the cheapest 
 All arrays are [D, N], for D decisions and N requests.
 
 Source of the rule against blocking: the heavy-load mode in Hu et al., "Dynamic adaptive DNN surgery for inference acceleration on the
-edge", INFOCOM 2019. The constants were set by hand, on 32 simulated scenarios and the row `private` of benchmarks.busy_site.
+edge", INFOCOM 2019. The constants were set by hand, on 32 simulated scenarios and the row `private` of benchmarks.serving.busy_site.
 """
 
 from __future__ import annotations

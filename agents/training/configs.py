@@ -76,7 +76,7 @@ TAU_DQN_CONFIG = DQNConfig(
 
 CONFIGS: dict[Algorithm, type[PPOConfig | DQNConfig]] = {"ppo": PPOConfig, "dqn": DQNConfig}
 FINE_TUNING = {"ppo": {"learning_rate": 3e-4}}
-"""Defaults for fine-tuning.  At its usual rate, PPO first raised the pretrained policy's cost by 13 % on benchmarks.busy_site."""
+"""Defaults for fine-tuning.  At its usual rate, PPO first raised the pretrained policy's cost by 13 % on benchmarks.serving.busy_site."""
 
 
 def build_config(algo: Algorithm, settings: dict[str, Any], *, fine_tune: bool = False) -> PPOConfig | DQNConfig:

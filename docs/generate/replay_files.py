@@ -7,16 +7,16 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.replay.measures import MEASURES
-from benchmarks.replay.play import play
-from benchmarks.replay.report import grid, verdicts
-from benchmarks.replay.settings import Column, DecisionConfig, Experiment, Replay, RowConfig, load_replay, shipped_replays
+from benchmarks.policies.replay.measures import MEASURES
+from benchmarks.policies.replay.play import play
+from benchmarks.policies.replay.report import grid, verdicts
+from benchmarks.policies.replay.settings import Column, DecisionConfig, Experiment, Replay, RowConfig, load_replay, shipped_replays
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.runtime.profiling.tables.config import TableConfig
 
 INTRODUCTION = """\
-`python -m benchmarks.replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../evaluate/replay-a-paper.md) has an example.
+`python -m benchmarks.policies.replay FOLDER` reads `replay.toml` in this folder. [Replay a paper](../evaluate/replay-a-paper.md) has an example.
 An unknown key is an error, and the message names the key."""
 
 TABLES: dict[str, type[msgspec.Struct]] = {
@@ -71,7 +71,7 @@ def replays_page(tables: Path) -> str:
         parts += [
             f"## {folder.replay.title}",
             f"{folder.replay.paper}. Tables: {_linked(folder.replay.tables_from)}.",
-            f"`python -m benchmarks.replay {name}`",
+            f"`python -m benchmarks.policies.replay {name}`",
         ]
         for each in played:
             parts += [f"### {each.name}", table(("", *grid(each).header[1:]), grid(each).rows)]

@@ -13,10 +13,10 @@ from msgspec import inspect
 from docs.generate.markdown import field_docstrings, first_paragraph, page, table
 from drlctl.envs.scenario import Scenario, Techniques, list_shipped_scenarios
 from drlctl.runtime.config.parsing import format_range
+from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.inference.providers import PROVIDERS
 from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.spec.zoo import ZOO
-from drlctl.runtime.node.topology import TierConfig
 from drlctl.runtime.training.aggregation import AGGREGATORS
 from drlctl.runtime.training.compress import COMPRESSORS
 from drlctl.runtime.transport.codecs import CODECS

@@ -15,8 +15,8 @@ import typer
 
 if TYPE_CHECKING:
     from drlctl.envs.scenario import Scenario
+    from drlctl.runtime.core.topology import Topology
     from drlctl.runtime.messages import FitJob
-    from drlctl.runtime.node.topology import Topology
 
 RoundsOption = Annotated[int | None, typer.Option(min=1, help="Number of training rounds [default: the scenario's].")]
 TauOption = Annotated[

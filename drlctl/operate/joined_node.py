@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from drlctl.monitoring.systemd import counts_as_started
 from drlctl.operate.node import serve
 from drlctl.runtime.config.parsing import list_named_files
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, NotAllowed
 from drlctl.runtime.host.extras import require
 from drlctl.runtime.host.logs import log_state
@@ -36,7 +37,6 @@ from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.messages import TIERS, Tier
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.node.workers.fork_server import FORK_SERVER
 from drlctl.runtime.node.workers.release_loader import OtherConfiguration
 from drlctl.runtime.training.access import TrainingAccess, list_allowed_names

@@ -30,10 +30,10 @@ from drlctl.policy.model_policy import ModelPolicy
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.config.factories import identify_code
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.radio import compute_wake_cost
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidInput, InvalidRelease, describe_unknown_name
 from drlctl.runtime.messages import IDLE_PERIOD_S
-from drlctl.runtime.node.topology import Topology
 from drlctl.site.description import (
     apply_settings,
     check_change,

@@ -8,7 +8,7 @@ All decisions that are at least as accurate as the best sufficient one stay allo
 A server that sheds requests reports pressure, which calls for more reserve on all its devices.
 `drop_overloading` then removes those that would let the queue grow until requests are shed. That is advice, and no rule of the owner.
 It was developed on busy_site's row `3x`.
-The other constants are not tuned.  `python -m benchmarks.busy_site.simulated --degrade` shows their effect.
+The other constants are not tuned.  `python -m benchmarks.serving.busy_site.simulated --degrade` shows their effect.
 """
 
 from __future__ import annotations

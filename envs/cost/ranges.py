@@ -13,8 +13,8 @@ import numpy as np
 from drlctl.envs.arrivals import find_burst_gap
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import compute_mean_rate_per_s
+from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.messages.common import LARGEST, NotNegative, Positive
-from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.transport.link_rates import draw_trace
 

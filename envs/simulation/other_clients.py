@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from drlctl.runtime.node.topology import Topology, make_node_name
+from drlctl.runtime.core.topology import Topology, make_node_name
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.tcp_model import compute_sent_at_s
 

@@ -7,8 +7,8 @@ import math
 import numpy as np
 
 from drlctl.envs.system import PREPARE_S
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.messages import TIERS
-from drlctl.runtime.node.topology import Topology
 
 BOOT_S = 1.0
 """When the first node starts.  It is not 0, because state machines use that time for "never"."""

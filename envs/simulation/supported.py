@@ -15,9 +15,9 @@ from importlib.util import find_spec
 from msgspec.structs import replace
 
 from drlctl.envs.scenario import Scenario
+from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.node.topology import TierConfig
 from drlctl.runtime.transport.codecs import is_lossless
 
 

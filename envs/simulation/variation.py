@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from drlctl.envs.cost.ranges import HEAVIER, RATE_FACTOR, compute_delay_range_s
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, compute_mean_rate_per_s, make_background_decision
+from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.errors import InvalidProfile
-from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, CellularRate, ConstantRate, RateConfig, TraceRate, draw_trace
 

@@ -7,10 +7,10 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 

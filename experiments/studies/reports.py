@@ -46,7 +46,9 @@ def _read_report(folder: RunFolder, html: bool) -> tuple[object, Report]:
         key, summaries = read_sweep(folder)
         return summaries, make_sweep_report(key, summaries)
     if (folder.path / "replay.json").exists():
-        raise InvalidInput(f"this run is the replay of a paper; in a clone of drlctl, `python -m benchmarks.replay {folder.path}` shows it")
+        raise InvalidInput(
+            f"this run is the replay of a paper; in a clone of drlctl, `python -m benchmarks.policies.replay {folder.path}` shows it"
+        )
     if (folder.path / JOBS_NAME).exists():
         jobs, rounds = read_fit_run(folder)
         return jobs, make_fit_report(jobs, rounds)

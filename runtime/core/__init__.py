@@ -1,8 +1,9 @@
-"""The parts of a node as pure state machines, without sockets, threads or clocks.
+"""The request path of device, edge and cloud, as state machines without sockets, threads or clocks.
 
     client --Submit--> device --Work--> edge --Work--> cloud
            <-Outcome--        <-Result--     <-Result--
-                          \\--Observation--> policy, or the client of an episode, which answers Decided
+                          \\--Observation--> the policy, or an episode's agent, which replies Decided
 
-Each takes events, which carry the time, and returns instructions. runtime/node/process.py performs the instructions.
+Each state machine takes events, which carry the time, and returns instructions.
+runtime/node/process.py carries them out. To follow a request, start with device/request_flow.py.
 """

@@ -46,8 +46,8 @@ MOST_MISSES, MISS_RANGE = 20.0, 100.0
 """`MOST_MISSES` is the largest debt, in misses.  At that debt, a miss costs `MISS_RANGE` times its usual cost."""
 HIGH_DEBT = 0.9
 """A goal is at risk once its debt reaches this share of the maximum.  The goal `in_time` must also have used half of its misses."""
-PACKET_FACTOR, MESSAGE_BYTES, HEARTBEAT_BYTES = 1.08, 300.0, 1300.0
-"""The modelled traffic: a factor for the packet headers of a payload, the further bytes of its message, and a ping with its answer."""
+HEARTBEAT_BYTES = 1300.0
+"""The modelled traffic of a ping with its answer."""
 CONTROL_SHARE = 0.025
 """Heartbeats, probes, reports and the requests in reports each get about this share of the traffic."""
 
@@ -180,11 +180,6 @@ def charge_energy(accounts: Accounts, joules: float, is_computed: bool) -> None:
     if is_computed:
         share = NEW_SHARE if accounts.request_joules else 1.0
         accounts.request_joules += share * (joules - accounts.request_joules)
-
-
-def estimate_traffic(payload_bytes: float) -> float:
-    """The bytes that a message with this payload causes in both directions."""
-    return PACKET_FACTOR * payload_bytes + MESSAGE_BYTES
 
 
 def count_request(accounts: Accounts, is_missed: bool) -> None:

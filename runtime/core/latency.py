@@ -1,7 +1,7 @@
 """The latency estimate of an attempt, and the dispatcher's rules that follow from it.
 
 These are pure functions, which the compiled simulator compiles too. runtime/core/estimator.py collects their arguments.
-The constants were chosen with `python -m benchmarks.busy_site.simulated`, on other seeds than those of the published results.
+The constants were chosen with `python -m benchmarks.serving.busy_site.simulated`, on other seeds than those of the published results.
 """
 
 from __future__ import annotations

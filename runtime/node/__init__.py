@@ -1,1 +1,1 @@
-"""Nodes: the state machines of device, edge and cloud, and the process that runs them with sockets and threads."""
+"""The process of a node: it runs the core's state machine with sockets, workers and features."""

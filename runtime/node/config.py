@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.store import ArtifactStore
 from drlctl.runtime.config.parsing import FilePath, locate_files
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, RequestLimits
+from drlctl.runtime.core.topology import TierConfig, Topology, make_node_name
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.providers import BackendConfig
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import get_keys_dir
 from drlctl.runtime.messages import TIERS, Tier
-from drlctl.runtime.node.topology import TierConfig, Topology, make_node_name
 from drlctl.runtime.storage.files import get_cache_dir
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.sockets import check_listen, is_local

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from drlctl.runtime.core.events import ConnectionChanged, Received, RestartLinks, Send
 from drlctl.runtime.core.peers.downstream import FORGOTTEN_AFTER_S
 from drlctl.runtime.core.peers.table import Peer
+from drlctl.runtime.core.topology import LinkConfig, NamedLink
 from drlctl.runtime.messages import EpisodeStarted, Offer, OfferQuery, Ping, ResumeEpisode, StartEpisode
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.topology import LinkConfig, NamedLink
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 from drlctl.runtime.transport.link_rates import ConstantRate, check_rate
 from drlctl.runtime.transport.tcp_model import Line

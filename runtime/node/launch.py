@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from drlctl.runtime.config.parsing import locate_files
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, RequestLimits
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.host.child import Process
 from drlctl.runtime.node.config import NodeConfig, make_node_configs
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
 MOST_DEVICES = 64

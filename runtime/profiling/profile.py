@@ -20,12 +20,12 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import name_segment
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidProfile
 from drlctl.runtime.host.steal import is_disturbed
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.messages import TIERS, Decision, Outcome, Speed, Tier
 from drlctl.runtime.messages.common import Positive
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.storage.files import read_json, write_json
 from drlctl.runtime.storage.newer_data import describe_newer_file
 from drlctl.runtime.training.profile.job_profile import JobProfile

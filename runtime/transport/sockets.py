@@ -32,7 +32,6 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from drlctl.runtime.core.accounts import estimate_traffic
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.keys.identity import OwnKey, derive_curve_key, insert_key, split_address
 from drlctl.runtime.keys.keyring import Holder, Keyring, get_keys_dir
@@ -44,6 +43,7 @@ from drlctl.runtime.transport.frames import MAX_FRAMES
 from drlctl.runtime.transport.guard import MAX_UNFINISHED_BYTES, ConnectionGuard, PeerAccount
 from drlctl.runtime.transport.ip_version import has_only_ipv6, needs_ipv6
 from drlctl.runtime.transport.tcp import PACKET_HEADER_BYTES, ConnectionProgress, abort, limit_unacknowledged, traffic
+from drlctl.runtime.transport.tcp_model import estimate_traffic
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop

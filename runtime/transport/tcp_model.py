@@ -6,7 +6,7 @@
     loss       it limits the window, and a payload with a lost packet is one to three round trips late. Control messages are not lost
     delay      each message has the delay and some jitter, but overtakes no other
 
-`python -m benchmarks.tcp` compares the model with Linux. The compiled simulator compiles this module.
+`python -m benchmarks.network.tcp` compares the model with Linux. The compiled simulator compiles this module.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ WARM_WINDOW_BYTES = 4e6
 """A connection begins as one that has long been in use, with about Linux's largest send buffer."""
 LEAST_TIMEOUT_S = 0.2
 """Linux's retransmission timeout is this and a round trip. The window halves in each such time without a message, so that frequent
-heartbeats keep it open. Sources: RFC 2861, 2000, section 3; benchmarks/tcp.py."""
+heartbeats keep it open. Sources: RFC 2861, 2000, section 3; benchmarks/network/tcp.py."""
 WINDOW_UNDER_LOSS = 0.93
 """The mean window in packets is this over the root of the loss, with random loss and delayed acknowledgements.
 
@@ -34,6 +34,10 @@ TAIL_ROUND_TRIPS = 3.0
 """Delay by the loss of the last packet, which the sender repeats after two round trips. Source: RFC 8985, 2021, section 7.2."""
 CONTROL_BYTES = 100.0
 """Assumed size of a message without a payload, such as a heartbeat."""
+PACKET_FACTOR = 1.08
+"""The traffic of a payload with its packet headers and acknowledgements, relative to its size."""
+MESSAGE_BYTES = 300.0
+"""The further traffic of each message."""
 _MASK = 0xFFFFFFFF
 
 
@@ -192,3 +196,8 @@ def _count_lost_round_trips(loss: float, last_bytes: float, chance: float) -> fl
 def _arrive(line: Line, leaves_at_s: float) -> float:
     line.arrives_at_s = max(line.arrives_at_s, leaves_at_s + line.delay_s)
     return line.arrives_at_s
+
+
+def estimate_traffic(payload_bytes: float) -> float:
+    """The bytes that a message with this payload causes in both directions."""
+    return PACKET_FACTOR * payload_bytes + MESSAGE_BYTES

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.fleets import IgnoresOthers
+from benchmarks.policies.fleets import IgnoresOthers
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.configs import Algorithm, DQNConfig
 from drlctl.agents.training.train import train

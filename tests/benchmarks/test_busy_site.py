@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.busy_site.play import Played, Reply, score_answer
-from benchmarks.busy_site.results import SiteRun, print_targets, print_verdict
-from benchmarks.busy_site.situations import Arrival, Fault, Situation, compute_bound
-from benchmarks.network import why_impossible
+from benchmarks.network.namespaces import why_impossible
+from benchmarks.serving.busy_site.play import Played, Reply, score_answer
+from benchmarks.serving.busy_site.results import SiteRun, print_targets, print_verdict
+from benchmarks.serving.busy_site.situations import Arrival, Fault, Situation, compute_bound
 from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
 
 
@@ -33,7 +33,7 @@ def test_drlctl_and_its_rivals_give_the_untouched_models_answers(tmp_path: Path)
     model = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, w) }}", w=EYE)
     photos = paint(tmp_path, red="red", green="green", blue="blue")
     options = "--short --seeds 1 --situations two-servers mixed --systems haproxy-tuned script drlctl"
-    command = [sys.executable, "-m", "benchmarks.busy_site", tmp_path, model, photos, *options.split()]
+    command = [sys.executable, "-m", "benchmarks.serving.busy_site", tmp_path, model, photos, *options.split()]
     done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
     assert "| situation | haproxy-tuned | script | drlctl | bound |" in done.stdout, done.stderr
     for run in (tmp_path / "runs").iterdir():

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.replay.__main__ import main
-from benchmarks.replay.play import PlayedExperiment, play
-from benchmarks.replay.report import grid, verdicts
-from benchmarks.replay.settings import DecisionConfig, RowConfig, load_replay, shipped_replays
+from benchmarks.policies.replay.__main__ import main
+from benchmarks.policies.replay.play import PlayedExperiment, play
+from benchmarks.policies.replay.report import grid, verdicts
+from benchmarks.policies.replay.settings import DecisionConfig, RowConfig, load_replay, shipped_replays
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.runtime.errors import InvalidConfig, InvalidTable
 

@@ -11,11 +11,11 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.sites.generator import BATCHING_GPU, NAMED_SITES, RECOVERY_S, SMALL_GPU, draw_site
-from benchmarks.sites.nodes import SiteNodes, play_drlctl
-from benchmarks.sites.physics import SiteWorld
-from benchmarks.sites.rival import RivalSettings, play_rival, tune_rival
-from benchmarks.sites.spec import Disturbance, Hardware, ModelSpec, SiteSpec
+from benchmarks.serving.sites.generator import BATCHING_GPU, NAMED_SITES, RECOVERY_S, SMALL_GPU, draw_site
+from benchmarks.serving.sites.nodes import SiteNodes, play_drlctl
+from benchmarks.serving.sites.physics import SiteWorld
+from benchmarks.serving.sites.rival import RivalSettings, play_rival, tune_rival
+from benchmarks.serving.sites.spec import Disturbance, Hardware, ModelSpec, SiteSpec
 
 pytestmark = pytest.mark.slow
 
@@ -53,7 +53,7 @@ def test_generated_sites_repeat_and_differ() -> None:
 @pytest.mark.long
 def test_drlctl_is_close_to_the_rival_on_the_named_sites(tmp_path: Path) -> None:
     path = tmp_path / "sites.json"
-    command = [sys.executable, "-m", "benchmarks.sites", *NAMED_SITES, "--json", str(path)]
+    command = [sys.executable, "-m", "benchmarks.serving.sites", *NAMED_SITES, "--json", str(path)]
     subprocess.run(command, cwd=Path(__file__).parents[2], check=True)
     for score in json.loads(path.read_text())["sites"]:
         assert min(score["hard"], score["soft"]) >= score["rival"] - 5, score

@@ -8,7 +8,6 @@ import importlib
 import inspect
 import json
 import re
-import signal
 import subprocess
 import sys
 from collections.abc import Callable
@@ -22,14 +21,14 @@ import typer.main
 from msgspec.structs import replace
 from PIL import Image
 
-from benchmarks.__main__ import descriptions
-from benchmarks.in_process import Federated
-from benchmarks.network import why_impossible
-from benchmarks.train_generalist.worlds import World
+from benchmarks.__main__ import find_benchmarks
+from benchmarks.network.namespaces import why_impossible
+from benchmarks.policies.in_process import Federated
 from drlctl.cli import app
 from drlctl.envs.cost.catalogue import build_catalogue_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
+from drlctl.experiments.pretraining.worlds import World
 from drlctl.runtime.messages import DataSpec, FitJob
 from drlctl.runtime.models.datasets import load_dataset
 from tests.envs.jobs import with_job
@@ -53,7 +52,6 @@ RUN_ELSEWHERE = {
     "onnx_operators": "conformance/test_onnx_operators.py",
     "replay": "benchmarks/test_replay.py",
     "sites": "benchmarks/test_sites.py",
-    "train_generalist": "agents/heuristics/test_generalist.py",
 }
 ONLY_STARTED = (
     "backends",
@@ -64,7 +62,6 @@ ONLY_STARTED = (
     "libraries",
     "links",
     "live_goals",
-    "loadgen",
     "peers",
     "real_models",
     "releases",
@@ -79,9 +76,10 @@ Run = Callable[..., str]
 
 
 def import_benchmark(name: str) -> ModuleType:
-    """The module that `python -m benchmarks.NAME` runs."""
-    is_package = (ROOT / "benchmarks" / name).is_dir()
-    return importlib.import_module(f"benchmarks.{name}.__main__" if is_package else f"benchmarks.{name}")
+    """The module with a benchmark's `main`."""
+    benchmark = find_benchmarks()[name]
+    is_package = benchmark.source.stem == "__main__"
+    return importlib.import_module(f"{benchmark.module}.__main__" if is_package else benchmark.module)
 
 
 @pytest.fixture
@@ -103,10 +101,10 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
 
 
 def test_every_benchmark_has_a_test() -> None:
-    here = {name for name in descriptions() if f"test_{name}" in globals()}
-    assert {*here, *RUN_ELSEWHERE, *ONLY_STARTED} == set(descriptions())
+    here = {name for name in find_benchmarks() if f"test_{name}" in globals()}
+    assert {*here, *RUN_ELSEWHERE, *ONLY_STARTED} == set(find_benchmarks())
     for name, file in RUN_ELSEWHERE.items():
-        assert re.search(rf"from benchmarks(\.| import ){name}", (ROOT / "tests" / file).read_text(encoding="utf-8"))
+        assert re.search(rf"from benchmarks\.\w+(\.| import ){name}", (ROOT / "tests" / file).read_text(encoding="utf-8"))
 
 
 def list_options(command: Any) -> set[str]:
@@ -139,7 +137,7 @@ def test_codecs(run: Run, digits_model: Path) -> None:
 
 @pytest.mark.filterwarnings("default")
 def test_compression(run: Run) -> None:
-    from benchmarks.compression import FIT
+    from benchmarks.models.compression import FIT
 
     digits = load_dataset("digits")
     few = replace(digits, splits={name: part.select_rows(slice(8)) for name, part in digits.splits.items()})
@@ -149,15 +147,6 @@ def test_compression(run: Run) -> None:
 
 def test_daemon(run: Run) -> None:
     assert "class, in its own process" in run("daemon", ROUNDS=2, REPEATS=2)
-
-
-@pytest.mark.live
-def test_fit_kills(run: Run) -> None:
-    """tests/runtime/training/test_live_fit.py kills nodes, which takes long."""
-    from benchmarks.fit_kills import JOB
-
-    job = replace(JOB, rounds=1, data=replace(JOB.data, num_clients=2))
-    assert "federated" in run("fit_kills", JOB=job, KILLS={}, ARCHITECTURES=("federated",))
 
 
 def test_exits(run: Run) -> None:
@@ -180,9 +169,9 @@ def tiny_worlds(run: Run) -> Callable[..., dict[str, Pair]]:
     return lambda _: {"tiny": Pair(*resolve("tiny.toml", None))}
 
 
-def test_generalist(run: Run) -> None:
+def test_pretrained(run: Run) -> None:
     tiny = SimpleNamespace(world=World(*resolve("tiny.toml", None), build_catalogue_costs(*resolve("tiny.toml", None)).decisions))
-    assert "| fine-tuned |" in run("generalist --fine-tune 96", select_judged=lambda _: [tiny], NUM_EPISODES=4)
+    assert "| fine-tuned |" in run("pretrained --fine-tune 96", select_judged=lambda _: [tiny], NUM_EPISODES=4)
 
 
 def test_learning(run: Run) -> None:
@@ -210,35 +199,13 @@ def test_int8_accuracy(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert "fp32" in run("int8_accuracy net colours")
 
 
-@pytest.mark.live
-def test_isolation(run: Run) -> None:
-    from benchmarks.isolation import FAIR
-
-    assert "500%" in run("isolation", PLAY_S=0.2, QUIET_LOADS=(0.3,), NOISY_LOADS=(5,), QUEUES={"fair": FAIR})
-
-
 def test_keys(run: Run) -> None:
     assert "1 MB" in run("keys", ROUNDS=1, REPEATS=1)
 
 
 @pytest.mark.timed
-def test_live_learning(run: Run) -> None:
-    from stable_baselines3 import DQN
-
-    short = {"dqn": (DQN, {"buffer_size": 16, "learning_starts": 4})}
-    assert "dqn, after 8 steps" in run("live_learning --only dqn --timesteps 8", SETTINGS=short, SCENARIO="tiny.toml", HELD_OUT=(1,))
-
-
-@pytest.mark.timed
 def test_overhead(run: Run) -> None:
     assert "fp32 x2 d2-e5" in run("overhead", ROUNDS=1, REPEATS=2)
-
-
-@pytest.mark.timed
-def test_routes(run: Run) -> None:
-    """The edge survives, because the kill could come before so short an episode has begun."""
-    harmless = SimpleNamespace(SIGKILL=signal.SIGCONT)
-    assert "| price | 6 |" in run("routes tiny.toml --set topology.edges.rack.cores=1 --routing price", signal=harmless)
 
 
 def test_sim_speed(run: Run) -> None:
@@ -260,18 +227,16 @@ def test_the_real_training_of_tau_learns() -> None:
 def test_tcp() -> None:
     if reason := why_impossible():
         pytest.skip(reason)
-    code = "from benchmarks import tcp; tcp.CASES = tcp.CASES[:1]; tcp.NUM_PAYLOADS = 4; tcp.MEAN_PAUSE_S = 0.01; tcp.main()"
+    code = "from benchmarks.network import tcp; tcp.CASES = tcp.CASES[:1]; tcp.NUM_PAYLOADS = 4; tcp.MEAN_PAUSE_S = 0.01; tcp.main()"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
     assert "150 kB" in done.stdout, done.stderr
-
-
-def test_unmeasured(run: Run, digits_model: Path) -> None:
-    assert "| all | 2 |" in run(f"unmeasured {digits_model} --worlds 2", NUM_EPISODES=1, PICTURE_CODECS=(), GROUPS={"all": lambda _: True})
 
 
 @pytest.mark.live
 def test_poison() -> None:
     """Its exit code depends on timings. The first poison crashes a worker."""
-    done = subprocess.run([sys.executable, "-m", "benchmarks.poison", "--seconds=3"], cwd=ROOT, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-m", "benchmarks.serving.poison", "--seconds=3"], cwd=ROOT, capture_output=True, text=True, check=False
+    )
     assert "'crash'), '400')" in done.stdout
     assert "goodput is" in done.stdout

@@ -1,4 +1,4 @@
-"""A sample of ONNX's own operator tests through `models add` and the engine.  `python -m benchmarks.onnx_operators` runs all."""
+"""A sample of ONNX's own operator tests through `models add` and the engine.  `python -m benchmarks.models.onnx_operators` runs all."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.onnx_operators import judge, operator_tests
+from benchmarks.models.onnx_operators import judge, operator_tests
 
 pytestmark = pytest.mark.long  # it builds many models
 NUM_TESTS = 120

@@ -17,12 +17,12 @@ import onnxruntime as ort
 import pytest
 
 from drlctl.runtime.artifacts.examples import load_examples
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import CPU, PROVIDERS
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers, wait_until

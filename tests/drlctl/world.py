@@ -36,6 +36,7 @@ from drlctl.runtime.artifacts.release import (
 from drlctl.runtime.core.events import Instruction, LoadRelease, ReleaseLoaded
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.placement import describe_placement
+from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.keys.identity import OwnKey
 from drlctl.runtime.keys.keyring import Holder
 from drlctl.runtime.messages import (
@@ -60,7 +61,6 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.features.canary import Policies
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.node.features.reports import summarise_outcome
-from drlctl.runtime.node.topology import LinkConfig, Topology
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, pack
 from drlctl.runtime.transport.frames import to_frames
 from drlctl.runtime.transport.link_rates import ConstantRate

@@ -9,9 +9,9 @@ from drlctl.envs.lossy import LossyConfig
 from drlctl.envs.objective import Objective
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
 from drlctl.envs.workload import WorkloadConfig
+from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.messages import LinkView, NodeView, Observation, Trends
-from drlctl.runtime.node.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.profiling.profile import (
     CodecProfile,
     Cores,

@@ -9,8 +9,8 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.pairing import describe_stretch, pair, stretch_to_model
 from drlctl.envs.scenario import Scenario, Techniques, load_scenario
+from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.errors import DrlctlError, InvalidConfig, InvalidProfile
-from drlctl.runtime.node.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.profiles import make_profile, with_techniques
 

@@ -12,12 +12,12 @@ from drlctl.envs.lossy import translate_renamed_keys
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.envs.simulation.calibration import make_calibration_scenario
 from drlctl.runtime.config.parsing import decode_config
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.errors import InvalidConfig, NotAllowed
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import DataSpec, NetworkSpec
 from drlctl.runtime.models.datasets import BUILT_IN
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 
 

@@ -11,9 +11,9 @@ from drlctl.envs.scenario import EvaluationConfig, Scenario
 from drlctl.envs.system import SystemStep
 from drlctl.envs.workload import WorkloadConfig, draw_requests
 from drlctl.experiments.running.rollout import run_episode
+from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Breakdown, Decision, LinkView, NodeView, Observation, Outcome, TauSpec
-from drlctl.runtime.node.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import CellularRate
 
 EXIT_ENDS = (2, 4)

@@ -18,6 +18,7 @@ from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.core.routes import Routing
 from drlctl.runtime.core.server import ServerMachine
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.energy.model import ComputePower, RadioPower
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import (
@@ -36,7 +37,6 @@ from drlctl.runtime.messages import (
 from drlctl.runtime.node.build import Equipment, Machine, assemble
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
-from benchmarks.sites.generator import NAMED_SITES
-from benchmarks.sites.nodes import play_drlctl
+from benchmarks.serving.sites.generator import NAMED_SITES
+from benchmarks.serving.sites.nodes import play_drlctl
 from tests.scorecard.scores import Score
 
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import numpy as np
 
 from drlctl.fronts.frigate.decoding import decode_outputs
+from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.host.limits import count_usable_cores
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.inference.boxes import SIZE_INPUT
 from drlctl.runtime.inference.providers import CPU
 from drlctl.runtime.inference.sessions import Graph, ProviderSession
-from drlctl.runtime.node.topology import TierConfig
 from drlctl.runtime.storage.files import write_atomically
 
 FILE_NAME = "frigate.onnx"

@@ -25,13 +25,13 @@ from drlctl.envs.simulation.calibration import Residuals, calibrate, make_calibr
 from drlctl.policy.fallback import NODE_ENTRY
 from drlctl.runtime.artifacts.examples import has_labels, load_sample
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.host.keep_awake import keep_host_awake
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.messages import TIERS, StatusReport, Tier
 from drlctl.runtime.models.build import ensure_model, ensure_models
 from drlctl.runtime.models.registry import find_folder
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.profiling.profile import Profile, save_profile
 from drlctl.runtime.profiling.profiler import complete_reference
 from drlctl.runtime.profiling.reference import build_reference_profile

@@ -30,8 +30,8 @@ from drlctl.envs.workload import WorkloadConfig
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.runtime.config.parsing import list_named_files
 from drlctl.runtime.core.latency import STALL_S
+from drlctl.runtime.core.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, strip_emulation
 from drlctl.runtime.messages import ANSWERED, TIERS, LinkView, RouteView
-from drlctl.runtime.node.topology import NODE_NAME, DeviceGroup, EdgeGroup, LinkConfig, Topology, strip_emulation
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, ConstantRate, TraceRate
 

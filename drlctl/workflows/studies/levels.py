@@ -21,6 +21,7 @@ from drlctl.experiments.studies.levels.report import LevelsRun
 from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Place, fix_slowdowns, make_training_jobs
 from drlctl.experiments.studies.levels.serving import serve_levels
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest, write_manifest
+from drlctl.runtime.core.topology import make_node_name
 from drlctl.runtime.errors import InvalidConfig, RoundFailed
 from drlctl.runtime.host.progress import Progress, scale_progress
 from drlctl.runtime.host.steal import StealMeter, is_disturbed
@@ -28,7 +29,6 @@ from drlctl.runtime.messages import FitJob
 from drlctl.runtime.models.added.fitted_spec import make_fitted_spec
 from drlctl.runtime.models.build import build_spec, ensure_model
 from drlctl.runtime.models.registry import find_spec
-from drlctl.runtime.node.topology import make_node_name
 from drlctl.runtime.storage.files import write_json
 from drlctl.runtime.training.common.checkpoint import read_trained
 from drlctl.runtime.training.model import save_result

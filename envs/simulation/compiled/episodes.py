@@ -36,9 +36,9 @@ from drlctl.runtime.core.accounts import Accounts, set_goals
 from drlctl.runtime.core.peers.contention import MEMORY_PERIODS, WINDOW_PERIODS, NodeCount, RecentJobs
 from drlctl.runtime.core.peers.heartbeat import Heartbeat
 from drlctl.runtime.core.routes import make_router
+from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.messages import TIERS
 from drlctl.runtime.node.emulation import make_line
-from drlctl.runtime.node.topology import LinkConfig, Topology
 from drlctl.runtime.transport.emulated_link import draw_rates
 from drlctl.runtime.transport.link_rates import GRID_S
 from drlctl.runtime.transport.tcp_model import Line, RateTrace

@@ -93,7 +93,7 @@ def expect_queue(world: World, index: int) -> tuple[float, float]:
 
 def send_up(world: World, index: int, kind: int, request: int, num_bytes: int) -> ScheduledEvent:
     """Send a payload to the upper node of a hop."""
-    charge_traffic(world, index, accounts.estimate_traffic(num_bytes))
+    charge_traffic(world, index, tcp_model.estimate_traffic(num_bytes))
     at_s = queue_payload(world, get_way_up(world, index), num_bytes, request, world.env.now_s + world.hops[index].overhead_s)
     return schedule(world, kind, index, request, at_s)
 
@@ -306,7 +306,7 @@ def on_receipt(world: World, event: ScheduledEvent) -> None:
         copy_queue(event.queue, hop.queue)
         hop.queue_at_s = empty_at_s
     if event.kind == RESULT:
-        charge_traffic(world, event.hop, accounts.estimate_traffic(num_bytes))
+        charge_traffic(world, event.hop, tcp_model.estimate_traffic(num_bytes))
         link_estimate.on_answer(hop.estimate, num_bytes, empty_at_s, event.at_s)
 
 

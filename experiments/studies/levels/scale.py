@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from drlctl.experiments.studies.fit.variants import WITHOUT_UPDATES
 from drlctl.runtime.artifacts.manifest import Manifest
+from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import TIERS, Architecture, Decision, FitJob, Tier
-from drlctl.runtime.node.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import draw_trace
 
 Place = Literal["cloud", "cloud-edge", "in-edge", "device"]

@@ -25,10 +25,10 @@ from drlctl.experiments.running.device_session import open_device_session
 from drlctl.experiments.running.make_records import build_record
 from drlctl.experiments.studies.levels.scale import LEVELS, VARIANT, Level, Place, choose_placement
 from drlctl.runtime.artifacts.examples import load_sample
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Decision, Outcome
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.profiling.profiler import measure_leakage
 from drlctl.runtime.transport.session import Session
 

@@ -19,13 +19,13 @@ from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig
 from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import DEFAULT_TENANT, TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Tier
-from drlctl.runtime.node.topology import Topology
 
 REFERENCE_VARIANT = "fp32"
 POPULARITY = 0.83

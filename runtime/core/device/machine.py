@@ -50,10 +50,11 @@ from drlctl.runtime.core.peers.edge_choice import EdgeChoice
 from drlctl.runtime.core.plugins import RestChanged
 from drlctl.runtime.core.policy import Fallback
 from drlctl.runtime.core.request import Failed, Response
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.errors import InvalidInput, describe_unknown_name
 from drlctl.runtime.messages import StartEpisode, StatusReport, Submit, Trends, Work, make_local_id
-from drlctl.runtime.node.topology import Topology
+from drlctl.runtime.transport import tcp_model
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 
 
@@ -323,7 +324,7 @@ class DeviceMachine:
                 self._choose_edge(event)
             case Received():
                 if self.ledger.has_prices and isinstance(event.message, messages.Result):
-                    self.ledger.charge_traffic(accounts.estimate_traffic(event.num_bytes))
+                    self.ledger.charge_traffic(tcp_model.estimate_traffic(event.num_bytes))
                 node.handle(event)
                 # An edge will stop, or a former edge is still active and may have answered its last request.
                 has_news = isinstance(event.message, messages.Leaving) or len(node.peers.active) > 1 + len(node.peers.further)

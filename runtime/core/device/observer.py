@@ -15,11 +15,11 @@ from drlctl.runtime.core.device.routes import Routes
 from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.core.machine import NodeMachine
 from drlctl.runtime.core.reports.trends import ARRIVAL_SMOOTHING_S, advance_trends
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.radio import Radio
 from drlctl.runtime.messages import JobView, NodeView, Observation, Trends
 from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.messages.telemetry import NO_PRICES
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.codecs import PACKED
 
 

@@ -43,6 +43,7 @@ from drlctl.runtime.messages import (
     Submit,
 )
 from drlctl.runtime.messages.common import OmittedOutputs
+from drlctl.runtime.transport import tcp_model
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD, Payload, unpack
 
 NO_SPAN = Span()
@@ -120,13 +121,15 @@ class Outcomes:
             Transmission(at_s=attempt.sent_at_s, num_bytes=send.num_bytes, duration_s=send.sending_s)
         )
         if self._ledger.has_prices:
-            self._ledger.charge_traffic(accounts.estimate_traffic(send.num_bytes))
+            self._ledger.charge_traffic(tcp_model.estimate_traffic(send.num_bytes))
 
     def charge_other(self, send: Send, at_s: float) -> None:
         """Charge another message to a server. A heartbeat wakes the radio, or keeps it awake."""
         is_ping = isinstance(send.message, Ping)
         if self._ledger.has_prices:
-            self._ledger.charge_traffic(accounts.estimate_traffic(send.num_bytes) if send.num_bytes else is_ping * accounts.HEARTBEAT_BYTES)
+            self._ledger.charge_traffic(
+                tcp_model.estimate_traffic(send.num_bytes) if send.num_bytes else is_ping * accounts.HEARTBEAT_BYTES
+            )
         if is_ping and self._radio.has_memory:
             joules = self._radio.transmit(Transmission(at_s=at_s, num_bytes=0))
             self.heartbeat_joules += joules

@@ -26,9 +26,9 @@ from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.contention import compute_contention
 from drlctl.runtime.core.peers.table import Peer
 from drlctl.runtime.core.request import Attempt, Failed
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.messages import TIERS, Decision, LinkView, NodeTelemetry, NodeView, RouteView, Tier
 from drlctl.runtime.messages.telemetry import NO_CONTENTION
-from drlctl.runtime.node.topology import Topology
 
 UNKNOWN_LINK = LinkView(rate_bytes_per_s=1e6, delay_s=0.0, outstanding_bytes=0.0, age_s=1e3)
 UNKNOWN_NODE = NodeView(backlog_s=0.0, num_waiting=0, num_own=0, age_s=1e3, reachable=False)

@@ -8,7 +8,7 @@ link, in either direction. So it also watches what happens to its attempts:
                It also does while other requests are shed anyway.
 
 Sources: Kumar et al., Swift, SIGCOMM 2020 (a window that follows a target delay); RFC 6298 (mean and
-deviation). The constants were chosen on the development sites of `benchmarks.sites`.
+deviation). The constants were chosen on the development sites of `benchmarks.serving.sites`.
 The compiled simulator compiles this module.
 """
 

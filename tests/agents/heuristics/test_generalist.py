@@ -11,9 +11,6 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from benchmarks.train_generalist.__main__ import IGNORED, SHAPE, train_generalist
-from benchmarks.train_generalist.experience import vary_prices
-from benchmarks.train_generalist.worlds import BASE_MODELS, World, draw_worlds
 from drlctl.agents.heuristics.generalist import WEIGHTS, make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork, price_first_feature
@@ -22,6 +19,9 @@ from drlctl.envs.cost.catalogue import build_catalogue_costs, sample_states
 from drlctl.envs.features.encoder import CANDIDATE, STATE_FIELDS
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
+from drlctl.experiments.pretraining.__main__ import IGNORED, SHAPE, train_generalist
+from drlctl.experiments.pretraining.experience import vary_prices
+from drlctl.experiments.pretraining.worlds import BASE_MODELS, World, draw_worlds
 
 pytestmark = pytest.mark.slow
 

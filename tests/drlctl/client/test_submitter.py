@@ -22,10 +22,10 @@ from msgspec.structs import replace
 import drlctl
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.node.launch import launch_node
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.site.folder import find_site_dir, occupy
 from drlctl.site.machine import NodeOptions
 from tests.drlctl.operate.test_own_models import CLASSES, INPUTS, LABELS, add, host, node  # noqa: F401  # `host` is a fixture

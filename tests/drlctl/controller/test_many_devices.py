@@ -8,7 +8,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from benchmarks import many_devices
+from benchmarks.operations import many_devices
 from drlctl.controller.history import FairLog
 from drlctl.controller.limits import NOT_FOLLOWED, TOLD_S
 from drlctl.controller.metrics import Metrics

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from drlctl.fronts.http.front import HttpFront
 from drlctl.monitoring.http_status import PagesConfig
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.process import NodeLoop
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.workflows.modelling.building import add_model
 from tests.drlctl.client.test_right_answers import write_detector
 from tests.drlctl.monitoring.test_http_status import Healthy

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from drlctl.monitoring.route_map import MOST_GROUPS, build_route_map
 from drlctl.operate.status import build_status, subtract_status
 from drlctl.operate.status_screen import print_status
+from drlctl.runtime.core.topology import make_node_name
 from drlctl.runtime.messages import NodeTelemetry, StatusReport
 from drlctl.runtime.messages.route_map import IN_USE, SILENT, RouteReport
-from drlctl.runtime.node.topology import make_node_name
 
 RACK = RouteReport(edge="rack", state=IN_USE, slowdown=2.0, cores=4, backlog_s=0.01, rate_bytes_per_s=1e6, num_sent=30)
 PI = replace(RACK, edge="pi", slowdown=8.0, cores=1, num_sent=10)

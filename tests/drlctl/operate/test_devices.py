@@ -15,7 +15,7 @@ from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.experiments.running.rollout import PlayedEpisode, run_episode, run_on_all_devices
-from drlctl.runtime.node.topology import LinkConfig, Topology
+from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context

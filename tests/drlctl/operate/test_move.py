@@ -19,13 +19,13 @@ from drlctl.operate.move import Moved, move
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
 from drlctl.runtime.core.peers.edge_choice import SILENT, UNTRUSTED
+from drlctl.runtime.core.topology import Topology, strip_emulation
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.keys.keyring import Keyring, Role, make_keys
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.service import Service
 from drlctl.runtime.node.process import NodeLoop
-from drlctl.runtime.node.topology import Topology, strip_emulation
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.keys import allow

@@ -21,6 +21,7 @@ from drlctl.operate.status import build_status
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME
 from drlctl.runtime.artifacts.manifest import FORMAT, MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.store import list_stored_files
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidProfile, UnknownModel
 from drlctl.runtime.host.progress import ignore_progress
 from drlctl.runtime.models import build
@@ -28,7 +29,6 @@ from drlctl.runtime.models.build import ensure_model, find_model
 from drlctl.runtime.models.registry import add_folder, find_spec, list_names, remove
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.profiling.profile import save_profile
 from drlctl.runtime.profiling.reference import build_reference_profile
 from drlctl.runtime.storage.files import get_models_dir, write_json

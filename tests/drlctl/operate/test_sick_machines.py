@@ -12,8 +12,8 @@ from typing import NamedTuple
 import psutil
 import pytest
 
-from benchmarks.poison import POISONED_PATH, write_model
-from benchmarks.poison.sitecustomize import BROKEN
+from benchmarks.serving.poison import POISONED_PATH, write_model
+from benchmarks.serving.poison.sitecustomize import BROKEN
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.manifest import load_manifest

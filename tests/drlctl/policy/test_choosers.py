@@ -23,10 +23,10 @@ from drlctl.policy.device_policy import MAX_FAILED, NUM_RECENT, PolicyLoader, Ru
 from drlctl.policy.generalist import make_general_policy
 from drlctl.policy.model_policy import open_policy, pack_policy
 from drlctl.runtime.config.factories import identify_code
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidInput, NotAllowed
 from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.site.player import _AllowedPolicy
 from tests.drlctl.policy.test_generalist import MANIFEST, speeds

@@ -8,8 +8,8 @@ import numpy as np
 from drlctl.envs.inputs import InputsConfig
 from drlctl.envs.scenario import Scenario
 from drlctl.runtime.artifacts.examples import Examples
+from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.node.topology import TierConfig
 from drlctl.runtime.profiling.profile import Profile
 from tests.envs.busy import busy_scenario
 from tests.envs.profiles import NUM_EXAMPLES, make_rich_profile, with_techniques

@@ -14,11 +14,11 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.vector_env import OffloadVectorEnv
+from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import Overheads
 from drlctl.runtime.transport.link_rates import ConstantRate
 from drlctl.workflows.environments import make_sim

@@ -16,11 +16,11 @@ from drlctl.envs.simulation.supported import (
     list_unmodelled,
 )
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
-from drlctl.runtime.node.topology import TierConfig, Topology
 
 WATCHED = WorkloadConfig(inputs=InputsConfig(stream="camera"))
 TWO = TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b")))

@@ -20,9 +20,9 @@ from drlctl.experiments.results.records import RecordWriter, group_by_policy, re
 from drlctl.experiments.running.evaluate import Evaluation, adapt_for_evaluation, evaluate, schedule
 from drlctl.experiments.running.make_records import RecordSources, make_latency_forecast
 from drlctl.experiments.running.rollout import EvaluatedPolicy, OnDevice
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import SystemFailure
 from drlctl.runtime.messages import Decision, Observation, Outcome
-from drlctl.runtime.node.topology import Topology
 from tests.envs.profiles import make_observation, make_profile, make_scenario
 from tests.experiments.worlds import (
     EDGE,

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.energy.model import ComputePower, RadioPower, RadioStates, estimate_request_joules
 from drlctl.runtime.energy.radio import IDLE_SINCE_EVER, Radio, Transmission, compute_active_joules
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.node.topology import Topology
 
 POWER = RadioPower(
     slope_watts_per_byte_per_s=0.01,

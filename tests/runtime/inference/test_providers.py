@@ -10,10 +10,10 @@ import onnxruntime as ort
 import pytest
 
 from drlctl.envs.scenario import load_scenario
+from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.providers import PROVIDERS, append_cpu
-from drlctl.runtime.node.topology import TierConfig
 
 IMAGE = np.zeros((1, 1, 64, 64), dtype=np.uint8)
 ABSENT = [name for name, provider in PROVIDERS.items() if provider.full_name not in ort.get_available_providers()]

@@ -17,7 +17,7 @@ from tests.test_examples import run_example
 @pytest.mark.skipif("DRLCTL_LONG_TESTS" not in os.environ, reason="takes half an hour; DRLCTL_LONG_TESTS=1 runs it")
 def test_forms_and_variants_keep_their_accuracy(tmp_path: Path) -> None:
     """Accuracy is 91 % in fp32, and falls by at most 0.5 points in int8 and fp16, 1.5 with half the FLOPs and 2.5 with a quarter."""
-    from benchmarks.compression import run
+    from benchmarks.models.compression import run
 
     run_example("convert_data", "idx", f"{os.environ['DRLCTL_DATA']}/images/fashion_mnist", str(tmp_path / "pictures"))
     found = run(str(tmp_path / "pictures"), tmp_path)

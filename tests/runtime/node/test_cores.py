@@ -20,12 +20,12 @@ from drlctl.runtime.core.events import Run
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.server import ServerMachine
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.inference import engine
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Failure, Result
 from drlctl.runtime.node.config import NodeConfig
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.node.workers.thread_choice import TRY_EVERY, ThreadChoice
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime.node.test_process import serving

@@ -7,11 +7,11 @@ import pytest
 from drlctl.runtime.core.events import RestartLinks, Send, Source
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.table import Peer
+from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import EpisodeStarted, Leaving, Ping, StartEpisode, make_local_id
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.emulation import EmulatedLinks
-from drlctl.runtime.node.topology import LinkConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate, TraceRate
 from tests.runtime.protocol_helpers import received
 

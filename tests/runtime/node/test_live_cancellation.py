@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers

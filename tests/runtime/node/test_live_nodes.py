@@ -15,11 +15,11 @@ import psutil
 import pytest
 import zmq
 
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import PeerLost, SystemFailure
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Decision, Failure, Result, Submit, Work
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.frames import MAX_FRAMES, to_frames
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
@@ -240,7 +240,7 @@ LAUNCHER = """
 import os, sys
 from pathlib import Path
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import Topology
+from drlctl.runtime.core.topology import Topology
 nodes = launch_nodes(Topology(), Path(sys.argv[1]), preload=False)
 if sys.argv[2] == "with a forked helper" and os.fork() == 0:
     sys.stdin.read()

@@ -12,10 +12,10 @@ from PIL import Image
 
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 from drlctl.runtime.artifacts.examples import load_examples
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.inference.cache import CacheConfig, Sketcher
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.filter import FilterConfig
 from drlctl.runtime.messages import Decision, EpisodeStarted, Failure, Message, Outcome, Result, StartEpisode, Work
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import seal
 from drlctl.runtime.transport.session import Session

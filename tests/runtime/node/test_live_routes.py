@@ -9,10 +9,10 @@ import msgspec
 import numpy as np
 import pytest
 
+from drlctl.runtime.core.topology import DeviceGroup, EdgeGroup, LinkConfig, TierConfig, Topology
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision, Outcome, Submit
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import DeviceGroup, EdgeGroup, LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_until

@@ -12,13 +12,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Decision, Failure, Outcome, Result, Submit, Work
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.node.test_process import serving

@@ -12,11 +12,11 @@ import pytest
 
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.inference.early_exit import compute_normalised_entropy
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.messages import Decision, Outcome
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.transport.codecs import CODECS
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.session import Session

@@ -11,12 +11,12 @@ import torch
 from torch import nn
 
 from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.messages import Decision, TensorSpec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.zoo import ModelSpec
 from drlctl.runtime.node.launch import launch_nodes
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context
 from tests.runtime.live_helpers import wait_for_all_tiers

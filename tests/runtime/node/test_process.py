@@ -18,11 +18,11 @@ import psutil
 import pytest
 
 from drlctl.runtime.core.policy import PolicyStore
+from drlctl.runtime.core.topology import LinkConfig, Topology
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.messages import Decision, Message, NodeTelemetry, Ping, Pong, StartEpisode, Submit, Work
 from drlctl.runtime.node.config import NodeConfig, load_node_config
 from drlctl.runtime.node.process import Frontend, NodeLoop
-from drlctl.runtime.node.topology import LinkConfig, Topology
 from drlctl.runtime.node.workers.worker_process import DEVICE_NICENESS
 from drlctl.runtime.training.access import TrainingAccess
 from drlctl.runtime.transport.frames import from_frames, to_frames

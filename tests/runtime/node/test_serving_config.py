@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from drlctl.runtime.config.parsing import decode_config
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.inference.batch_cost import measure_engine_batches
 from drlctl.runtime.inference.batching import DEFAULT_BATCHING
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.tenancy import ONE_TENANT
-from drlctl.runtime.node.topology import Topology
 
 GOOD = """
 [edge]

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.training.access import TrainingAccess
 
 

@@ -15,10 +15,10 @@ from drlctl.envs.live.training_job import LiveJob
 from drlctl.envs.scenario import load_scenario
 from drlctl.experiments.results.runs import RunFolder
 from drlctl.experiments.studies.fit.run import FitLedger
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidConfig, PeerLost, SystemFailure
 from drlctl.runtime.messages import DataSpec, FitJob, LocalSpec, TauSpec
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.topology import Topology
 from drlctl.runtime.profiling.profile import LinkProfile
 from drlctl.runtime.training.model import build_model_job
 from drlctl.runtime.training.profile.convergence import PowerLaw

@@ -20,9 +20,9 @@ from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import draw_requests
 from drlctl.policy.generalist import restrict_to_profile
 from drlctl.runtime.artifacts.manifest import PictureInput
+from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier
 from drlctl.runtime.node.features.reports import summarise_outcome
-from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.link_rates import FLOOR_BYTES_PER_S, draw_trace
 from drlctl.workflows.environments import make_sim

@@ -11,9 +11,9 @@ from drlctl.envs.cost.training_job import TrainingJob, build_training_job
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.workload import BackgroundConfig
+from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.errors import InvalidInput, InvalidProfile
 from drlctl.runtime.messages import FitJob, TauSpec
-from drlctl.runtime.node.topology import LinkConfig
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.training.profile.convergence import ConvergenceModel
 from drlctl.runtime.training.profile.job_profiler import profile_job

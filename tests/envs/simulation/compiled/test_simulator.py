@@ -15,11 +15,11 @@ from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.system import EventSystem
 from drlctl.envs.workload import BackgroundConfig, draw_requests
+from drlctl.runtime.core.topology import LinkConfig, TierConfig
 from drlctl.runtime.energy.model import RadioPower, RadioStates
 from drlctl.runtime.energy.radio_presets import RADIOS
 from drlctl.runtime.errors import InvalidDecision, InvalidProfile
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.node.topology import LinkConfig, TierConfig
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate
 from tests.envs.busy import busy_scenario

@@ -22,9 +22,9 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.event_driven.batch import EventSim
 from drlctl.envs.workload import BackgroundConfig, WorkloadConfig
 from drlctl.runtime.core.routes import ROUTINGS
+from drlctl.runtime.core.topology import DeviceGroup, EdgeGroup, LinkConfig
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.node.features.reports import summarise_outcome
-from drlctl.runtime.node.topology import DeviceGroup, EdgeGroup, LinkConfig
 from drlctl.runtime.profiling.profile import Cores, Profile, SpeedTrace
 from drlctl.runtime.transport.link_rates import CellularRate, ConstantRate, TraceRate, draw_trace
 from tests.envs.busy import busy_scenario

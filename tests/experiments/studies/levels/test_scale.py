@@ -14,9 +14,9 @@ from drlctl.experiments.studies.levels.scale import (
     predict_latency_s,
 )
 from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
+from drlctl.runtime.core.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.messages import AirSpec, DataSpec, Decision, FitJob, PrivacyConfig, StragglerSpec, TauSpec, TensorSpec
-from drlctl.runtime.node.topology import LinkConfig, TierConfig, Topology
 from drlctl.runtime.transport.link_rates import ConstantRate
 
 TOPOLOGY = Topology(

@@ -12,6 +12,7 @@ from drlctl.runtime.core.events import Instruction
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.policy import OwnDecision
+from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.messages import (
     Decision,
     DeviceReport,
@@ -22,7 +23,6 @@ from drlctl.runtime.messages import (
     StartEpisode,
 )
 from drlctl.runtime.node.features.releases import HeldRelease
-from drlctl.runtime.node.topology import Topology
 from tests.runtime.protocol_helpers import (
     LOGITS,
     FixedFallback,

@@ -8,10 +8,10 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.sites.generator import BATCHING_GPU, SMALL_GPU
-from benchmarks.sites.nodes import SiteNodes
-from benchmarks.sites.physics import SiteWorld
-from benchmarks.sites.spec import Disturbance, Hardware, SiteSpec
+from benchmarks.serving.sites.generator import BATCHING_GPU, SMALL_GPU
+from benchmarks.serving.sites.nodes import SiteNodes
+from benchmarks.serving.sites.physics import SiteWorld
+from benchmarks.serving.sites.spec import Disturbance, Hardware, SiteSpec
 from drlctl.runtime.core.queue.capacity import Capacity, _choose_max_batch
 from drlctl.runtime.core.queue.worker_pool import WorkerPool
 from drlctl.runtime.errors import OutOfMemory

@@ -16,8 +16,9 @@ import numpy as np
 import psutil
 import pytest
 
-from benchmarks.poison import POISONED_PATH, write_model
-from benchmarks.poison.sitecustomize import BROKEN, MARKS
+from benchmarks.serving.poison import POISONED_PATH, write_model
+from benchmarks.serving.poison.sitecustomize import BROKEN, MARKS
+from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.inference.batching import BatchingConfig
 from drlctl.runtime.inference.cache import CacheConfig
 from drlctl.runtime.inference.tenancy import TenancyConfig
@@ -27,7 +28,6 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.launch import RunningNodes, launch_nodes
-from drlctl.runtime.node.topology import TierConfig, Topology
 from drlctl.runtime.node.workers import supervisor
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context

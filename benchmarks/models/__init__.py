@@ -1,0 +1,1 @@
+"""Models: their exactness, compression and early exits, and the libraries that run them."""

@@ -1,0 +1,62 @@
+"""Benchmark of the two ways to add early exits: trained with the network, or fitted to the finished network's answers.
+
+    python -m benchmarks.models.exits WEIGHTS PICTURES
+
+It fine-tunes a pretrained network twice, as `drlctl models build --exits 2` does.  WEIGHTS are those of timm/efficientnet_lite0.ra_in1k.
+PICTURES has a folder for each class.  The thresholds come from the validation pictures, and all figures from the test pictures.
+Both kinds get entropy thresholds here, so that they can be compared. On a site, fitted exits answer in cascades.
+With the 81 classes of the Grocery Store data set, it takes about 25 minutes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+import numpy as np
+
+from drlctl.runtime.artifacts.examples import load_exit_results
+from drlctl.runtime.artifacts.manifest import load_manifest
+from drlctl.runtime.inference.early_exit import calibrate_thresholds, take_exits
+from drlctl.runtime.models.added.training_spec import make_spec
+from drlctl.runtime.models.build import build_spec
+from drlctl.runtime.models.building.measure import MAX_EARLY_EXIT_LOSS
+from drlctl.runtime.models.learn import trained_network
+from drlctl.runtime.models.learn.export import Untraceable
+from drlctl.runtime.models.spec.options import ModelOptions
+
+
+def describe(folder: Path) -> str:
+    manifest = load_manifest(folder)
+    info = manifest.variants["fp32"]
+    results = load_exit_results(folder, "test", "fp32")
+    costs_s = np.array(info.compute_exit_costs_s(manifest.exit_ends))
+    places = costs_s / costs_s[-1]
+    exits = ", ".join(f"{accuracy:.1%} after {place:.0%}" for accuracy, place in zip(results.correct.mean(axis=1), places, strict=True))
+    validation = load_exit_results(folder, "validation", "fp32")  # the build gives thresholds only to trained exits
+    thresholds = calibrate_thresholds(validation.entropies, validation.correct, costs_s.tolist(), MAX_EARLY_EXIT_LOSS)
+    taken = take_exits(results.entropies, thresholds)
+    return f"{len(taken)} | {exits} | {results.correct[taken, np.arange(len(taken))].mean():.1%} | {1 - places[taken].mean():.1%}"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("weights")
+    parser.add_argument("pictures")
+    parser.add_argument("--network", default="efficientnet-lite0", help="a name of the zoo, or package.module:factory")
+    parser.add_argument("--epochs", type=int, default=0, help="by default those of `drlctl models build`")
+    given = parser.parse_args()
+    options = ModelOptions(name="exits", data=given.pictures, weights=given.weights, num_exits=2, variants=("fp32",), epochs=given.epochs)
+    spec = make_spec(given.network, options)
+    print("| exits | pictures | accuracy of each, and its share of the time | accuracy with thresholds | time saved |\n" + "|---" * 5 + "|")
+    with tempfile.TemporaryDirectory() as cache:
+        # The build fits the exits of a network that it cannot trace.
+        with mock.patch.object(trained_network, "add_exits", side_effect=Untraceable):
+            print(f"| fitted | {describe(build_spec(spec, Path(cache)))} |", flush=True)
+        print(f"| trained | {describe(build_spec(spec, Path(cache)))} |")
+
+
+if __name__ == "__main__":
+    main()

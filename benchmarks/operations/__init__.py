@@ -1,0 +1,1 @@
+"""Running a site: joining, releases, and thousands of members."""

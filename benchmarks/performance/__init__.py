@@ -1,0 +1,1 @@
+"""The speed of drlctl itself: the time of a request, a decision and a simulated step."""

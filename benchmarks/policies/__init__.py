@@ -1,0 +1,1 @@
+"""Learned policies against baselines, in simulation."""

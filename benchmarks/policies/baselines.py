@@ -1,0 +1,122 @@
+"""Benchmark of all policies in all scenarios, simulated with the shipped profiles.
+
+    python -m benchmarks.policies.baselines [SCENARIO...]
+
+For each scenario it trains as `drlctl train SCENARIO --seeds 5` does, into OUT/SCENARIO.  Trainings that are there already are continued.
+Then all policies run the same episodes, with pictures of the test split.  Constants are tuned and networks are chosen on other episodes.
+The bandits learn from outcomes, so they and the tuned queue price are a second comparison, in the event-driven simulator.
+It prints Markdown, and writes a run folder with CSV and LaTeX for each comparison into OUT/rule, OUT/regret and OUT/bandits.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from drlctl.agents.heuristics.selection import Static
+from drlctl.agents.learned.bundle import load_bundle
+from drlctl.agents.tuning.held_out import HeldOut
+from drlctl.agents.tuning.queue_factors import add_queue_factors
+from drlctl.agents.tuning.rules import simulate_fixed_costs
+from drlctl.console.output import ProgressLine
+from drlctl.envs.make import resolve
+from drlctl.experiments.results.columns import Results
+from drlctl.experiments.results.runs import create_run
+from drlctl.experiments.running.evaluate import adapt_for_evaluation
+from drlctl.experiments.studies.policies.simulated import FIRST_SEED, SPLIT, Simulated, simulate
+from drlctl.experiments.studies.policies.summarise import summarise
+from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, PolicySummary, Summary
+from drlctl.experiments.studies.reports import write_report
+from drlctl.runtime.host.progress import Progress
+from drlctl.runtime.storage.files import write_json
+from drlctl.workflows.comparison.policies import LEARNED, get_default_simulated_names
+from drlctl.workflows.comparison.simulation import SimulatedPart, simulate_part
+from drlctl.workflows.training.policy_training import Training, train_seeds
+
+SCENARIOS = ("calm", "congested", "cellular", "grocery", "grocery-private")
+RULE = "queue-price-tuned"
+BANDITS = ("linucb", "mu-linucb")
+
+
+def compare(name: str, num_trainings: int, seeds: range, out: Path, progress: Progress) -> tuple[Summary, Summary, Summary]:
+    """Train and simulate in one scenario.  Returns the comparisons with RULE, with the bound, and of the bandits."""
+    scenario, profile = resolve(name, None)
+    scenario = add_queue_factors(scenario, profile)
+    trained = train_seeds(Training(scenario=scenario, profile=profile), range(num_trainings), out / scenario.name, "", progress)
+    part = SimulatedPart(
+        scenario=adapt_for_evaluation(scenario),
+        profile=profile,
+        bundles={one.bundle: load_bundle(Path(one.bundle)) for one in trained},
+        names=(CLAIRVOYANT, *get_default_simulated_names(scenario)),
+        seeds=seeds,
+    )
+    found = simulate_part(part, progress)
+    found.results["best fixed in hindsight"] = best_in_hindsight(part, found)
+    bandits = simulate_part(msgspec.structs.replace(part, bundles={}, names=(RULE, *BANDITS)), progress)
+    return keep(part, found, RULE, out / "rule"), keep(part, found, CLAIRVOYANT, out / "regret"), keep(part, bandits, RULE, out / "bandits")
+
+
+def keep(part: SimulatedPart, found: Simulated, reference: str, root: Path) -> Summary:
+    """Summarise a comparison in a new run folder."""
+    folder = create_run(root, part.scenario, command=sys.argv, seeds=part.seeds, learned=LEARNED, reference=reference)
+    summary = summarise(folder.load_info(), part.scenario, found.results, simulator=found.simulator)
+    write_json(folder.summary, summary)
+    write_report(folder, html=False)
+    return summary
+
+
+def best_in_hindsight(part: SimulatedPart, others: Simulated) -> Results:
+    """The results of the fixed decision with the least expected cost on these very episodes, in the simulator of the `others`."""
+    held_out = HeldOut(part.scenario, part.profile, None, len(part.seeds), split=SPLIT, first_seed=part.seeds[0])
+    best = Static("fixed", held_out.cost_model.decisions[int(simulate_fixed_costs(held_out).mean(axis=1).argmin())])
+    event_driven = others.simulator == "event-driven"
+    return simulate(part.scenario, part.profile, {"fixed": [best]}, part.seeds, best, event_driven=event_driven).results["fixed"]
+
+
+def markdown(summaries: Sequence[Summary], cell: Callable[[PolicySummary], str]) -> str:
+    """A row for each policy, in the order of the mean of their costs over the reference's, and a column for each scenario."""
+    ratios: dict[str, list[float]] = {}
+    for one in summaries:
+        for name, policy in one.policies.items():
+            ratios.setdefault(name, []).append(policy.cost_mean / one.policies[str(one.reference)].cost_mean)
+    rows = [["policy", *(f"`{one.scenario}`" for one in summaries)], ["---"] * (1 + len(summaries))]
+    names = sorted(ratios, key=lambda name: sum(ratios[name]) / len(ratios[name]))
+    rows += [[name, *(cell(one.policies[name]) if name in one.policies else "not allowed" for one in summaries)] for name in names]
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def _cost(policy: PolicySummary) -> str:
+    low, high = policy.cost_ci95
+    return f"{policy.cost_mean:.3f} [{low:.3f}, {high:.3f}]"
+
+
+def _percent(policy: PolicySummary) -> str:
+    if policy.difference is None or (share := policy.difference.relative) is None:
+        return ""
+    return f"{100 * share.mean:+z.1f} [{100 * share.low:z.1f}, {100 * share.high:z.1f}]"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("scenarios", nargs="*", default=SCENARIOS)
+    parser.add_argument("--seeds", type=int, default=5, help="number of trainings in each scenario")
+    parser.add_argument("--episodes", type=int, default=200)
+    parser.add_argument("--out", type=Path, default=Path("runs/baselines"))
+    given = parser.parse_args()
+    seeds = range(FIRST_SEED, FIRST_SEED + given.episodes)
+    with ProgressLine() as progress:
+        comparisons = [compare(name, given.seeds, seeds, given.out, progress) for name in given.scenarios]
+    to_rule, to_bound, bandits = zip(*comparisons, strict=True)
+    print(f"SIMULATED: {given.episodes} episodes, {given.seeds} trainings, 95 % intervals")
+    print(f"\nMean cost of a request\n\n{markdown(to_rule, _cost)}")
+    print(f"\nCost compared with {RULE}, %\n\n{markdown(to_rule, _percent)}")
+    print(f"\nRegret: cost above the clairvoyant bound, %\n\n{markdown(to_bound, _percent)}")
+    print(f"\nBandits compared with {RULE} in the event-driven simulator, %\n\n{markdown(bandits, _percent)}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,146 @@
+"""Benchmark of goals: 24 cameras on measured links that worsen.  SIMULATED.
+
+    python -m benchmarks.policies.goals TRACES [--table CSV]
+
+TRACES is a folder of trace files.  Each camera plays whole traces: of the best third, then of the middle one, then of the worst.
+The goals are 99 % in time, within a fixed budget of traffic or energy.
+`possible` counts the cameras on which any of these policies, or any of 12 sets of fixed weights, meets the goals.
+`best weights` is the set that does so on most cameras, chosen in hindsight.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import tempfile
+from pathlib import Path
+
+import numpy as np
+from msgspec.structs import replace
+
+from drlctl.agents.heuristics.generalist import make_generalist
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.policy import BatchPolicy
+from drlctl.agents.tuning.goal_prices import GoalRun, run_goals
+from drlctl.agents.tuning.queue_factors import add_queue_factors
+from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.make import resolve
+from drlctl.envs.observation_batch import RawState
+from drlctl.envs.pairing import Pair
+from drlctl.envs.scenario import load_scenario, override_settings
+from drlctl.envs.workload import compute_mean_rate_per_s
+from drlctl.experiments.pretraining.worlds import read_uplinks
+from drlctl.runtime.messages.goals import Goals
+from drlctl.runtime.profiling.tables.assemble import build_table_profile
+from drlctl.runtime.profiling.tables.config import load_tables
+from drlctl.runtime.transport.link_rates import TraceRate
+
+NUM_REQUESTS, NUM_DRIVES, FIRST_SEED = 5400, 96, 70_000
+BUDGETS = {
+    "congested": {"traffic_bytes": 1350, "energy_joules": 0.0494},
+    "grocery": {"traffic_bytes": 7900, "energy_joules": 0.248},
+    "yolo": {"traffic_bytes": 13_700, "energy_joules": 0.312},
+}
+"""Per request: half of the traffic and 70 % of the energy that version 0.3.0 used without goals."""
+OF_TABLE = (
+    "workload.rate_per_s=4", "workload.burst_rate_per_s=10", "workload.calm_s=6", "workload.burst_s=2", "workload.deadline_s=0.4",
+    "topology.uplink.emulated=true", "topology.wan.emulated=true",
+    "topology.uplink.delay_s=0.02", "topology.uplink.jitter_s=0.008", "topology.wan.delay_s=0.015",
+)  # fmt: skip
+
+
+def load_worlds(table: Path | None) -> dict[str, Pair]:
+    """The two shipped models, and that of a table, with the heartbeats of a site."""
+    worlds = {name: resolve(load_scenario(name, settings=["topology.telemetry_period_s=0.2"]), None) for name in ("congested", "grocery")}
+    if table is not None:
+        profile = build_table_profile(load_tables(table, ""))
+        worlds[profile.model] = resolve(load_scenario("local", settings=OF_TABLE).replace_model(profile.model), profile)
+    return {name: Pair(*world) for name, world in worlds.items()}
+
+
+def write_drives(traces: list[dict[str, list[float]]], duration_s: float, path: Path) -> TraceRate:
+    rng = np.random.default_rng(0)
+    with path.open("w") as file:
+        for _ in range(NUM_DRIVES):
+            times_s, rates = [0.0], []
+            while times_s[-1] < 1.3 * duration_s:
+                third = min(int(3 * times_s[-1] / duration_s), 2)
+                trace = traces[int((third + rng.random()) * len(traces) / 3)]
+                times_s += (times_s[-1] + np.cumsum(np.diff(trace["t"]))).tolist()
+                rates += trace["mbps"][:-1]
+            print(json.dumps({"t": times_s[:-1], "mbps": rates}), file=file)
+    return TraceRate(path=str(path), from_start=True)
+
+
+def on_uplink(world: Pair, rate: TraceRate) -> Pair:
+    topology = world.scenario.topology
+    return Pair(replace(world.scenario, topology=replace(topology, uplink=replace(topology.uplink, rate=rate))), world.profile)
+
+
+def hide_prices(policy: BatchPolicy) -> BatchPolicy:
+    """Make a policy blind to the prices of goals.  Its device still stops when a budget is used up."""
+    choose = policy.choose
+
+    def choose_blindly(raw: RawState) -> np.ndarray:
+        raw.prices = None
+        return choose(raw)
+
+    policy.choose = choose_blindly  # type: ignore[method-assign]
+    return policy
+
+
+def find_meeting(run: GoalRun) -> np.ndarray:
+    return np.array([time.value >= time.limit and budget.value <= budget.limit for time, budget in run.devices])
+
+
+def compare(name: str, world: Pair, budget: str) -> None:
+    short, profile = world
+    period_s = NUM_REQUESTS / compute_mean_rate_per_s(short.workload)
+
+    def run(goals: Goals, policy: BatchPolicy) -> GoalRun:
+        scenario = replace(short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS))
+        return run_goals(scenario, profile, policy, FIRST_SEED)
+
+    today = run(replace(Goals(period_s=period_s), **{budget: 1e15}), make_generalist(build_catalogue_costs(short, profile)))
+    limit = NUM_REQUESTS * BUDGETS[name][budget]
+    goals = replace(Goals(in_time=0.99, period_s=period_s), **{budget: limit})
+    assert isinstance(short.topology.uplink.rate, TraceRate)
+    anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
+    catalogue = build_catalogue_costs(add_queue_factors(replace(anywhere, goals=goals), profile), profile)
+    runs = {"generalist": run(goals, make_generalist(catalogue)), "tuned rule": run(goals, QueuePrice(catalogue))}
+    runs["generalist without prices"] = run(goals, hide_prices(make_generalist(catalogue)))
+    fixed = []
+    weight = "uplink_per_byte" if budget == "traffic_bytes" else "energy_per_joule"
+    for miss, cost in itertools.product((30.0, 300.0, 3000.0), (0.1, 1.0, 10.0, 100.0)):
+        objective = replace(catalogue.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit})
+        fixed.append(run(goals, hide_prices(QueuePrice(replace(catalogue, objective=objective)))))
+    possible = np.any([find_meeting(each) for each in (*runs.values(), *fixed)], axis=0)
+    runs["best weights"] = max(fixed, key=lambda each: find_meeting(each).sum())
+    print(f"| {name} | none | generalist | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | |")
+    for policy, found in runs.items():
+        used = [view.value / view.limit for _, view in found.devices]
+        missed = [time.state for (time, _), meets in zip(found.devices, find_meeting(found), strict=True) if not meets]
+        figures = f"{found.in_time:.2%} | {1e3 * found.latency_s:.0f} | {max(used):.0%} | {find_meeting(found).sum()} | {possible.sum()}"
+        print(f"| {name} | {budget} | {policy} | {figures} | {missed.count('violated')} |", flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("traces", type=Path)
+    parser.add_argument("--table", type=Path, help="a further model, as for `drlctl profile --from`")
+    given = parser.parse_args()
+    worlds = load_worlds(given.table)
+    if unknown := worlds.keys() - BUDGETS.keys():
+        parser.error(f"{min(unknown)} has no budgets; add them to BUDGETS in benchmarks/policies/goals.py")
+
+    print("| world | budget | policy | in time | ms | most used | meet | possible | say violated |\n" + "|---" * 9 + "|")
+    with tempfile.TemporaryDirectory() as folder:
+        for name, (scenario, profile) in worlds.items():
+            rate = write_drives(read_uplinks(given.traces), NUM_REQUESTS / compute_mean_rate_per_s(scenario.workload), Path(folder, name))
+            for budget in BUDGETS[name]:
+                compare(name, on_uplink(Pair(override_settings(scenario, ["objective.error=20"]), profile), rate), budget)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Sites that serve requests under load, on poor links, and through failures."""

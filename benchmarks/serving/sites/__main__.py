@@ -1,0 +1,108 @@
+"""Generated sites: the share of requests on time with drlctl, and with the best fixed placement.
+
+    python -m benchmarks.serving.sites --first 10000 --count 200 --json sites.json
+    python -m benchmarks.serving.sites gpu-1.2x full-uplink 10042
+
+SIMULATED (physics.py), with drlctl's real state machines and no settings. The rival is tuned for
+each site, on other requests than it is judged on (rival.py). A site takes about 10 CPU-seconds.
+Sites below 2000 and from 70000 to 140199 have been used. Judge a change on others.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import logging
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from statistics import fmean
+from typing import NamedTuple
+
+from benchmarks.serving.sites.generator import NAMED_SITES, RECOVERY_S, draw_site
+from benchmarks.serving.sites.nodes import play_drlctl
+from benchmarks.serving.sites.rival import play_rival, tune_rival
+from drlctl.runtime.host.limits import count_usable_cores
+from drlctl.runtime.host.software import SOFTWARE_VERSION
+
+TUNING_SEED, TEST_SEED = 0, 1
+TOLERANCE_POINTS = 3.0
+NUM_WORST = 5
+
+
+class SiteScore(NamedTuple):
+    """The percentages of a site's requests that were on time."""
+
+    site: str
+    rival: float
+    hard: float
+    soft: float
+    lead: float
+    """drlctl, with the kind of deadline that the site has drawn, minus the rival."""
+    recovery: float | None
+    """From RECOVERY_S after the disturbance: drlctl, minus drlctl on the undisturbed site."""
+
+
+def judge(name: str) -> SiteScore:
+    logging.disable(logging.WARNING)
+    site = draw_site(int(name)) if name.isdecimal() else NAMED_SITES[name]
+    rival = play_rival(site, tune_rival(site, TUNING_SEED), TEST_SEED)
+    hard = play_drlctl(site._replace(has_hard_deadlines=True), TEST_SEED)
+    soft = play_drlctl(site._replace(has_hard_deadlines=False), TEST_SEED)
+    own = hard if site.has_hard_deadlines else soft
+
+    recovery = None
+    if site.disturbance is not None:
+        calm = play_drlctl(site._replace(disturbance=None), TEST_SEED)
+        from_s = site.disturbance.end_s + RECOVERY_S
+        recovery = own.compute_on_time_percent(from_s) - calm.compute_on_time_percent(from_s)
+
+    return SiteScore(
+        site=name,
+        rival=rival.compute_on_time_percent(),
+        hard=hard.compute_on_time_percent(),
+        soft=soft.compute_on_time_percent(),
+        lead=own.compute_on_time_percent() - rival.compute_on_time_percent(),
+        recovery=recovery,
+    )
+
+
+def print_summary(title: str, points: dict[str, float]) -> None:
+    if not points:
+        return
+    num_good = sum(each >= -TOLERANCE_POINTS for each in points.values())
+    worst = sorted(points, key=points.__getitem__)[:NUM_WORST]
+    print(f"\n{title}: {fmean(points.values()):+.1f} points on average")
+    print(f"  {num_good} of {len(points)} are at most {TOLERANCE_POINTS:g} points behind")
+    print("  worst:", ", ".join(f"{name} ({points[name]:+.1f})" for name in worst))
+
+
+def main() -> None:
+    formatter = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
+    parser.add_argument("sites", nargs="*", help=f"numbers, or {', '.join(NAMED_SITES)}")
+    parser.add_argument("--first", type=int, default=10_000, help="the first site's number")
+    parser.add_argument("--count", type=int, default=20)
+    parser.add_argument("--json", type=Path, help="also write the figures to this file")
+    given = parser.parse_args()
+    names = given.sites or [str(given.first + index) for index in range(given.count)]
+    if unknown := [name for name in names if not (name.isdecimal() or name in NAMED_SITES)]:
+        parser.error(f"expected a number or one of {', '.join(NAMED_SITES)}, got {unknown[0]}")
+
+    scores = []
+    print(f"{'SIMULATED, % on time':20}   rival    hard    soft")
+    with ProcessPoolExecutor(count_usable_cores()) as pool:
+        for score in pool.map(judge, names):
+            scores.append(score)
+            print(f"{score.site:20}{score.rival:8.1f}{score.hard:8.1f}{score.soft:8.1f}", flush=True)
+
+    recoveries = {each.site: each.recovery for each in scores if each.recovery is not None}
+    print_summary("drlctl against the rival", {each.site: each.lead for each in scores})
+    print_summary("soft against hard", {each.site: each.soft - each.hard for each in scores})
+    print_summary(f"{RECOVERY_S:g} s after a disturbance, against none", recoveries)
+    if given.json:
+        results = {"version": SOFTWARE_VERSION, "sites": [each._asdict() for each in scores]}
+        given.json.write_text(json.dumps(results, indent=1))
+
+
+if __name__ == "__main__":
+    main()

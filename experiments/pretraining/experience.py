@@ -1,0 +1,267 @@
+"""Episodes of the network in one world, as samples for PPO. There are three ways to explore.
+
+With *sampled actions*, groups of environments play the same episode, and each draws its actions from the policy.
+An action's advantage is relative to its group, so that bursts and outages add little noise.
+Source: Mao et al., "Variance reduction for reinforcement learning in input-driven environments", ICLR 2019.
+
+In a fleet or a long queue, one decision's effect on the others is lost among their many steps.
+So with *varied prices*, each environment multiplies the network's prices by random factors for a whole episode.
+Its advantage is the true cost of all devices, relative to that in the other environments.
+Source: Sehnke et al., "Parameter-exploring policy gradients", Neural Networks 2010.
+
+Neither leaves a deep local optimum, such as computing everything on an overloaded device under a privacy limit. So the queue price
+*competes* with the network, which imitates it only in the worlds where the rule wins.
+
+In shapes, T is the number of steps, N that of environments, and K is NUM_BEST.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from scipy.special import log_softmax
+
+from drlctl.agents.heuristics.queue_price import QueuePrice
+from drlctl.agents.learned.network import MASKED_LOGIT, Float32, ScoringNetwork
+from drlctl.agents.training.scoring import ObsTensors, StateValue
+from drlctl.envs.features.encoder import CANDIDATE_FIELDS, Encoder
+from drlctl.envs.objective import price_miss
+from drlctl.envs.simulation.choose import choose_simulator
+from drlctl.envs.simulation.supported import list_event_driven_features
+from drlctl.envs.workload import compute_mean_rate_per_s
+from drlctl.experiments.pretraining.worlds import World
+
+LARGE_FLEET, MANY_ARRIVALS = 4, 25
+"""Prices are varied in fleets of at least this size, and in half of the other worlds with so many arrivals within a deadline."""
+SLOW_SHARE = 0.3
+"""The share of the event-driven worlds that are played. Each takes as long as ten others."""
+NUM_BEST = 5
+"""Only the candidates with the highest scores are explored and stored, which makes an update several times faster."""
+NUM_SAMPLING, GROUP_SIZE = 48, 8
+GAMMA, GAE_LAMBDA = 0.985, 0.93
+PRICE_SPREAD = 0.6
+"""The standard deviation of the logarithms of the factors."""
+NUM_VARIED, NUM_VARIED_SLOW = 32, 6
+"""Environments with varied prices for each episode, in the compiled and in the event-driven simulator."""
+MAX_SHIFTED = 3000
+"""The samples of one episode share their noise, so more of them would outweigh the other worlds."""
+NUM_RACES, FULL_LEAD = 6, 0.1
+"""The episodes that rule and network both play, and the rule's relative lead at which it is imitated with the full weight."""
+CERTAIN = -0.003
+"""A decision whose best candidate has a higher log probability teaches nothing."""
+NUM_CRITIC_INPUTS = 3
+"""Besides the state, the critic gets the time left, and the scales of the world's costs."""
+
+
+class Experience(NamedTuple):
+    """The samples of one world."""
+
+    decisions: ObsTensors
+    """Observations with K candidates, their `log_probabilities`, and the `weights` by which each should become more likely."""
+    returns: ObsTensors | None
+    """Observations for the critic, with their `target`. Adjacent rows belong to a group."""
+    num_steps: int
+    rule_lead: float = 0.0
+    """How much less the queue price costs than the network, relative to the mean of both; 0 unless the two have competed."""
+
+
+def explore(world: World, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Iterator[Experience | None]:
+    """The experience of a world, in the ways that suit it."""
+    scenario = world.scenario
+    if list_event_driven_features(scenario):
+        if rng.random() < SLOW_SHARE:
+            yield vary_prices(world, network, rng)
+        return
+
+    is_fleet = scenario.topology.num_devices >= LARGE_FLEET
+    arrivals = scenario.topology.num_devices * compute_mean_rate_per_s(scenario.workload) * scenario.workload.deadline_s
+    yield compete_with_rule(world, network, rng)
+    if is_fleet or rng.random() < arrivals / (arrivals + MANY_ARRIVALS):
+        yield vary_prices(world, network, rng)
+    else:
+        yield sample_actions(world, network, critic, rng)
+
+
+def sample_actions(world: World, network: ScoringNetwork, critic: StateValue, rng: np.random.Generator) -> Experience | None:
+    """The experience of a world with sampled actions; None if they make no difference there."""
+    sim = choose_simulator(world.scenario)(*world[:2], NUM_SAMPLING, decisions=world.decisions, expected_error=True, pool_size=1)
+    encoder = Encoder(sim.cost_model)
+    raw = sim.reset(rng.integers(2**31) + np.arange(NUM_SAMPLING) // GROUP_SIZE)
+    envs = np.arange(NUM_SAMPLING)
+
+    steps = []
+    pending_cost = total_cost = np.zeros(NUM_SAMPLING)
+    for index in range(sim.num_requests):
+        features = encoder.encode(raw)
+        logits = network.compute_logits(features.state, features.candidates, features.mask)
+        best = _rank(logits)
+        logits = np.take_along_axis(logits, best, axis=1)
+        choice = (logits + rng.gumbel(size=logits.shape)).argmax(axis=1)
+
+        step = sim.step(best[envs, choice])
+        raw = step.raw
+        reward = step.reward + pending_cost
+        pending_cost = np.zeros(NUM_SAMPLING) if step.done[0] else sim.pending_cost.copy()
+        reward -= pending_cost  # shaping, as with OffloadVectorEnv's `looks_ahead`
+        steps.append((features.state, features.candidates[envs[:, None], best], logits, choice, reward.astype(np.float32)))
+
+        total_cost = total_cost - reward
+        if index == sim.num_requests // 4 and _centre(total_cost).std() <= 0.001 * total_cost.mean():
+            return None
+
+    state, candidates, logits, choice, reward = map(np.stack, zip(*steps, strict=True))
+    observed = _pack(state, candidates, logits)
+    price_of_miss = price_miss(world.scenario.objective, world.scenario.workload.deadline_s)
+    advantages, returns = _estimate_advantages(observed, reward, price_of_miss, critic)
+
+    observed["weights"] = torch.from_numpy(advantages.reshape(-1, 1) * np.eye(NUM_BEST, dtype=np.float32)[choice.ravel()])
+    is_open = observed["log_probabilities"][:, 0] < CERTAIN
+    return Experience({name: values[is_open] for name, values in observed.items()}, returns, choice.size)
+
+
+def vary_prices(world: World, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
+    """The experience of a world with varied prices; None if they make no difference there."""
+    is_slow = bool(list_event_driven_features(world.scenario))
+    num_varied = NUM_VARIED_SLOW if is_slow else NUM_VARIED
+    num_episodes = 1 if is_slow else int(np.clip(500 // world.scenario.num_requests, 1, 3))
+    num_envs = num_varied * num_episodes
+    noise = rng.normal(0, PRICE_SPREAD, (num_varied // 2, 1, len(CANDIDATE_FIELDS)))
+    factors = np.tile(np.exp([*noise, *-noise]), (num_episodes, 1, 1)).astype(np.float32)
+
+    sim = choose_simulator(world.scenario)(*world[:2], num_envs, decisions=world.decisions, expected_error=True, pool_size=1)
+    encoder = Encoder(sim.cost_model)
+    raw = sim.reset(rng.integers(2**31) + np.arange(num_envs) // num_varied)
+    envs = np.arange(num_envs)
+
+    steps = []
+    costs = np.zeros(num_envs)
+    for _ in range(sim.num_requests):
+        features = encoder.encode(raw)
+        terms = network.price_features(features.state, features.candidates, features.mask)
+        varied = _sum_terms(terms * factors[features.mask.nonzero()[0], 0], features.mask)
+        if rng.random() < 3 * MAX_SHIFTED / (num_envs * sim.num_requests):
+            logits = _sum_terms(terms, features.mask)
+            best = _rank(np.maximum(log_softmax(logits, axis=1), log_softmax(varied, axis=1)))
+            steps.append((features.state, *(each[envs[:, None], best] for each in (features.candidates, logits, varied))))
+
+        step = sim.step(varied.argmax(axis=1))
+        raw = step.raw
+        costs -= step.reward
+
+    costs = costs.reshape(num_episodes, num_varied).mean(axis=0)
+    if not steps or costs.std() <= 0.001 * costs.mean():
+        return None
+    advantages = (np.median(costs) - costs) / (costs.std() + 0.03 * costs.mean())
+    advantages = np.tile(advantages - advantages.mean(), len(steps) * num_episodes)
+
+    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)
+
+
+def compete_with_rule(world: World, network: ScoringNetwork, rng: np.random.Generator) -> Experience | None:
+    """The queue price's decisions in the states that it and the network visit; None unless it clearly costs less in this world."""
+    if list_event_driven_features(world.scenario):  # it would take too long
+        return None
+
+    num_envs = 2 * NUM_RACES
+    sim = choose_simulator(world.scenario)(*world[:2], num_envs, decisions=world.decisions, expected_error=True, pool_size=1)
+    encoder = Encoder(sim.cost_model)
+    rule = QueuePrice(sim.cost_model, dtype=np.float32)
+    envs = np.arange(num_envs)
+    raw = sim.reset(rng.integers(2**31) + envs % NUM_RACES)
+
+    steps = []
+    costs = np.zeros(num_envs)
+    for _ in range(sim.num_requests):
+        features = encoder.encode(raw)
+        logits = network.compute_logits(features.state, features.candidates, features.mask)
+        of_rule = rule.values(raw).argmin(axis=0)
+        advised = np.full(logits.shape, MASKED_LOGIT, np.float32)
+        advised[envs, of_rule] = 0.0
+
+        best = _rank(np.maximum(log_softmax(logits, axis=1), advised))
+        steps.append((features.state, *(each[envs[:, None], best] for each in (features.candidates, logits, advised))))
+
+        step = sim.step(np.where(envs < NUM_RACES, of_rule, logits.argmax(axis=1)))
+        raw = step.raw
+        costs -= step.reward
+
+    leads = (costs[NUM_RACES:] - costs[:NUM_RACES]) / costs.mean()
+    sure_lead = leads.mean() - leads.std() / NUM_RACES**0.5
+    if sure_lead < FULL_LEAD / 10:
+        return None
+    advantages = np.full(num_envs * len(steps), min(1.0, sure_lead / FULL_LEAD))
+    return _shift_policy(steps, advantages, num_envs * sim.num_requests, rng)._replace(rule_lead=float(sure_lead))
+
+
+def _shift_policy(steps: Sequence[tuple[Float32, ...]], advantages: np.ndarray, num_steps: int, rng: np.random.Generator) -> Experience:
+    """Samples that move the policy towards another one where `advantages` [T * N] are positive, and away from it elsewhere.
+
+    Each step has the states, the candidates, and the logits of the policy and of the other one.
+    """
+    state, candidates, logits, other_logits = map(np.stack, zip(*steps, strict=True))
+    observed = _pack(state, candidates, logits)
+    shift = _pack(state, candidates, other_logits)["log_probabilities"].exp() - observed["log_probabilities"].exp()
+    observed["weights"] = torch.tensor(advantages[:, None], dtype=torch.float32) * shift
+
+    kept = torch.from_numpy(rng.permutation(np.flatnonzero(shift.abs().sum(dim=1) > 0.01))[:MAX_SHIFTED])
+    return Experience({name: values[kept] for name, values in observed.items()}, None, num_steps)
+
+
+def centre_groups(values: torch.Tensor) -> torch.Tensor:
+    """Values [n * GROUP_SIZE] minus the mean of their group."""
+    groups = values.reshape(-1, GROUP_SIZE)
+    return (groups - groups.mean(dim=1, keepdim=True)).reshape(values.shape)
+
+
+def _centre(values: np.ndarray) -> np.ndarray:
+    return centre_groups(torch.from_numpy(values)).numpy()
+
+
+def _rank(scores: np.ndarray) -> np.ndarray:
+    """The indices [N, at most K] of the highest scores, the best first."""
+    return np.argsort(-scores, axis=1)[:, :NUM_BEST]
+
+
+def _sum_terms(terms: Float32, mask: np.ndarray) -> Float32:
+    logits = np.full(mask.shape, MASKED_LOGIT, np.float32)
+    logits[mask] = -terms.sum(axis=1)
+    return logits
+
+
+def _pack(state: Float32, candidates: Float32, logits: Float32) -> ObsTensors:
+    """Arrays [T, N, ...] -> tensors [T * N, ...], with masked candidates up to K."""
+    missing = NUM_BEST - logits.shape[2]
+    padded = torch.nn.functional.pad(torch.from_numpy(logits), (0, missing), value=MASKED_LOGIT).flatten(end_dim=1)
+    return {
+        "state": torch.from_numpy(state).flatten(end_dim=1),
+        "candidates": torch.nn.functional.pad(torch.from_numpy(candidates), (0, 0, 0, missing)).flatten(end_dim=1),
+        "mask": (padded > MASKED_LOGIT).float(),
+        "log_probabilities": padded.log_softmax(dim=1),
+    }
+
+
+def _estimate_advantages(observed: ObsTensors, reward: Float32, price_of_miss: float, critic: StateValue) -> tuple[Float32, ObsTensors]:
+    """The generalised advantages [T, N] of rewards [T, N], and the critic's samples. It learns only the differences within a group."""
+    mean_cost = max(-float(reward.mean()), 1e-6 * price_of_miss)
+    reward = _centre(reward)
+    unit = float(reward.std()) + 0.15 * mean_cost  # so that no world dominates
+
+    known = np.empty((*reward.shape, NUM_CRITIC_INPUTS), np.float32)
+    known[:, :, 0] = 1 - 0.95 ** np.arange(len(reward), 0, -1)[:, None]
+    known[:, :, 1:] = np.log(np.array([unit, mean_cost]) / price_of_miss) / 2 + 1
+    returns = {
+        "state": torch.cat([observed["state"], torch.from_numpy(known).flatten(end_dim=1)], dim=1),
+        "candidates": observed["candidates"],
+        "mask": observed["log_probabilities"].exp().clamp(min=1e-9) * observed["mask"],
+    }
+    with torch.no_grad():
+        values = centre_groups(critic(returns)).numpy().reshape(reward.shape)
+
+    advantages = reward / np.float32(unit) - values
+    advantages[:-1] += GAMMA * values[1:]
+    for index in reversed(range(len(advantages) - 1)):
+        advantages[index] += GAMMA * GAE_LAMBDA * advantages[index + 1]
+    return advantages, returns | {"target": torch.from_numpy(advantages + values).flatten()}

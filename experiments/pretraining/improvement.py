@@ -1,0 +1,129 @@
+"""PPO's clipped update of the scorer, on the experience of many worlds at once.
+
+About one world in a hundred traps the network in a local optimum, and one clipped update does not free it. So each round also screens
+further worlds, and replays those in which the queue price has led most, until the network catches up.
+
+Sources: Schulman et al., "Proximal policy optimization algorithms", arXiv 1707.06347.
+Jiang et al., "Prioritized level replay", ICML 2021.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Executor
+from functools import partial
+
+import numpy as np
+import torch
+from msgspec.structs import replace
+
+from drlctl.agents.learned.network import ScoringNetwork
+from drlctl.agents.training.scoring import CandidateScorer, ObsTensors, StateValue
+from drlctl.experiments.pretraining.experience import GROUP_SIZE, NUM_CRITIC_INPUTS, Experience, centre_groups, compete_with_rule, explore
+from drlctl.experiments.pretraining.worlds import World
+
+WORLDS_PER_ROUND, NUM_EXPLORED, NUM_REPLAYED = 56, 20, 6
+"""Each round draws so many new worlds. It explores some of them, only screens the others, and replays a few earlier ones."""
+REPLAY_LEAD = 0.04
+"""A world is replayed while the queue price leads by more than this share of the cost."""
+NUM_KEPT = 64
+"""Each round learns from so many of the latest experiences."""
+NUM_UPDATES, BATCH_SIZE = 60, 2048
+LEARNING_RATE, CRITIC_LEARNING_RATE = 5e-4, 2e-3
+CLIP_RANGE, MAX_RATIO = 0.3, 4.0
+"""MAX_RATIO also limits the loss of a bad candidate that has become likely. Source: Ye et al., dual-clip PPO, AAAI 2020."""
+ENTROPY_COEFFICIENT = 0.01
+
+DrawWorlds = Callable[[int], Iterator[World]]
+"""Maps a first seed to worlds."""
+
+
+class Improver:
+    """Improves a scorer in place. The pool plays the worlds."""
+
+    def __init__(self, scorer: CandidateScorer, draw_worlds: DrawWorlds, pool: Executor) -> None:
+        self._scorer = scorer
+        self._draw_worlds = draw_worlds
+        self._pool = pool
+        self.critic = StateValue(replace(scorer.shape, state_size=scorer.shape.state_size + NUM_CRITIC_INPUTS), hidden_size=96)
+        self.critic.of_candidate = scorer.of_candidate
+        self._optimiser = torch.optim.Adam(scorer.parameters(), fused=True)
+        self._critic_optimiser = torch.optim.Adam(self.critic.parameters(), CRITIC_LEARNING_RATE, fused=True)
+        self._recent: deque[Experience] = deque(maxlen=NUM_KEPT)
+        self._rule_leads: dict[int, float] = {}
+        """The seed of each world to replay -> the queue price's lead there."""
+        self._rng = np.random.default_rng(0)
+        self.num_steps = 0
+
+    def play_round(self, first_seed: int, progress: float) -> None:
+        """Collect experience in the next WORLDS_PER_ROUND worlds, and learn. `progress` rises from 0 to 1 in a training."""
+        self._collect(first_seed)
+
+        for batch in _draw_batches([each.returns for each in self._recent if each.returns is not None], GROUP_SIZE):
+            errors = centre_groups(self.critic(batch)[:, 0]) - batch["target"]
+            _descend(self._critic_optimiser, errors.square().mean())
+
+        warmth = len(self._recent) / NUM_KEPT
+        self._optimiser.param_groups[0]["lr"] = LEARNING_RATE * warmth * (1.02 - progress)
+        for batch in _draw_batches([each.decisions for each in self._recent], 1):
+            _descend(self._optimiser, self._compute_loss(batch, ENTROPY_COEFFICIENT * (1 - 0.7 * progress)))
+
+    def _collect(self, first_seed: int) -> None:
+        seeds = [*range(first_seed, first_seed + WORLDS_PER_ROUND), *self._draw_replayed()]
+        explored = range(first_seed, first_seed + NUM_EXPLORED)
+        networks = pickle.dumps((ScoringNetwork(self._scorer.shape, self._scorer.arrays()), self.critic))
+        play = partial(_play_world, self._draw_worlds, networks, explored)
+
+        for seed, result in zip(seeds, self._pool.map(play, seeds), strict=True):
+            experiences = pickle.loads(result)  # noqa: S301  # from our own child process
+            self._recent.extend(experiences)
+            self.num_steps += sum(each.num_steps for each in experiences)
+
+            self._rule_leads[seed] = max((each.rule_lead for each in experiences), default=0.0)
+            if self._rule_leads[seed] <= REPLAY_LEAD:
+                del self._rule_leads[seed]
+
+    def _draw_replayed(self) -> list[int]:
+        """The seeds of some earlier worlds, each with a probability proportional to the queue price's lead."""
+        if len(self._rule_leads) <= NUM_REPLAYED:
+            return list(self._rule_leads)
+        leads = np.array(list(self._rule_leads.values()))
+        return list(map(int, self._rng.choice(list(self._rule_leads), NUM_REPLAYED, replace=False, p=leads / leads.sum())))
+
+    def _compute_loss(self, batch: ObsTensors, entropy_coefficient: float) -> torch.Tensor:
+        log_probabilities = self._scorer(batch).log_softmax(dim=1)
+        ratios = (log_probabilities - batch["log_probabilities"]).clamp(max=np.log(MAX_RATIO)).exp() * batch["mask"]
+        clipped = ratios.clamp(1 / (1 + CLIP_RANGE), 1 + CLIP_RANGE)
+        gain = torch.minimum(ratios * batch["weights"], clipped * batch["weights"]).sum(dim=1)
+
+        entropy = -(log_probabilities.exp() * log_probabilities).sum(dim=1)
+        loss: torch.Tensor = -(gain + entropy_coefficient * entropy).mean()
+        return loss
+
+
+def _play_world(draw_worlds: DrawWorlds, networks: bytes, explored: range, seed: int) -> bytes:
+    """A world's experiences. Tensors cross as bytes, because torch would otherwise keep a file open for each."""
+    network, critic = pickle.loads(networks)  # noqa: S301  # from the parent process
+    world = next(draw_worlds(seed))
+    rng = np.random.default_rng([explored.start, seed])  # a replayed world gets new episodes
+    experiences = explore(world, network, critic, rng) if seed in explored else [compete_with_rule(world, network, rng)]
+    return pickle.dumps(list(filter(None, experiences)))
+
+
+def _draw_batches(parts: Sequence[ObsTensors], group_size: int) -> Iterator[ObsTensors]:
+    """NUM_UPDATES random batches, in which groups of adjacent rows stay together."""
+    joined = {name: torch.cat([part[name] for part in parts]) for name in parts[0]} if parts else {}
+    if not joined or not len(joined["state"]):
+        return
+    for groups in torch.randint(len(joined["state"]) // group_size, (NUM_UPDATES, BATCH_SIZE // group_size, 1)):
+        rows = (group_size * groups + torch.arange(group_size)).flatten()
+        yield {name: values[rows] for name, values in joined.items()}
+
+
+def _descend(optimiser: torch.optim.Optimizer, loss: torch.Tensor) -> None:
+    optimiser.zero_grad()
+    loss.backward()  # type: ignore[no-untyped-call]  # torch does not type it
+    torch.nn.utils.clip_grad_norm_(optimiser.param_groups[0]["params"], 1.0)
+    optimiser.step()
