@@ -1,4 +1,4 @@
-"""Input pictures of the requests: repetition, popularity and synthetic perturbations."""
+"""Input images of the requests: repetition, popularity and synthetic perturbations."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from drlctl.runtime.messages import MAX_NAME_CHARS
 from drlctl.runtime.messages.common import LARGEST, Fraction
 
 # ----------------------------------------------------------------
-# Perturbations: small synthetic changes that make near-duplicates of pictures.
+# Perturbations: small synthetic changes that make near-duplicates of images.
 #
-# Results of a cache for similar inputs on such pictures do not apply to the frames of a real camera.
-# Pictures are uint8 [..., H, W].
+# Results of a cache for similar inputs on such images do not apply to the frames of a real camera.
+# Images are uint8 [..., H, W].
 
 PerturbationName = Literal["none", "brightness", "noise", "shift"]
 
@@ -29,23 +29,23 @@ SHIFT_PIXELS = 1
 """Largest shift in each direction."""
 
 
-def perturb(name: PerturbationName, picture: np.ndarray, rng: np.random.Generator) -> np.ndarray:
-    """Apply a perturbation.  Raises InvalidTensor unless the picture is uint8 [..., H, W]."""
-    if picture.dtype != np.uint8 or picture.ndim < 2:
-        raise InvalidTensor(f"perturbations need uint8 images [..., H, W], got {picture.dtype}{list(picture.shape)}; use 'none'")
+def perturb(name: PerturbationName, image: np.ndarray, rng: np.random.Generator) -> np.ndarray:
+    """Apply a perturbation.  Raises InvalidTensor unless the image is uint8 [..., H, W]."""
+    if image.dtype != np.uint8 or image.ndim < 2:
+        raise InvalidTensor(f"perturbations need uint8 images [..., H, W], got {image.dtype}{list(image.shape)}; use 'none'")
     match name:
         case "none":
-            return picture
+            return image
         case "brightness":  # the same random value for all pixels
-            return _round_to_uint8(picture + rng.uniform(-BRIGHTNESS_LEVELS, BRIGHTNESS_LEVELS))
+            return _round_to_uint8(image + rng.uniform(-BRIGHTNESS_LEVELS, BRIGHTNESS_LEVELS))
         case "noise":  # independent for every pixel
-            return _round_to_uint8(picture + rng.normal(0.0, NOISE_LEVELS, picture.shape))
+            return _round_to_uint8(image + rng.normal(0.0, NOISE_LEVELS, image.shape))
         case "shift":  # the border is repeated
-            height, width = picture.shape[-2:]
+            height, width = image.shape[-2:]
             down, right = rng.integers(-SHIFT_PIXELS, SHIFT_PIXELS, size=2, endpoint=True)
             rows = np.arange(height) - down
             columns = np.arange(width) - right
-            return picture[..., rows.clip(0, height - 1)[:, None], columns.clip(0, width - 1)]
+            return image[..., rows.clip(0, height - 1)[:, None], columns.clip(0, width - 1)]
 
 
 def _round_to_uint8(values: np.ndarray) -> np.ndarray:
@@ -53,14 +53,14 @@ def _round_to_uint8(values: np.ndarray) -> np.ndarray:
 
 
 class InputsConfig(Config, kw_only=True):
-    """Repetition of inputs.  By default every picture is drawn independently and uniformly."""
+    """Repetition of inputs.  By default every image is drawn independently and uniformly."""
 
     zipf_exponent: Annotated[float, msgspec.Meta(ge=0, le=10)] | None = None
     """Zipf popularity: the image of rank r is drawn with a probability proportional to r^-exponent. Default: all are equally likely.
 
     The ranks are drawn anew for each episode.  Source: Breslau et al., "Web caching and Zipf-like distributions: evidence and
     implications", INFOCOM 1999, who found exponents of 0.64 to 0.83 in web proxies' traces."""
-    frames_per_picture: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] = 1.0
+    frames_per_image: Annotated[float, msgspec.Meta(ge=1, le=LARGEST)] = 1.0
     """Mean number of consecutive requests with the same image (geometric), like a camera in front of a still scene."""
     perturbation: PerturbationName = "none"
     """Synthetic perturbation of images, for inputs that are similar but not identical."""
@@ -78,29 +78,29 @@ _PERTURBATION_SALT = 14
 
 
 def draw_examples(config: InputsConfig, rng: np.random.Generator, num_requests: int, num_examples: int) -> np.ndarray:
-    """Draw the index of each request's picture, int64 [R]."""
+    """Draw the index of each request's image, int64 [R]."""
     if config.zipf_exponent is None:
         examples = rng.integers(num_examples, size=num_requests)
     else:
         examples = rng.permutation(num_examples)[_draw_zipf_ranks(config.zipf_exponent, rng, num_requests, num_examples)]
-    if config.frames_per_picture > 1:
-        new = rng.random(num_requests) < 1 / config.frames_per_picture
-        # Each request takes the picture of the latest request that is `new`, or else that of the first.
+    if config.frames_per_image > 1:
+        new = rng.random(num_requests) < 1 / config.frames_per_image
+        # Each request takes the image of the latest request that is `new`, or else that of the first.
         examples = examples[np.maximum.accumulate(np.where(new, np.arange(num_requests), 0))]
     return examples
 
 
 def draw_perturbed(config: InputsConfig, seed: int, num_requests: int) -> np.ndarray:
-    """Draw the requests whose picture is perturbed, bool [R]."""
+    """Draw the requests whose image is perturbed, bool [R]."""
     if config.perturbation == "none":
         return np.zeros(num_requests, dtype=bool)
     rng = np.random.default_rng([seed & 0xFFFFFFFF, _PERTURBATION_SALT])
     return rng.random(num_requests) < config.perturbed_fraction
 
 
-def perturb_picture(config: InputsConfig, seed: int, index: int, picture: np.ndarray) -> np.ndarray:
-    """Perturb the picture of request `index`.  Raises InvalidTensor unless it is uint8 [..., H, W]."""
-    return perturb(config.perturbation, picture, np.random.default_rng([seed & 0xFFFFFFFF, _PERTURBATION_SALT, index]))
+def perturb_image(config: InputsConfig, seed: int, index: int, image: np.ndarray) -> np.ndarray:
+    """Perturb the image of request `index`.  Raises InvalidTensor unless it is uint8 [..., H, W]."""
+    return perturb(config.perturbation, image, np.random.default_rng([seed & 0xFFFFFFFF, _PERTURBATION_SALT, index]))
 
 
 def _draw_zipf_ranks(exponent: float, rng: np.random.Generator, count: int, num_ranks: int) -> np.ndarray:

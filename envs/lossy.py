@@ -13,7 +13,7 @@ from drlctl.runtime.core.topology import require
 from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES
 from drlctl.runtime.models.spec.zoo import ZOO
-from drlctl.runtime.transport.codecs import CODECS, is_for_pictures
+from drlctl.runtime.transport.codecs import CODECS, is_for_images
 
 DEFAULT_CODECS = ("jpeg20", "webp1", "webp30")
 RENAMED_KEYS = {
@@ -75,7 +75,7 @@ class LossyConfig(Config, kw_only=True):
         """Raise InvalidConfig for a name that is neither a technique of drlctl nor one of these variants."""
         known = {ALL_TECHNIQUES, EXITS, CONFIDENT_EXITS, *FORM_NAMES, *GRAPH_NAMES, *map(name_codec, CODECS), *variants}
         for name in self.named:
-            is_known = name in known or known.issuperset(name.split("+")) or is_for_pictures(name)
+            is_known = name in known or known.issuperset(name.split("+")) or is_for_images(name)
             require(is_known, describe_unknown_name("technique in [lossy]", name, sorted(known)))
 
 
@@ -101,6 +101,11 @@ def translate_renamed_keys(tables: dict[str, Any]) -> dict[str, Any]:
             return value
         return default
 
+    inputs = take("workload", "inputs", dict, None)
+    if inputs is not None:
+        renamed = {key.replace("frames_per_picture", "frames_per_image"): value for key, value in inputs.items()}
+        tables.setdefault("workload", {})["inputs"] = renamed
+
     lossy: dict[str, Any] = {}
     if (degrade := take("goals", "degrade", bool, None)) is not None:
         lossy["under_pressure"] = [ALL_TECHNIQUES] if degrade else []
@@ -118,8 +123,8 @@ def translate_renamed_keys(tables: dict[str, Any]) -> dict[str, Any]:
         lossy["agreement"] = DEFAULT_AGREEMENT
 
     for_tensors = take("techniques", "codecs", list | tuple, ())
-    for_pictures = take("techniques", "picture_codecs", list | tuple, DEFAULT_CODECS)
-    codecs = [*(name for name in for_tensors if name != "identity"), *for_pictures]
+    for_images = take("techniques", "picture_codecs", list | tuple, DEFAULT_CODECS)
+    codecs = [*(name for name in for_tensors if name != "identity"), *for_images]
     if codecs != list(DEFAULT_CODECS):
         tables.setdefault("codecs", codecs)
     if tables.get("techniques") in ({}, {"difficulty": False}):  # files of 0.1 have that key

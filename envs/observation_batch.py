@@ -58,8 +58,8 @@ class RawState:
 
     `*_reachable` are 1.0 or 0.0.  Counts, seconds and bytes are those of `Observation`, without clipping.
     `max_similarity` is float64 [N], the limit of `Observation.max_similarity`, or None if there is none.
-    `file_bytes` is float64 [N], the sizes of picture files, or None if inputs are tensors.
-    `tensor_bytes` is float64 [N], the sizes of pictures that came as tensors and not as files, or None if all are 0.
+    `file_bytes` is float64 [N], the sizes of image files, or None if inputs are tensors.
+    `tensor_bytes` is float64 [N], the sizes of images that came as tensors and not as files, or None if all are 0.
     `machines` is float64 [4, N]: the time factors of edge and device, then their cores, as in NodeView; None for the usual machines.
     The edge's cores include its gain from batches.
     `job` is float64 [10, N] with the rows JOB_ROWS, or None without a training job.
@@ -221,7 +221,7 @@ class RawState:
 
     @property
     def input_bytes(self) -> FloatArray | None:
-        """[N]: the size of each picture, as a file or as tensors; None if it is unknown."""
+        """[N]: the size of each image, as a file or as tensors; None if it is unknown."""
         if self.tensor_bytes is None:
             return self.file_bytes
         if self.file_bytes is None:

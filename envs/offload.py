@@ -104,7 +104,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
     ) -> None:
         """`make_sim` describes the options.  Closing the environment closes the system.
 
-        `render_mode`: `human` shows a window with nodes, links and the last decision, `rgb_array` lets `render` return that picture.
+        `render_mode`: `human` shows a window with nodes, links and the last decision, `rgb_array` lets `render` return that image.
         Raises MissingExtra if matplotlib is needed and not installed.
         """
         self.cost_model = cost_model
@@ -204,7 +204,7 @@ class OffloadEnv(gymnasium.Env[FeatureDict, Action]):
         return np.concatenate((mask, self._features.tau_mask[0]))
 
     def render(self) -> Any:
-        """With `rgb_array`, return the picture [height, width, 3].  With `human`, return None; the window updates at every step."""
+        """With `rgb_array`, return the image [height, width, 3].  With `human`, return None; the window updates at every step."""
         if self._renderer is None or self._features is None:
             return None
         end = self.cost_model.exit_ends[self.decision.exit] if self.decision is not None else 0

@@ -176,7 +176,7 @@ def _suggest_remedy(scenario: Scenario, profile: Profile) -> str:
 def _check_measured(scenario: Scenario, profile: Profile) -> None:
     """Raise InvalidProfile for a codec or cascade that was not profiled, and InvalidConfig for an unknown background variant."""
     for variant, info in profile.variants.items():
-        wanted = scenario.techniques.codecs + (scenario.techniques.picture_codecs if profile.takes_pictures else ())
+        wanted = scenario.techniques.codecs + (scenario.techniques.image_codecs if profile.takes_images else ())
         missing = [codec for codec in wanted if codec not in ("identity", *info.codecs)]
         if missing:
             raise InvalidProfile(

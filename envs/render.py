@@ -1,4 +1,4 @@
-"""A small picture of an environment: nodes with their queues, links with their rates, and the last decision."""
+"""A small image of an environment: nodes with their queues, links with their rates, and the last decision."""
 
 from __future__ import annotations
 

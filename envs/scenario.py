@@ -24,7 +24,7 @@ from drlctl.runtime.messages import TIERS, FitJob
 from drlctl.runtime.messages.common import AtLeastOne, Count, Fraction, NotNegative
 from drlctl.runtime.messages.goals import NO_GOALS, DeviceGoals, Goals
 from drlctl.runtime.training.access import check_files, list_allowed_names
-from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
+from drlctl.runtime.transport.codecs import find_codec, is_for_images
 
 SCENARIO_DIR = Path(__file__).parent / "scenarios"
 
@@ -34,7 +34,7 @@ class Techniques(NamedTuple):
 
     codecs: tuple[str, ...] = ("identity",)
     """For the tensors on the links, beginning with `identity`."""
-    picture_codecs: tuple[str, ...] = DEFAULT_CODECS
+    image_codecs: tuple[str, ...] = DEFAULT_CODECS
     early_exit: bool = False
     """Whether a request may leave the network at the first exit that is confident enough."""
 
@@ -189,9 +189,9 @@ class Scenario(Config, kw_only=True):
     @property
     def techniques(self) -> Techniques:
         """The options of its decisions. They include confidence-based exits only if [lossy] names them."""
-        for_tensors = (name for name in self.codecs if name != "identity" and not is_for_pictures(name))
-        for_pictures = tuple(filter(is_for_pictures, self.codecs))
-        return Techniques(("identity", *for_tensors), for_pictures, early_exit=CONFIDENT_EXITS in self.lossy.named)
+        for_tensors = (name for name in self.codecs if name != "identity" and not is_for_images(name))
+        for_images = tuple(filter(is_for_images, self.codecs))
+        return Techniques(("identity", *for_tensors), for_images, early_exit=CONFIDENT_EXITS in self.lossy.named)
 
     @property
     def device_goals(self) -> DeviceGoals:
@@ -286,8 +286,8 @@ class Scenario(Config, kw_only=True):
             codecs = [self.techniques.codecs]
         else:
             codecs = []
-        if self.techniques.picture_codecs != NO_TECHNIQUES.picture_codecs:
-            codecs.append(self.techniques.picture_codecs)
+        if self.techniques.image_codecs != NO_TECHNIQUES.image_codecs:
+            codecs.append(self.techniques.image_codecs)
         topology = msgspec.to_builtins(self.topology, order="deterministic")
         for tier in TIERS:  # a profile has the costs of one request alone
             for name in UNPROFILED_TIER_KEYS:

@@ -105,9 +105,9 @@ class DrawnRequests(msgspec.Struct, frozen=True, kw_only=True):
     arrival_s: np.ndarray
     """float64 [R], from the episode's start, rising for each device."""
     example: np.ndarray
-    """int64 [R], index of the input picture in the split."""
+    """int64 [R], index of the input image in the split."""
     perturbed: np.ndarray
-    """bool [R], whether the picture is perturbed.  The simulators use the answers for the unperturbed picture."""
+    """bool [R], whether the image is perturbed.  The simulators use the answers for the unperturbed image."""
 
 
 _REQUEST_SALT = 11
@@ -191,7 +191,7 @@ def make_background_decision(config: BackgroundConfig, model: str, exit_ends: tu
 
 
 def make_background_work(config: BackgroundConfig, decision: Decision, number: int) -> Work:
-    """The message of a background request.  Its picture stands for another user's input, so the cache must not answer it."""
+    """The message of a background request.  Its image stands for another user's input, so the cache must not answer it."""
     request_id = BACKGROUND_ID | number
     return Work(
         request_id=request_id, decision=decision, stage=0, budget_s=BACKGROUND_BUDGET_S, tenant=config.tenant, fresh=True, keeps_place=True

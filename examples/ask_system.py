@@ -1,4 +1,4 @@
-"""Send a picture to the running system of `drlctl up`, and print the answers with their decisions."""
+"""Send an image to the running system of `drlctl up`, and print the answers with their decisions."""
 
 import argparse
 from pathlib import Path
@@ -6,12 +6,12 @@ from pathlib import Path
 import drlctl
 
 parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("picture", type=Path, nargs="?", default=Path(__file__).with_name("seven.png"))
+parser.add_argument("image", type=Path, nargs="?", default=Path(__file__).with_name("seven.png"))
 arguments = parser.parse_args()
 
 with drlctl.Client() as client:
     for _ in range(5):
-        answer = client.infer(arguments.picture)
+        answer = client.infer(arguments.image)
         outcome = answer.outcome
         decision = outcome.decision.label() if outcome.decision else "none"
         print(f"answer {answer.answer}  {outcome.latency_s * 1e3:6.1f} ms  decision {decision}")

@@ -18,11 +18,11 @@ ACTIVITIES = ["SEATED", "SITTING_DOWN", "STANDING_UP", "TURNING", "WALKING"]
 WINDOW = 128  # samples. Windows do not overlap, so that those which a job holds back are new to the network.
 
 
-def write_pictures(folder: Path, prefix: str, pictures: np.ndarray, labels: np.ndarray) -> None:
+def write_images(folder: Path, prefix: str, images: np.ndarray, labels: np.ndarray) -> None:
     """Write uint8 [N, H, W] or [N, H, W, 3] into the subfolders of their classes."""
-    for number, (picture, label) in enumerate(zip(pictures, labels, strict=True)):
+    for number, (image, label) in enumerate(zip(images, labels, strict=True)):
         (folder / str(label)).mkdir(parents=True, exist_ok=True)
-        Image.fromarray(picture).save(folder / str(label) / f"{prefix}-{number}.png")
+        Image.fromarray(image).save(folder / str(label) / f"{prefix}-{number}.png")
 
 
 def read_idx(file: Path) -> np.ndarray:
@@ -39,7 +39,7 @@ def convert_idx(source: Path, out: Path) -> None:
     for file in source.glob("*images-idx3*"):
         labels = file.with_name(file.name.replace("images-idx3", "labels-idx1"))
         part = "train" if "train" in file.name else "test"
-        write_pictures(out / part, file.stem, read_idx(file), read_idx(labels))
+        write_images(out / part, file.stem, read_idx(file), read_idx(labels))
 
 
 def convert_cifar(source: Path, out: Path) -> None:
@@ -47,7 +47,7 @@ def convert_cifar(source: Path, out: Path) -> None:
     for file in source.glob("*batch*.bin"):
         records = np.fromfile(file, np.uint8).reshape(-1, 1 + 3 * 32 * 32)
         part = "test" if "test" in file.name else "train"
-        write_pictures(out / part, file.stem, records[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1), records[:, 0])
+        write_images(out / part, file.stem, records[:, 1:].reshape(-1, 3, 32, 32).transpose(0, 2, 3, 1), records[:, 0])
 
 
 def convert_sensors(source: Path, out: Path) -> None:

@@ -5,7 +5,7 @@
     |   |-- InvalidDecision              cuts, exit, variant or codec that the model does not have
     |   |-- InvalidTensor                wrong shape or dtype, or not finite
     |   |-- InvalidDataset               missing or damaged data set
-    |   |   `-- InvalidPicture               damaged or too large picture, or another kind of file
+    |   |   `-- InvalidImage               damaged or too large image, or another kind of file
     |   |-- UnknownModel                 unknown model, variant or artifact
     |   |   `-- MissingFile                  missing or corrupt file of a model; it can be fetched
     |   |-- InvalidModel                 a network that cannot be imported, exported or cut
@@ -61,8 +61,8 @@ class InvalidDataset(InvalidInput):
     """A data set that is missing, truncated, too large, or in another format than expected."""
 
 
-class InvalidPicture(InvalidDataset):
-    """A file that is not a picture, is damaged, or is too large."""
+class InvalidImage(InvalidDataset):
+    """A file that is not an image, is damaged, or is too large."""
 
 
 class UnknownModel(InvalidInput):

@@ -36,11 +36,11 @@ def test_answers_are_those_of_this_host_at_every_cut(tmp_path: Path, digits_mode
         client = stack.enter_context(Client(address))
         until(lambda: computes(client, "fp32 x2 d2-e7"), 120)
         differences = []
-        for picture in load_examples(digits_model, "test").images[:10]:
-            (expected,) = reference.run("fp32", 0, 7, 2, [picture])
+        for image in load_examples(digits_model, "test").images[:10]:
+            (expected,) = reference.run("fp32", 0, 7, 2, [image])
             for cut in range(8):
-                (found,) = client.infer(picture, decision=f"fp32 x2 d{cut}-e7", deadline_s=30).tensors.values()
+                (found,) = client.infer(image, decision=f"fp32 x2 d{cut}-e7", deadline_s=30).tensors.values()
                 differences.append(np.abs(found - expected).max())
         print(f"{len(differences)} answers; logits differ by at most {max(differences):.1g}")
         assert max(differences) < 1e-4
-        assert client.infer(picture, deadline_s=30).outcome.decided_by == "policy"
+        assert client.infer(image, deadline_s=30).outcome.decided_by == "policy"

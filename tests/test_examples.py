@@ -58,8 +58,8 @@ def test_convert_data(tmp_path: Path) -> None:
     for kind in ("idx", "cifar", "sensors"):
         run_example("convert_data", kind, str(tmp_path), str(tmp_path / "out"))
     for part, expected in (("test", images[1, 0]), ("train", images[1].transpose(1, 2, 0))):
-        with Image.open(next((tmp_path / "out" / part / "7").iterdir())) as picture:
-            np.testing.assert_array_equal(picture, expected)
+        with Image.open(next((tmp_path / "out" / part / "7").iterdir())) as image:
+            np.testing.assert_array_equal(image, expected)
     np.testing.assert_array_equal(read_arrays(tmp_path / "out/s01.npz").labels, [3, 3])
 
 

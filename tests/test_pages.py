@@ -94,7 +94,7 @@ class Reader:
 
 @pytest.fixture
 def reader(tmp_path: Path) -> Iterator[Reader]:
-    """The reader has a classifier of colours, pictures for it, and a green photograph."""
+    """The reader has a classifier of colours, images for it, and a green photograph."""
     if shutil.which("curl") is None:
         pytest.skip("needs curl")
     graph = f"(float[N,3,16,16] x) => (float[N,3] logits) {{ {COLOURS}  logits = Gemm(rgb, weights) }}"

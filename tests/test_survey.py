@@ -40,7 +40,7 @@ SURVEY = (
 """Source: Zhou et al., Proceedings of the IEEE, 2019, sections III to V."""
 TINY = """name = "tiny"
 topology = { telemetry_period_s = 0.05, decision_budget_s = 2.0 }
-techniques.picture_codecs = []
+techniques.image_codecs = []
 workload = { deadline_s = 10.0, rate_per_s = 40.0, burst_rate_per_s = 40.0, num_requests = 30 }
 evaluation = { seeds = [5], num_requests = 3, max_repeats = 0, keep_awake = false }
 fit = { rounds = 2, tau.tau = 1, data.num_clients = 3 }
@@ -93,7 +93,7 @@ def test_each_technique_has_a_command_and_each_command_a_test() -> None:
 @pytest.mark.long
 @pytest.mark.live
 def test_levels(run: Run) -> None:
-    """Each level uses its links, for the same pictures, with the network that it has trained."""
+    """Each level uses its links, for the same images, with the network that it has trained."""
     links = "--set topology.uplink.delay_s=0.001 --set topology.wan.delay_s=0.001"
     levels = run("study levels", f"tiny.toml --set fit.data.num_clients=1 {links}")["levels"]
     assert [level["inference"]["num_links"] for level in levels] == [2, 2, 1, 0, 2, 1, 0]
@@ -147,10 +147,10 @@ def test_inference(run: Run) -> None:
 @pytest.mark.timed
 def test_model_selection(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
-    pictures = colours(tmp_path)
-    add(tmp_path, "small", f"{SIGNATURE} {{ {BODY} }}", pictures, HALF_BLIND, **PLAIN)
+    images = colours(tmp_path)
+    add(tmp_path, "small", f"{SIGNATURE} {{ {BODY} }}", images, HALF_BLIND, **PLAIN)
     large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
-    add_model(str(large), ModelOptions(name="MODEL", data=pictures, other_models=("small=small",)), ignore_progress)
+    add_model(str(large), ModelOptions(name="MODEL", data=images, other_models=("small=small",)), ignore_progress)
     small, cascade = run("study techniques --model MODEL --set 'lossy.always=[\"small\"]'", "tiny.toml --seeds 5 --requests 15")
     assert small["on"]["accuracy"] == cascade["off"]["accuracy"] < cascade["on"]["accuracy"] == 1
 

@@ -8,7 +8,7 @@ from drlctl.runtime.messages import Tier
 
 
 def make_one_tier(cost_model: CostModel, tier: Tier) -> Static:
-    """The policy `<tier>-only`.  It sends a picture in the fastest accurate format.  Raises InvalidDecision if the tier cannot run it."""
+    """The policy `<tier>-only`.  It sends an image in the fastest accurate format.  Raises InvalidDecision if the tier cannot run it."""
     name = f"{tier}-only"
     last = len(cost_model.exit_ends) - 1
     end = cost_model.exit_ends[last]

@@ -64,7 +64,7 @@ class Cuts:
         links = ("uplink_bytes", "wan_bytes")
         self._bytes = np.array([cost_model.mean(link) for link in links])[:, :, None]
         self._per_file_byte = np.array([cost_model.mixture @ cost_model.per_file_byte[link] for link in links])[:, :, None]
-        """[2, D, 1] further bytes on each link for each byte by which a picture file is larger than the mean."""
+        """[2, D, 1] further bytes on each link for each byte by which an image file is larger than the mean."""
         self._mean_file_bytes = cost_model.mean_input_bytes
 
     def estimate_stages_s(self, raw: RawState) -> FloatArray:
@@ -75,7 +75,7 @@ class Cuts:
         return np.stack(np.broadcast_arrays(*computing_s, *self._estimate_sending_s(raw)))
 
     def _estimate_sending_s(self, raw: RawState) -> FloatArray:
-        """[2, D, N] the times on uplink and WAN at their estimated rates.  A picture file counts with its actual size."""
+        """[2, D, N] the times on uplink and WAN at their estimated rates.  An image file counts with its actual size."""
         scale = 1.0 if raw.input_scale is None else raw.input_scale
         input_bytes = raw.input_bytes
         if input_bytes is None:

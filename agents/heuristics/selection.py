@@ -17,14 +17,14 @@ from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RawState
 from drlctl.runtime.errors import InvalidDecision
 from drlctl.runtime.messages import Decision, Observation
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import is_for_images
 
 Server = Literal["edge", "cloud"]
 """The one server that a published heuristic uses."""
 FULL_VARIANT = "fp32"
 """The only variant that the published heuristics and the static policies use."""
 MAX_ACCURACY_LOSS = 0.01
-"""The published heuristics and the static policies send a picture only in formats that reduce the accuracy by at most this."""
+"""The published heuristics and the static policies send an image only in formats that reduce the accuracy by at most this."""
 
 
 class Static:
@@ -61,7 +61,7 @@ def select(cost_model: CostModel, keep: Callable[[Decision, int], bool], what: s
 def select_single_cuts(cost_model: CostModel, exits: Sequence[int], server: Server, name: str) -> CostModel:
     """The cost model restricted to fp32 decisions for these exits with a single cut, between the device and `server`.
 
-    A picture can be sent in every accurate format.  Raises InvalidDecision, with the policy's `name`, if there is no such decision.
+    An image can be sent in every accurate format.  Raises InvalidDecision, with the policy's `name`, if there is no such decision.
     """
 
     def is_suitable(decision: Decision, end: int) -> bool:
@@ -73,14 +73,14 @@ def select_single_cuts(cost_model: CostModel, exits: Sequence[int], server: Serv
 
 
 def list_accurate_formats(cost_model: CostModel, plain: Decision) -> list[Decision]:
-    """The decision `plain` in each picture format that loses at most MAX_ACCURACY_LOSS of accuracy, including the unchanged picture.
+    """The decision `plain` in each image format that loses at most MAX_ACCURACY_LOSS of accuracy, including the unchanged image.
 
     The published heuristics have no codecs.  Without this choice they would send much more than a learned policy.
     """
-    # Once the device has computed a stage, it sends no picture.
+    # Once the device has computed a stage, it sends no image.
     if plain.cuts[0] > 0:
         return [plain]
-    codecs = dict.fromkeys(decision.codec for decision in cost_model.decisions if is_for_pictures(decision.codec))
+    codecs = dict.fromkeys(decision.codec for decision in cost_model.decisions if is_for_images(decision.codec))
     encoded = [replace(plain, codec=codec) for codec in codecs]
     options = cost_model.restrict([plain, *(decision for decision in encoded if decision in cost_model)])
     error = options.mean("expected_error")

@@ -3,13 +3,13 @@
     python -m benchmarks.federated.shops PHOTOS [--per-product 8] [--no-canary]
 
 PHOTOS has the folders train, val and test, each with a subfolder of JPEG files for each product.  Two of the three shops sell a product,
-and each has half of its pictures in `train`.  The edge has some of `val`, to quantise the model.  Requests are pictures of `test`.
+and each has half of its images in `train`.  The edge has some of `val`, to quantise the model.  Requests are images of `test`.
 
 Each host is a network namespace with an empty home folder.  The first shop is behind NAT, and is killed during the job.  The exit code
 is 1 if a statement at the end is false.  Needs what benchmarks/operations/joining.py needs, the extras `hub` and `train`, and the Hugging Face hub.
 
 The links are encrypted, so the kernel's counters judge what leaves a shop.  Heartbeats and reports vary, so the counters cannot exclude
-single pictures.  A search of the other hosts' files adds to them.
+single images.  A search of the other hosts' files adds to them.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ UPLINK_MBIT = 4.0
 PERIOD_S = 0.5
 """Time between two requests of a shop."""
 NUM_JUDGED = 100
-"""Requests of each shop before the job, and after the release.  They are the same pictures."""
+"""Requests of each shop before the job, and after the release.  They are the same images."""
 NUM_SAMPLES = 100
 NUM_FEATURES = 512
 """Inputs of the last layer of ResNet-18."""
 UNEXPLAINED_SHARE = 0.25
-"""Limit for the bytes that nothing explains, as a share of a shop's pictures."""
+"""Limit for the bytes that nothing explains, as a share of a shop's images."""
 LIMIT_S = 3600.0
 
 
@@ -64,22 +64,22 @@ def command(start: str, **words: str) -> list[str]:
 
 
 def shuffled(folder: Path) -> list[Path]:
-    pictures = sorted(folder.glob("*/*.jpg"))
-    random.Random(0).shuffle(pictures)
-    return pictures
+    images = sorted(folder.glob("*/*.jpg"))
+    random.Random(0).shuffle(images)
+    return images
 
 
 def stock(photos: Path, work: Path, per_product: int | None) -> int:
-    """Put the pictures and the list of classes into the home folders, and return the number of classes."""
+    """Put the images and the list of classes into the home folders, and return the number of classes."""
     products = sorted(path.name for path in (photos / "train").iterdir())
     for place, product in enumerate(products):
         sellers = [shop for number, shop in enumerate(SHOPS) if number != place % len(SHOPS)]
-        for picture, shop in zip(sorted((photos / "train" / product).glob("*.jpg"))[:per_product], itertools.cycle(sellers)):
+        for image, shop in zip(sorted((photos / "train" / product).glob("*.jpg"))[:per_product], itertools.cycle(sellers)):
             (work / shop / "photos" / product).mkdir(parents=True, exist_ok=True)
-            shutil.copy(picture, work / shop / "photos" / product)
+            shutil.copy(image, work / shop / "photos" / product)
     (work / "edge/samples").mkdir(parents=True)
-    for picture in shuffled(photos / "val")[:NUM_SAMPLES]:
-        shutil.copy(picture, work / "edge/samples")
+    for image in shuffled(photos / "val")[:NUM_SAMPLES]:
+        shutil.copy(image, work / "edge/samples")
     (work / "edge/classes.txt").write_text("\n".join(products))
     return len(products)
 
@@ -89,7 +89,7 @@ class Asked(NamedTuple):
 
     began_s: float
     ended_s: float
-    picture: Path
+    image: Path
     answer: dict[str, Any]
 
     @property
@@ -98,7 +98,7 @@ class Asked(NamedTuple):
 
     @property
     def is_right(self) -> bool:
-        return self.answer.get("answer") == self.picture.parent.name
+        return self.answer.get("answer") == self.image.parent.name
 
 
 class Traffic(NamedTuple):
@@ -114,25 +114,25 @@ class Traffic(NamedTuple):
 class Till(threading.Thread):
     """Sends a shop's requests with curl, until `stop`.  `query` is appended to the address."""
 
-    def __init__(self, network: Network, shop: str, pictures: Sequence[Path], query: str) -> None:
+    def __init__(self, network: Network, shop: str, images: Sequence[Path], query: str) -> None:
         super().__init__()
         self._on_host = partial(network.on, SHOPS[shop])
-        self._pictures = pictures
+        self._images = images
         self._query = query
         self._stopping = threading.Event()
         self.asked: list[Asked] = []
 
-    def ask(self, picture: Path) -> Asked:
-        *options, address = command("curl", **{"@photo.jpg": f"@{picture}"})
+    def ask(self, image: Path) -> Asked:
+        *options, address = command("curl", **{"@photo.jpg": f"@{image}"})
         began_s = time.monotonic()
         done = subprocess.run(self._on_host("curl", "-sS", *options, address + self._query), capture_output=True, text=True, check=False)
-        return Asked(began_s, time.monotonic(), picture, {"error": done.stderr} if done.returncode else json.loads(done.stdout))
+        return Asked(began_s, time.monotonic(), image, {"error": done.stderr} if done.returncode else json.loads(done.stdout))
 
     def is_open(self) -> bool:
-        return self.ask(self._pictures[0]).is_answered
+        return self.ask(self._images[0]).is_answered
 
     def judge(self) -> list[Asked]:
-        return [self.ask(picture) for picture in self._pictures[:NUM_JUDGED]]
+        return [self.ask(image) for image in self._images[:NUM_JUDGED]]
 
     def traffic(self) -> Traffic:
         (link,) = json.loads(subprocess.check_output(self._on_host("ip", "-json", "-stats", "link", "show", "far")))
@@ -142,8 +142,8 @@ class Till(threading.Thread):
         return Traffic(time.monotonic(), sent["bytes"] - header_bytes * sent["packets"], offloaded)
 
     def run(self) -> None:
-        for picture in itertools.cycle(self._pictures):
-            self.asked.append(self.ask(picture))
+        for image in itertools.cycle(self._images):
+            self.asked.append(self.ask(image))
             if self._stopping.wait(self.asked[-1].began_s + PERIOD_S - time.monotonic()):
                 return
 
@@ -227,7 +227,7 @@ def about_requests(seen: Seen) -> dict[str, bool]:
     print(f"{sum(one > 2.0 for one in took_s)} of these {len(took_s)} requests took more than the default deadline of 2 s")
     old, new = (sum(one.is_right for one in ones) / len(ones) for ones in (seen.before, seen.after))
     return {
-        f"served accuracy has risen: from {old:.1%} to {new:.1%} of {len(seen.after)} pictures": new > old,
+        f"served accuracy has risen: from {old:.1%} to {new:.1%} of {len(seen.after)} images": new > old,
         f"no request to a running shop has failed: {failures.total()} of {len(asked)}": not failures,
     }
 
@@ -249,15 +249,15 @@ def about_the_job(seen: Seen, work: Path, num_classes: int) -> dict[str, bool]:
             f"{shop} has sent {job.sent_bytes / 1e6:.2f} MB in {job.at_s:.0f} s: updates {updates / 1e6:.2f},"
             f" requests {job.request_bytes / 1e6:.2f}, heartbeats and reports {reports / 1e6:.2f}"
         )
-        statement = f"little of {shop}'s traffic is unexplained: {unexplained / 1e6:.2f} MB, and its pictures have {own / 1e6:.2f} MB"
+        statement = f"little of {shop}'s traffic is unexplained: {unexplained / 1e6:.2f} MB, and its images have {own / 1e6:.2f} MB"
         statements[statement] = unexplained < UNEXPLAINED_SHARE * own
-    holders = holders_of_pictures(work)
-    statements[f"only their shop has files with training pictures: {holders}"] = holders == {shop: {shop} for shop in SHOPS}
+    holders = holders_of_images(work)
+    statements[f"only their shop has files with training images: {holders}"] = holders == {shop: {shop} for shop in SHOPS}
     return statements
 
 
-def holders_of_pictures(work: Path) -> dict[str, set[str]]:
-    """Shop -> the home folders with a file that contains 32 bytes from the second half of one of its pictures."""
+def holders_of_images(work: Path) -> dict[str, set[str]]:
+    """Shop -> the home folders with a file that contains 32 bytes from the second half of one of its images."""
     owners = {}
     for shop in SHOPS:
         for data in map(Path.read_bytes, work.glob(f"{shop}/photos/*/*")):
@@ -274,7 +274,7 @@ def holders_of_pictures(work: Path) -> dict[str, set[str]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("photos", type=Path)
-    parser.add_argument("--per-product", type=int, help="train on at most so many pictures of each product")
+    parser.add_argument("--per-product", type=int, help="train on at most so many images of each product")
     parser.add_argument("--deadline-s", type=float, help="of the requests, for a busy host [default: the device's, 2 s]")
     parser.add_argument("--no-canary", action="store_true", help="release without the canary, which takes seven minutes")
     given = parser.parse_args()
@@ -285,7 +285,7 @@ def main() -> None:
     work = Path(tempfile.mkdtemp(prefix="drlctl-shops-"))
     print(f"home folders and logs: {work}")
     num_classes = stock(given.photos, work, given.per_product)
-    pictures = shuffled(given.photos.absolute() / "test")
+    images = shuffled(given.photos.absolute() / "test")
     query = f"?deadline_s={given.deadline_s}" if given.deadline_s else ""
     with ExitStack() as stack:
         network = Network(stack)
@@ -293,7 +293,7 @@ def main() -> None:
         network.set_link(UPLINK_MBIT)
         for host in list(SHOPS.values())[1:]:
             network.add_device(host, UPLINK_MBIT)
-        tills = {shop: Till(network, shop, pictures[number :: len(SHOPS)], query) for number, shop in enumerate(SHOPS)}
+        tills = {shop: Till(network, shop, images[number :: len(SHOPS)], query) for number, shop in enumerate(SHOPS)}
         seen = story(Hosts(network, work), stack, tills, ["--no-canary"] if given.no_canary else [])
     print(f"the host's load is {os.getloadavg()[2]:.1f} on {os.cpu_count()} cores")
     statements = about_requests(seen) | about_the_job(seen, work, num_classes)

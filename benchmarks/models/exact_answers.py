@@ -150,15 +150,15 @@ def add_model(model: Model, inputs: Path, folder: Path) -> list[int]:
 
 
 def make_questions(model: Model, inputs: Path, folder: Path, num_inputs: int) -> list[Question]:
-    """Inputs that the sample does not have, as tensors and as files.  Pictures get a further one, a large JPEG file."""
+    """Inputs that the sample does not have, as tensors and as files.  Images get a further one, a large JPEG file."""
     trial = TRIALS[model.name]
     target = model.find_target()
     network = untouched.load_network(target)
     files = sorted((inputs / model.inputs).iterdir())[1 : 1 + num_inputs]
     if trial.takes_files and trial.sample == "frames":
-        picture = Image.open(files[0]).convert("RGB")
-        scale = LARGE_SIDE / min(picture.size)
-        picture.resize((round(picture.width * scale), round(picture.height * scale))).save(folder / "large.jpg", quality=90)
+        image = Image.open(files[0]).convert("RGB")
+        scale = LARGE_SIDE / min(image.size)
+        image.resize((round(image.width * scale), round(image.height * scale))).save(folder / "large.jpg", quality=90)
         files.insert(0, folder / "large.jpg")
     questions = []
     for file in files:

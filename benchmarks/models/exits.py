@@ -1,9 +1,9 @@
 """Benchmark of the two ways to add early exits: trained with the network, or fitted to the finished network's answers.
 
-    python -m benchmarks.models.exits WEIGHTS PICTURES
+    python -m benchmarks.models.exits WEIGHTS IMAGES
 
 It fine-tunes a pretrained network twice, as `drlctl models build --exits 2` does.  WEIGHTS are those of timm/efficientnet_lite0.ra_in1k.
-PICTURES has a folder for each class.  The thresholds come from the validation pictures, and all figures from the test pictures.
+IMAGES has a folder for each class.  The thresholds come from the validation images, and all figures from the test images.
 Both kinds get entropy thresholds here, so that they can be compared. On a site, fitted exits answer in cascades.
 With the 81 classes of the Grocery Store data set, it takes about 25 minutes.
 """
@@ -44,13 +44,13 @@ def describe(folder: Path) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("weights")
-    parser.add_argument("pictures")
+    parser.add_argument("images")
     parser.add_argument("--network", default="efficientnet-lite0", help="a name of the zoo, or package.module:factory")
     parser.add_argument("--epochs", type=int, default=0, help="by default those of `drlctl models build`")
     given = parser.parse_args()
-    options = ModelOptions(name="exits", data=given.pictures, weights=given.weights, num_exits=2, variants=("fp32",), epochs=given.epochs)
+    options = ModelOptions(name="exits", data=given.images, weights=given.weights, num_exits=2, variants=("fp32",), epochs=given.epochs)
     spec = make_spec(given.network, options)
-    print("| exits | pictures | accuracy of each, and its share of the time | accuracy with thresholds | time saved |\n" + "|---" * 5 + "|")
+    print("| exits | images | accuracy of each, and its share of the time | accuracy with thresholds | time saved |\n" + "|---" * 5 + "|")
     with tempfile.TemporaryDirectory() as cache:
         # The build fits the exits of a network that it cannot trace.
         with mock.patch.object(trained_network, "add_exits", side_effect=Untraceable):

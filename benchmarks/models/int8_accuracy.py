@@ -1,9 +1,9 @@
 """Accuracy of the variants of a pretrained network on other classes than its own, by a linear classifier of its logits.
 
-    drlctl models add photos:lite0 --weights lite0.pth --unlabelled PICTURES
-    python -m benchmarks.models.int8_accuracy lite0 PICTURES
+    drlctl models add photos:lite0 --weights lite0.pth --unlabelled IMAGES
+    python -m benchmarks.models.int8_accuracy lite0 IMAGES
 
-`PICTURES` has the folders `train` and `test` with one folder per class.  The classifier is fitted to fp32 logits of the first, and
+`IMAGES` has the folders `train` and `test` with one folder per class.  The classifier is fitted to fp32 logits of the first, and
 evaluated on logits of every variant of the second.
 """
 
@@ -18,27 +18,27 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 from drlctl.runtime.inference.engine import Engine
-from drlctl.runtime.media.images import Frame, read_pictures
+from drlctl.runtime.media.images import Frame, read_images
 from drlctl.runtime.models.build import build_spec
-from drlctl.runtime.models.datasets.folder import list_pictures
+from drlctl.runtime.models.datasets.folder import list_images
 from drlctl.runtime.models.registry import find_spec
 from drlctl.runtime.models.spec.zoo import ModelSpec
 
-NUM_PICTURES = 1500
+NUM_IMAGES = 1500
 """Of each part.  With 97 % equal answers, the standard error of a difference in accuracy is then below half a point."""
 
 
-def run(spec: ModelSpec, pictures: Path, num: int = NUM_PICTURES, cache: Path | None = None) -> dict[str, float]:
+def run(spec: ModelSpec, folder: Path, num: int = NUM_IMAGES, cache: Path | None = None) -> dict[str, float]:
     """Variant -> accuracy."""
     engine = Engine(build_spec(spec, cache))
-    assert spec.pictures is not None
+    assert spec.images is not None
     _, _, height, width = spec.input.shape
-    frame = Frame(height, width, spec.pictures)
+    frame = Frame(height, width, spec.images)
     images, labels = {}, {}
-    for part, listed in list_pictures(pictures)[1].items():
+    for part, listed in list_images(folder)[1].items():
         chosen = [listed[index] for index in np.random.default_rng(0).permutation(len(listed))[:num]]
         if part in {"train", "test"}:
-            images[part] = read_pictures([file for file, _ in chosen], "RGB", frame)[:, None]
+            images[part] = read_images([file for file, _ in chosen], "RGB", frame)[:, None]
             labels[part] = np.array([label for _, label in chosen])
     end = engine.manifest.exit_ends[-1]
     last = len(engine.manifest.exit_ends) - 1
@@ -53,10 +53,10 @@ def run(spec: ModelSpec, pictures: Path, num: int = NUM_PICTURES, cache: Path | 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model")
-    parser.add_argument("pictures", type=Path)
-    parser.add_argument("--num", type=int, default=NUM_PICTURES, help="pictures of each part")
+    parser.add_argument("images", type=Path)
+    parser.add_argument("--num", type=int, default=NUM_IMAGES, help="images of each part")
     arguments = parser.parse_args()
-    for variant, accuracy in run(find_spec(arguments.model), arguments.pictures, arguments.num).items():
+    for variant, accuracy in run(find_spec(arguments.model), arguments.images, arguments.num).items():
         print(f"{variant:8}{accuracy:.1%}")
 
 

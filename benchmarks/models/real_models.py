@@ -115,12 +115,12 @@ def timm_classes(name: str) -> Pipeline:
     return Pipeline(maker, our_class)
 
 
-def picture_classes(name: str) -> Pipeline:
+def image_classes(name: str) -> Pipeline:
     run = import_module("transformers").pipeline("image-classification", name)
     return Pipeline(lambda file: [Found(each["label"], each["score"]) for each in run(str(file), top_k=1)], our_class)
 
 
-def picture_objects(name: str) -> Pipeline:
+def image_objects(name: str) -> Pipeline:
     run = import_module("transformers").pipeline("object-detection", name)
     return Pipeline(lambda file: [Found(each["label"], each["score"], [*each["box"].values()]) for each in run(str(file))], our_objects)
 
@@ -228,9 +228,9 @@ ULTRAFACE = "--fit stretch --interpolation opencv --scale 1 --mean 127 --std 128
 YOLOX = "--fit pad --padding 114 --interpolation opencv --bgr --scale 1 --mean 0 --std 1 --boxes yolox --classes classes.txt"
 MODELS = (
     Model("ResNet-18", "timm", "hf://timm/resnet18.a1_in1k", timm_classes, "photographs", 100),
-    Model("ResNet-50", "Microsoft", "hf://microsoft/resnet-50", picture_classes, "photographs", 100),
-    Model("ViT-B", "Google", "hf://google/vit-base-patch16-224", picture_classes, "photographs", 45),
-    Model("DETR", "Meta", "hf://facebook/detr-resnet-50", picture_objects, "photographs", 15),
+    Model("ResNet-50", "Microsoft", "hf://microsoft/resnet-50", image_classes, "photographs", 100),
+    Model("ViT-B", "Google", "hf://google/vit-base-patch16-224", image_classes, "photographs", 45),
+    Model("DETR", "Meta", "hf://facebook/detr-resnet-50", image_objects, "photographs", 15),
     Model("UltraFace", "Linzaer", "vision/../models/onnx/version-RFB-320.onnx", ultraface, "people", 24,
           f"{ULTRAFACE} --min-confidence 0.7 --max-overlap 0.3", "background\nface"),
     Model("YOLOv8n", "notAI.tech, Ultralytics", "nudenet/320n.onnx", ultralytics, "people", 24),

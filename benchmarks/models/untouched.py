@@ -1,6 +1,6 @@
 """The inputs and outputs of the real models without any code of drlctl, for exact_answers.py.
 
-Pictures are prepared by the makers' processors, or with OpenCV as in the makers' programs.
+Images are prepared by the makers' processors, or with OpenCV as in the makers' programs.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The top of docs/deploy/machines.md on three hosts with delayed links, the device behind NAT; then kills, a restore and a removal.
 
-    python -m benchmarks.operations.joining MODEL.onnx PICTURES
+    python -m benchmarks.operations.joining MODEL.onnx IMAGES
 
 MODEL.onnx is a classifier with ImageNet's preprocessing.  Each host has an empty home folder.  The device's processor is slowed by a
 program that competes with it.  Needs what benchmarks/network/namespaces.py needs, and nft and curl.
@@ -67,14 +67,14 @@ def until(what: str, condition: Callable[[], object], limit_s: float = LIMIT_S) 
     print(f"  after {time.monotonic() - began_s:.1f} s: {what}")
 
 
-def curl(picture: Path) -> dict[str, Any]:
+def curl(image: Path) -> dict[str, Any]:
     """The device's answer; empty for none."""
-    command = ["curl", "-sf", "--data-binary", f"@{picture}", "127.0.0.1:8000/v2/models/classifier/infer"]
+    command = ["curl", "-sf", "--data-binary", f"@{image}", "127.0.0.1:8000/v2/models/classifier/infer"]
     return dict(json.loads(subprocess.run(command, capture_output=True, check=False).stdout or "{}"))
 
 
-def tally(pictures: list[Path]) -> None:
-    answers = [curl(picture) for picture in pictures]
+def tally(images: list[Path]) -> None:
+    answers = [curl(image) for image in images]
     places = Counter(f"{one['parameters']['computed_on']} by {one['parameters']['decided_by']}" if one else "NO ANSWER" for one in answers)
     print(f"  {len(answers)} requests by curl: {dict(places)}")
 
@@ -99,10 +99,10 @@ def kill(process: subprocess.Popen[bytes]) -> None:
 
 
 def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
-    pictures = sorted(folder.glob("*.jpg"))[:30]
+    images = sorted(folder.glob("*.jpg"))[:30]
 
     def is_offloaded() -> bool:
-        return curl(pictures[0]).get("parameters", {}).get("computed_on", "device") != "device"
+        return curl(images[0]).get("parameters", {}).get("computed_on", "device") != "device"
 
     def status() -> None:
         code, text = hosts.run("edge", "status")
@@ -114,9 +114,9 @@ def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
     hosts.start("cloud", "join", tokens["cloud"], "--name", "big")
     device = hosts.start("device", "join", tokens["device"], "--name", "pi")
     slow_down(hosts.network, device)
-    until("the device answers", lambda: curl(pictures[0]))
+    until("the device answers", lambda: curl(images[0]))
     until("it offloads", is_offloaded)
-    tally(pictures)
+    tally(images)
     status()
 
     print("\nTokens that do not work:")
@@ -125,10 +125,10 @@ def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
 
     print("The first machine is killed, and the device starts again without it:")
     kill(init)
-    tally(pictures)
+    tally(images)
     kill(device)
     slow_down(hosts.network, hosts.start("device", "join"))
-    until("the device answers", lambda: curl(pictures[0]))
+    until("the device answers", lambda: curl(images[0]))
 
     print("\nThe first machine has lost everything but a copy of the site's folder:")
     shutil.move(work / "edge/.local/share/drlctl/site", work / "backup")
@@ -136,13 +136,13 @@ def story(hosts: Hosts, work: Path, model: Path, folder: Path) -> None:
     shutil.copytree(work / "backup", work / "edge/.local/share/drlctl/site")
     tokens_of(hosts.start("edge", "init"))
     until("the device offloads", is_offloaded)
-    tally(pictures)
+    tally(images)
 
     print("\nThe device is removed:")
     hosts.run("edge", "remove", "pi")
     until("it says so", lambda: "was removed" in hosts.log("device"))
     until("it computes alone", lambda: not is_offloaded())
-    tally(pictures)
+    tally(images)
     status()
 
 
@@ -158,7 +158,7 @@ def slow_down(network: Network, device: subprocess.Popen[bytes]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model", type=Path)
-    parser.add_argument("pictures", type=Path)
+    parser.add_argument("images", type=Path)
     given = parser.parse_args()
     become_device()
     work = Path(tempfile.mkdtemp(prefix="drlctl-joining-"))
@@ -166,7 +166,7 @@ def main() -> None:
     with ExitStack() as stack:
         network = Network(stack)
         network.shell("modem", NAT.replace("\n", " "))
-        story(Hosts(network, work), work, given.model.absolute(), given.pictures.absolute())
+        story(Hosts(network, work), work, given.model.absolute(), given.images.absolute())
 
 
 if __name__ == "__main__":

@@ -48,9 +48,9 @@ def ask_edge(site: Site) -> float:
     """The latency of a request that the device sends to the edge; 0 without an answer."""
     manifest = load_manifest(ensure_model(SMALL_MODEL))
     decision = Decision(model=SMALL_MODEL, variant="fp32", exit=len(manifest.exit_ends) - 1, cuts=(0, manifest.num_stages))
-    (picture,) = make_random_inputs(manifest.variants["fp32"], 0, np.random.default_rng(0))
+    (image,) = make_random_inputs(manifest.variants["fp32"], 0, np.random.default_rng(0))
     with site.client() as device:
-        outcome = device.infer(SMALL_MODEL, picture, 5.0, decision)
+        outcome = device.infer(SMALL_MODEL, image, 5.0, decision)
     return outcome.latency_s if outcome.status == "ok" and outcome.decision == decision else 0.0
 
 

@@ -1,6 +1,6 @@
 """The servers and the applications of benchmarks/performance/peers.py.  Other servers' environments run it too, so it needs no drlctl.
 
-PYTHON peer_programs.py serve|ask ROW PORT          with the ONNX file in $BENCH_MODEL, and JPEG files in $BENCH_PICTURES
+PYTHON peer_programs.py serve|ask ROW PORT          with the ONNX file in $BENCH_MODEL, and JPEG files in $BENCH_IMAGES
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ def predictor() -> Call:
     gain, offset = 1 / (255 * std), -mean / std
 
     def predict(content: bytes) -> np.ndarray:
-        picture = Image.open(io.BytesIO(content)).convert("RGB").resize((224, 224), Image.Resampling.BILINEAR)
-        values = np.ascontiguousarray(np.asarray(picture).transpose(2, 0, 1))[None] * gain
+        image = Image.open(io.BytesIO(content)).convert("RGB").resize((224, 224), Image.Resampling.BILINEAR)
+        values = np.ascontiguousarray(np.asarray(image).transpose(2, 0, 1))[None] * gain
         values += offset
         return session.run(None, {name: values})[0]
 
@@ -278,7 +278,7 @@ def run_callers(calls: list[Call], files: list[bytes], duration_s: float) -> dic
 
 def ask(row: str, port: int) -> None:
     """Print the logits of eight files.  Then answer each line `CALLERS SECONDS` with a measurement."""
-    files = [path.read_bytes() for path in sorted(Path(os.environ["BENCH_PICTURES"]).iterdir())]
+    files = [path.read_bytes() for path in sorted(Path(os.environ["BENCH_IMAGES"]).iterdir())]
     call = connect(row, port, files[0])
     print(json.dumps([call(content).ravel().tolist() for content in files[:8]]), flush=True)
     for line in sys.stdin:

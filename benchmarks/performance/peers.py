@@ -1,8 +1,8 @@
 """Throughput, latency and memory of a node beside ONNX Runtime alone, MLServer, KServe and LitServe.
 
-    python -m benchmarks.performance.peers MODEL.onnx PICTURES [--mlserver PYTHON] [--kserve PYTHON] [--litserve PYTHON]
+    python -m benchmarks.performance.peers MODEL.onnx IMAGES [--mlserver PYTHON] [--kserve PYTHON] [--litserve PYTHON]
 
-MODEL.onnx takes float32 [1, 3, 224, 224] with ImageNet's normalisation, and returns 1,000 logits.  PICTURES is a folder of JPEG files.
+MODEL.onnx takes float32 [1, 3, 224, 224] with ImageNet's normalisation, and returns 1,000 logits.  IMAGES is a folder of JPEG files.
 Each PYTHON is that of an environment with the server, onnxruntime and pillow.
 MLServer and KServe also need tritonclient[grpc], and LitServe python-multipart.
 
@@ -126,9 +126,9 @@ def _servers(name: str, python: str, port: int, model_dir: str) -> list[tuple[st
     return [*((*DRLCTL, "join", "--folder", str(site / tier)) for tier in machines), (*DRLCTL, "serve", "--site", str(site))]
 
 
-def add_model(model: Path, pictures: Path) -> str:
+def add_model(model: Path, images: Path) -> str:
     """The folder of the model, with the preprocessing of the other rows."""
-    options = ("--unlabelled", str(pictures), "--variants", "fp32", "--fit", "stretch", "--name", "bench")
+    options = ("--unlabelled", str(images), "--variants", "fp32", "--fit", "stretch", "--name", "bench")
     subprocess.run([*DRLCTL, "models", "add", str(model), *options], check=True, capture_output=True)
     return json.loads(subprocess.check_output([*DRLCTL, "models", "show", "bench", "--json"]))["directory"]
 
@@ -156,7 +156,7 @@ def compare(floor: Row, rows: list[Row], num_rounds: int, duration_s: float) -> 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model", type=Path)
-    parser.add_argument("pictures", type=Path)
+    parser.add_argument("images", type=Path)
     for peer in PEERS:
         parser.add_argument(f"--{peer}", metavar="PYTHON")
     parser.add_argument("--only", nargs="+", choices=OWN_ROWS, default=OWN_ROWS, help="rows of drlctl")
@@ -168,8 +168,8 @@ def main() -> None:
     }
     with ExitStack() as stack:
         os.environ["DRLCTL_MODELS"] = stack.enter_context(tempfile.TemporaryDirectory())
-        os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"), BENCH_MODEL=str(given.model), BENCH_PICTURES=str(given.pictures))
-        model_dir = add_model(given.model, given.pictures)
+        os.environ.update(dict.fromkeys(THREAD_VARIABLES, "1"), BENCH_MODEL=str(given.model), BENCH_IMAGES=str(given.images))
+        model_dir = add_model(given.model, given.images)
         chosen = [(name, python) for name, python in pythons.items() if python]
         floor, *rows = (Row(name, python, FIRST_PORT + 3 * index, model_dir, stack) for index, (name, python) in enumerate(chosen))
         for row in rows:

@@ -1,6 +1,6 @@
 """Benchmark of a site whose edge computes on another program's server, which is killed, frozen, and started with other weights.
 
-    python -m benchmarks.serving.backends CLASSIFIER.onnx PICTURES [--server kserve --python ITS/bin/python]
+    python -m benchmarks.serving.backends CLASSIFIER.onnx IMAGES [--server kserve --python ITS/bin/python]
 
 The device is EMULATED to need 0.25 s, and gets 3 requests a second with a deadline of 0.8 s.  The site's default policy decides.
 Each answer is compared with that of the untouched file, which takes float32 [1, 3, 224, 224].
@@ -94,13 +94,13 @@ def play(phase: str, client: Client, examples: list[Example], duration_s: int) -
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model", type=Path)
-    parser.add_argument("pictures", type=Path)
+    parser.add_argument("images", type=Path)
     parser.add_argument("--server", choices=("triton", "kserve", "mlserver"), default="triton")
     parser.add_argument("--python", default=sys.executable, help="of the server")
     parser.add_argument("--seconds", type=int, default=25, help="of each phase")
     given = parser.parse_args()
     serving = (given.python, "-m", "benchmarks.serving.backend_servers", given.server)
-    examples = list(compute_examples(given.model, given.pictures))
+    examples = list(compute_examples(given.model, given.images))
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         os.environ.update({f"DRLCTL_{name}": f"{folder}/{name}" for name in ("SITE", "MACHINE", "MODELS", "CACHE")})
         subprocess.run([*DRLCTL, "models", "add", given.model, "--name", "net", "--variants", "fp32"], stdout=sys.stderr, check=True)

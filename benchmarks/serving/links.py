@@ -1,8 +1,8 @@
-"""Benchmark on links that the kernel shapes: who decides and at what cost, large pictures, idle traffic, restarts and floods.  Needs Linux.
+"""Benchmark on links that the kernel shapes: who decides and at what cost, large images, idle traffic, restarts and floods.  Needs Linux.
 
     python -m benchmarks.serving.links WORK MODEL PHOTOS [EXPERIMENT...]
 
-Three hosts with keys (network.py) serve a model of pictures that was added with `drlctl models add`.  Only the speeds of the tiers are
+Three hosts with keys (network.py) serve a model of images that was added with `drlctl models add`.  Only the speeds of the tiers are
 emulated.  The first run trains a policy for the site, at 20 Mbit/s and a round trip of 30 ms; WORK keeps it, and the logs.
 Unless a line says otherwise, the link is that one, and 4 photographs a second have a deadline of 750 ms.
 """
@@ -101,9 +101,9 @@ class Experiments:
         return self._send([(at_s, rng.choice(self._photos)) for at_s in due_s], decision, deadline_s)
 
     def _send(
-        self, pictures: Sequence[tuple[float, np.ndarray]], decision: Decision | None, deadline_s: float, policy: Decision | None = None
+        self, images: Sequence[tuple[float, np.ndarray]], decision: Decision | None, deadline_s: float, policy: Decision | None = None
     ) -> list[Outcome]:
-        """Send each picture at its time, without waiting for answers.
+        """Send each image at its time, without waiting for answers.
 
         `policy`: the answer to the device's questions.  In contrast to a `decision`, the device may then hedge and try again.
         """
@@ -121,13 +121,13 @@ class Experiments:
             if policy is not None:
                 session.send(StartEpisode(seed=0, starts_in_s=0.0, decides=True, is_guest=True))
             began_s = time.monotonic()
-            for at_s, picture in pictures:
+            for at_s, image in images:
                 while (left_s := began_s + at_s - time.monotonic()) > 0:
                     receive(left_s)
                 session.send(
-                    Submit(request_id=next(self._ids), model=self._manifest.model, deadline_s=deadline_s, decision=decision), picture
+                    Submit(request_id=next(self._ids), model=self._manifest.model, deadline_s=deadline_s, decision=decision), image
                 )
-            while len(outcomes) < len(pictures):
+            while len(outcomes) < len(images):
                 assert receive(deadline_s + 2), "the device did not answer"
         return outcomes
 
@@ -249,14 +249,14 @@ class Experiments:
             )
             for seed, drive in enumerate(comparison.drives, start=1):
                 requests = comparison.requests(seed, len(examples.labels))
-                pictures = [
+                images = [
                     (at_s, examples.get_sent_inputs(example)[0]) for at_s, example in zip(requests.arrival_s, requests.example, strict=True)
                 ]
                 (simulated,) = comparison.simulated_costs(contender, drive, seed, 1)
                 for _ in range(MAX_ATTEMPTS):
                     meter = StealMeter()
                     with self._driving(drives.rates_of(drive, seed)):
-                        outcomes = self._send(pictures, None, 0.75, contender.decision)
+                        outcomes = self._send(images, None, 0.75, contender.decision)
                     live = comparison.live_cost(outcomes)
                     steal = meter.fraction()
                     costs = f"live {live:.3f}, simulated {simulated:.3f} ({simulated / live - 1:+.0%})"
@@ -312,7 +312,7 @@ class Experiments:
             print(f"{mbit} Mbit/s: estimate {np.median(rates):.3g}; within a factor of 1.5: {near:.0%}, ratio {np.median(ratios):.2f}")
 
     def large(self) -> None:
-        """Large files behind a deep buffer.  A JPEG reader ignores what follows the picture."""
+        """Large files behind a deep buffer.  A JPEG reader ignores what follows the image."""
         self._network.set_link(1, buffer_s=4)
         for size in (100_000, 300_000, 1_000_000, 4_000_000):
             photo = np.concatenate([self._photos[0], np.zeros(size - len(self._photos[0]), np.uint8)])

@@ -1,6 +1,6 @@
 """Benchmark of goals on a joined site with kernel links.  The kernel counts the bytes.  It takes about ten minutes.
 
-    python -m benchmarks.serving.live_goals CLASSIFIER.onnx PICTURES [--work FOLDER]
+    python -m benchmarks.serving.live_goals CLASSIFIER.onnx IMAGES [--work FOLDER]
 
     quiet     a request every ten seconds, which the device answers itself
     budget    four requests a second on a slow device, which is killed once and gets a release; two periods
@@ -43,18 +43,18 @@ def count_bytes() -> int:
     return counters.bytes_sent + counters.bytes_recv
 
 
-def ask(picture: bytes) -> dict[str, Any]:
+def ask(image: bytes) -> dict[str, Any]:
     """The answer; empty if there is none."""
     try:
-        with urllib.request.urlopen(f"{URL}/v2/models/net/infer", picture, timeout=10) as reply:
+        with urllib.request.urlopen(f"{URL}/v2/models/net/infer", image, timeout=10) as reply:
             return json.load(reply)
     except OSError:
         return {}
 
 
-def spoil(picture: bytes) -> bytes:
+def spoil(jpeg: bytes) -> bytes:
     file = io.BytesIO()
-    image = Image.open(io.BytesIO(picture)).convert("RGB").resize((224, 224))
+    image = Image.open(io.BytesIO(jpeg)).convert("RGB").resize((224, 224))
     Image.blend(image, Image.effect_noise(image.size, 100).convert("RGB"), 0.7).save(file, "JPEG")
     return file.getvalue()
 
@@ -64,7 +64,7 @@ class Site:
         self.machines = machines
         self.run = DrlctlSystem("drlctl", machines).run
         files = sorted(folder.rglob("*.jpg"))
-        self.pictures = map(Path.read_bytes, itertools.cycle(random.Random(0).sample(files, len(files))))
+        self.images = map(Path.read_bytes, itertools.cycle(random.Random(0).sample(files, len(files))))
         if "net" not in self.run("models", "list").split():
             print(self.run("models", "add", model, "--name", "net", "--unlabelled", folder))
         server = machines.start(
@@ -75,7 +75,7 @@ class Site:
 
     def start_device(self, *arguments: str) -> None:
         self.machines.start(DEVICE, sys.executable, "-m", "drlctl", "join", *arguments)
-        self.machines.wait_until(lambda: ask(next(self.pictures)), "the device")
+        self.machines.wait_until(lambda: ask(next(self.images)), "the device")
 
     def release(self, *settings: str) -> None:
         self.run("release", *(f"--set={setting}" for setting in settings))
@@ -86,7 +86,7 @@ class Site:
         rows = []
         for index in range(round(duration_s / gap_s) + 1):
             time.sleep(max(0.0, began_at_s + index * gap_s - time.monotonic()))
-            rows.append((time.monotonic(), count_bytes(), ask(next(self.pictures))))
+            rows.append((time.monotonic(), count_bytes(), ask(next(self.images))))
         return rows
 
     def read_goals(self) -> str:
@@ -122,8 +122,8 @@ def measure_shift(site: Site) -> None:
     exact_s = median(answer["parameters"]["latency_s"] for *_, answer in site.play(5, 0.5))
     site.release('lossy.under_pressure=["all"]', f"workload.deadline_s={0.7 * exact_s}")
     site.play(60, 0.15)
-    print("usual pictures:", site.read_goals())
-    site.pictures = map(spoil, site.pictures)
+    print("usual images:", site.read_goals())
+    site.images = map(spoil, site.images)
     for number in range(10, 401, 10):
         site.play(9 * 0.15, 0.15)
         if "withdrawn" in site.read_goals():
@@ -139,7 +139,7 @@ PARTS = {"quiet": measure_quiet, "budget": measure_budget, "shift": measure_shif
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model", type=Path)
-    parser.add_argument("pictures", type=Path)
+    parser.add_argument("images", type=Path)
     parser.add_argument("--work", type=Path, help="a new folder that keeps the machines' files and logs")
     parser.add_argument("--only", choices=PARTS, nargs="+", default=list(PARTS))
     given = parser.parse_args()
@@ -147,7 +147,7 @@ def main() -> None:
     with ExitStack() as stack:
         work = given.work or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         work.mkdir(exist_ok=True)
-        site = Site(Machines(stack, work.absolute(), probes_per_s=0.0), given.model.absolute(), given.pictures.absolute())
+        site = Site(Machines(stack, work.absolute(), probes_per_s=0.0), given.model.absolute(), given.images.absolute())
         for name in given.only:
             PARTS[name](site)
 

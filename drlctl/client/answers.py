@@ -41,7 +41,7 @@ class FoundObject(msgspec.Struct, frozen=True):
     """Index of its class among the network's outputs."""
     probability: float
     corners: tuple[float, ...]
-    """x1, y1, x2, y2 in pixels of the picture that was sent, from its top left corner when it is upright."""
+    """x1, y1, x2, y2 in pixels of the image that was sent, from its top left corner when it is upright."""
 
 
 class Answer(msgspec.Struct, frozen=True, kw_only=True, eq=False):
@@ -103,7 +103,7 @@ class Overloaded(RequestFailed):
 
 
 class InputRefused(RequestFailed, InvalidInput):
-    """A node could not use the input, such as a damaged picture.  If it made the outputs NaN or infinite, `answer.tensors` has them."""
+    """A node could not use the input, such as a damaged image.  If it made the outputs NaN or infinite, `answer.tensors` has them."""
 
 
 class NodeLost(RequestFailed, PeerLost):
@@ -184,22 +184,22 @@ def _list_most_likely(outputs: Sequence[np.ndarray], manifest: Manifest) -> tupl
 def _read_objects(
     outputs: Sequence[np.ndarray], manifest: Manifest, sent: RequestInput, has_objects: WantsObjects
 ) -> tuple[FoundObject, ...]:
-    """The objects that a detector has found in a picture.  A batch of several has only its tensors."""
-    picture = sent.tensors[0]
-    if sent.picture_size is None and len(picture) != 1:
+    """The objects that a detector has found in an image.  A batch of several has only its tensors."""
+    image = sent.tensors[0]
+    if sent.image_size is None and len(image) != 1:
         return ()
-    # A row of `found` is x1, y1, x2, y2, class, probability.  A picture's corners are mapped back to its size before the resizing.
-    if sent.picture_size is not None:
+    # A row of `found` is x1, y1, x2, y2, class, probability.  An image's corners are mapped back to its size before the resizing.
+    if sent.image_size is not None:
         frame = manifest.frame
         if has_objects:
             found = outputs[0].copy()
         else:
             found = find_objects(outputs, manifest.reading, (frame.height, frame.width))
-        found[:, :4] = frame.to_picture(found[:, :4], *sent.picture_size, clip=has_objects != "all")
+        found[:, :4] = frame.to_image(found[:, :4], *sent.image_size, clip=has_objects != "all")
     else:
         # The caller gave the model's own tensor: [1, H, W, C] if it is turned, else [1, C, H, W].
-        is_turned = picture.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])
-        height, width = picture.shape[1:3] if is_turned else picture.shape[2:]
+        is_turned = image.shape != manifest.input.shape and is_channels_last(manifest.own_inputs[0])
+        height, width = image.shape[1:3] if is_turned else image.shape[2:]
         found = find_objects(outputs, manifest.reading, (height, width))
     names = dict(enumerate(manifest.classes))
     return tuple(FoundObject(names.get(int(kind), str(int(kind))), int(kind), share, tuple(box)) for *box, kind, share in found.tolist())

@@ -28,7 +28,7 @@ from drlctl.client.request_inputs import Data, is_quick_to_convert
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, Submitter, check_options, check_version
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput
-from drlctl.runtime.media.images import find_all_pictures
+from drlctl.runtime.media.images import find_all_images
 from drlctl.runtime.messages import Outcome
 from drlctl.runtime.transport.multiplexer import Reply
 
@@ -253,7 +253,7 @@ def _is_refused(reply: Reply) -> bool:
 def _iterate_items(batch: Iterable[Data] | Path, in_flight: int) -> Iterator[Data]:
     """The items of a batch.  Arrays are copied, because a camera may reuse its buffer before a request is prepared a second time."""
     if isinstance(batch, str | Path) and os.path.isdir(batch):
-        batch = find_all_pictures(Path(batch))
+        batch = find_all_images(Path(batch))
     is_single = isinstance(batch, str | bytes | bytearray | os.PathLike | Mapping)
     if isinstance(batch, np.ndarray):
         # uint8 [height, width, channels] is one frame of a camera.

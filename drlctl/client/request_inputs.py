@@ -1,4 +1,4 @@
-"""Conversion of a client's files, pictures and arrays to the tensors of a request."""
+"""Conversion of a client's files, images and arrays to the tensors of a request."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import numpy as np
 from numpy.typing import ArrayLike
 from PIL import Image
 
-from drlctl.client.pictures import load_drawing
+from drlctl.client.images import load_drawing
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_message
 from drlctl.runtime.artifacts.text_input import TEXT_FIELDS, decode_text, tokenize
 from drlctl.runtime.errors import InvalidInput, InvalidTensor
-from drlctl.runtime.media.images import MAX_PIXELS, Frame, convert_picture, put_channels_first, read_file, read_header
+from drlctl.runtime.media.images import MAX_PIXELS, Frame, convert_image, put_channels_first, read_file, read_header
 from drlctl.runtime.models.datasets.arrays import has_dtype, is_array_file, order_inputs, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.sounds import SUFFIX, fit_samples, read_samples
 
@@ -36,8 +36,8 @@ class RequestInput(msgspec.Struct, frozen=True):
 
     tensors: list[np.ndarray]
     """The input tensors.  They share no memory with the caller's data, which may change while the request is under way."""
-    picture_size: tuple[int, int] | None = None
-    """Width and height of a picture before it was resized."""
+    image_size: tuple[int, int] | None = None
+    """Width and height of an image before it was resized."""
     notes: tuple[str, ...] = ()
     """The parts of the data that the model does not get."""
     is_text: bool = False
@@ -47,7 +47,7 @@ class RequestInput(msgspec.Struct, frozen=True):
 def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None = None, bgr: bool = False) -> RequestInput:
     """The input of a request to the model.
 
-    `index`: the example to take from a file of arrays.  `ink`: prepare a picture as a drawing; None: if the model was trained on `digits`.
+    `index`: the example to take from a file of arrays.  `ink`: prepare an image as a drawing; None: if the model was trained on `digits`.
     `bgr`: the channels of a camera's array are in OpenCV's order.
     Raises InvalidDataset for a file that cannot be read, InvalidTensor for data that do not fit, and InvalidInput for a wrong index.
     """
@@ -74,7 +74,7 @@ def to_input(data: Data, manifest: Manifest, *, index: int = 0, ink: bool | None
         by_name = {"input": data}
     given = order_inputs(by_name, manifest.input_names, "the request")
     first = _as_array(given[0])
-    if manifest.pictures is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
+    if manifest.images is not None and first.dtype == np.uint8 and not isinstance(data, Mapping):
         if is_file_array(first, manifest):
             return _from_content(first.tobytes(), manifest, is_drawing)
         if _is_frame(first, manifest):
@@ -102,11 +102,11 @@ def is_quick_to_convert(data: Data, manifest: Manifest, ink: bool | None = None)
 
 def is_file_array(array: np.ndarray, manifest: Manifest) -> bool:
     """Whether an array has the bytes of an image file, as from numpy.fromfile and cv2.imencode."""
-    return manifest.pictures is not None and array.dtype == np.uint8 and (array.ndim == 1 or array.shape[1:] == (1,))
+    return manifest.images is not None and array.dtype == np.uint8 and (array.ndim == 1 or array.shape[1:] == (1,))
 
 
 def takes_drawing(manifest: Manifest, ink: bool | None) -> bool:
-    """Whether a picture is prepared as a drawing: `ink`, or if that is None, whether the model was trained on `digits`."""
+    """Whether an image is prepared as a drawing: `ink`, or if that is None, whether the model was trained on `digits`."""
     if ink is None:
         return manifest.dataset == DRAWINGS
     return ink
@@ -145,10 +145,10 @@ def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> 
     if path.suffix.lower() == SUFFIX and manifest.sampling_rate_hz:
         return _from_sound(path, manifest)
     if not is_array_file(path):
-        _check_takes_pictures(manifest, f"{path.suffix} files".lstrip(), "a file of numpy.savez with the arrays")
+        _check_takes_images(manifest, f"{path.suffix} files".lstrip(), "a file of numpy.savez with the arrays")
         if is_drawing:
             return RequestInput([load_drawing(path, manifest.input)])
-        return _from_picture_file(read_file(path), manifest)
+        return _from_image_file(read_file(path), manifest)
     found = read_arrays(path, manifest.input_names)
     columns = split_by_example(found, _choose_types(manifest, next(iter(found.inputs.values()))), path)
     count = len(columns[0])
@@ -159,13 +159,13 @@ def _from_file(path: Path, manifest: Manifest, index: int, is_drawing: bool) -> 
 
 
 def _from_content(content: bytes, manifest: Manifest, is_drawing: bool) -> RequestInput:
-    """The input for the bytes of a sound or picture file."""
+    """The input for the bytes of a sound or image file."""
     if manifest.sampling_rate_hz:
         return _from_sound(content, manifest)
-    _check_takes_pictures(manifest, "bytes")
+    _check_takes_images(manifest, "bytes")
     if is_drawing:
         return RequestInput([load_drawing(content, manifest.input)])
-    return _from_picture_file(np.frombuffer(content, np.uint8), manifest)
+    return _from_image_file(np.frombuffer(content, np.uint8), manifest)
 
 
 def _from_sound(file: Path | bytes, manifest: Manifest) -> RequestInput:
@@ -183,10 +183,10 @@ def _from_sound(file: Path | bytes, manifest: Manifest) -> RequestInput:
     return RequestInput([tensor], notes=(f"the model heard only the first {kept_s:.3g} s of {length_s:.3g} s",))
 
 
-# ---------------------------------------------------------------- pictures
+# ---------------------------------------------------------------- images
 
 
-def _from_picture_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
+def _from_image_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
     """A file, uint8 [number of bytes], is sent as it is.  Nodes decode it."""
     width, height, is_animated = read_header(content.data)
     frames = ("the model saw only the first of the file's frames",) if is_animated else ()
@@ -194,11 +194,11 @@ def _from_picture_file(content: np.ndarray, manifest: Manifest) -> RequestInput:
 
 
 def _from_image(image: Image.Image, manifest: Manifest, is_drawing: bool) -> RequestInput:
-    """A picture in memory is resized here, as nodes resize a PNG file.  It is sent as pixels, uint8 [1, C, H, W]."""
-    _check_takes_pictures(manifest, "images")
+    """An image in memory is resized here, as nodes resize a PNG file.  It is sent as pixels, uint8 [1, C, H, W]."""
+    _check_takes_images(manifest, "images")
     if is_drawing:
         return RequestInput([load_drawing(image, manifest.input)])
-    upright = convert_picture(image, "L" if manifest.input.shape[1] == 1 else "RGB")
+    upright = convert_image(image, "L" if manifest.input.shape[1] == 1 else "RGB")
     pixels = np.ascontiguousarray(put_channels_first(manifest.frame.fit(upright)))[None]
     return RequestInput([pixels], upright.size, _describe_crop(manifest.frame, *upright.size))
 
@@ -213,7 +213,7 @@ def _from_colours(frame: np.ndarray, manifest: Manifest, bgr: bool) -> RequestIn
 
 
 def _is_frame(array: np.ndarray, manifest: Manifest) -> bool:
-    """Whether an array is a picture as cameras give it: [H, W], or [H, W, C] with 1, 3 or 4 channels."""
+    """Whether an array is an image as cameras give it: [H, W], or [H, W, C] with 1, 3 or 4 channels."""
     return array.ndim == 2 or (array.ndim == 3 and array.shape[2] in {1, 3, 4} and array.shape != manifest.input.shape[1:])
 
 
@@ -237,8 +237,8 @@ def _describe_crop(frame: Frame, width: int, height: int) -> tuple[str, ...]:
     return ()
 
 
-def _check_takes_pictures(manifest: Manifest, given: str, form: str = "the arrays") -> None:
-    if manifest.pictures is None:
+def _check_takes_images(manifest: Manifest, given: str, form: str = "the arrays") -> None:
+    if manifest.images is None:
         expected = ", ".join(f"{own.name} {own}" for own in _choose_types(manifest, np.empty(0)))
         raise InvalidTensor(f"{manifest.model!r} takes no {given}; give {form} {expected}")
 
@@ -247,8 +247,8 @@ def _check_takes_pictures(manifest: Manifest, given: str, form: str = "the array
 
 
 def _choose_types(manifest: Manifest, first: np.ndarray) -> Sequence[TensorType]:
-    """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has the pixels of a picture."""
-    are_pixels = manifest.pictures is not None and first.dtype == np.uint8 and first.shape[-3:] == manifest.input.shape[1:]
+    """The model's own inputs; or the tensors of its cut 0, if it has none or the first array has the pixels of an image."""
+    are_pixels = manifest.images is not None and first.dtype == np.uint8 and first.shape[-3:] == manifest.input.shape[1:]
     if manifest.own_inputs and not are_pixels:
         return manifest.own_inputs
     return manifest.input_types
@@ -271,10 +271,10 @@ def _as_array(data: Any) -> np.ndarray:
 def _fit_tensor(data: Any, own: TensorType, manifest: Manifest) -> np.ndarray:
     """A copy of the tensor as a message carries it.  A batch axis of one may be missing."""
     tensor = _as_array(data)
-    may_be_pixels = hasattr(data, "dtype") or manifest.pictures is not None
+    may_be_pixels = hasattr(data, "dtype") or manifest.images is not None
     fitted = _convert_dtype(tensor if own.allows(tensor.shape) else tensor[None], own, may_be_pixels)
     if not own.allows(fitted.shape) or not has_dtype(fitted, own):
-        if manifest.pictures is None:
+        if manifest.images is None:
             hint = ""
         else:
             hint = "; or give an image as uint8[height, width, 3], and several to `infer_batch`"

@@ -138,7 +138,7 @@ def prepare_request(
     decision = parse_decision(text, manifest) if (text := options.get("decision")) else None
     sent = to_input(data, manifest, index=options.get("index", 0), ink=options.get("ink"), bgr=options.get("bgr", False))
     wants_tensors = options.get("tensors") or options.get("outputs")
-    wants_objects = manifest.is_detector and sent.picture_size is not None and not wants_tensors
+    wants_objects = manifest.is_detector and sent.image_size is not None and not wants_tensors
     if options.get("duplicates") and not wants_objects:
         raise InvalidInput("`duplicates` needs a detector and an image, and excludes `tensors` and `outputs`")
 

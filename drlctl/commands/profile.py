@@ -90,8 +90,8 @@ def _profile_this_host(chosen: Scenario, model: str, out: Path | None, *, privac
     path = out or get_profile_path(chosen.model)
     if attacked is not None:
         profile = attacked.fill_in(profile)
-        for picture in attacked.save_pictures(path):
-            note(f"reconstructions: {picture}")
+        for image in attacked.save_images(path):
+            note(f"reconstructions: {image}")
     save_profile(profile, path)
     note(f"profile: {path}")
     note(*residuals.describe_inaccuracy())

@@ -5,7 +5,7 @@ This module only converts, and http/api.py serves the requests.  `read_request` 
 They all read the model's manifest.  Its `own_inputs` are those of a user's network; a model without them has only `input_types`.
 
 A body is JSON, optionally followed by binary tensors: in their order, little-endian, row by row.  Each element of the type BYTES is
-preceded by its length in four bytes.  Such elements are texts, or one whole file for a model that takes pictures or sounds.
+preceded by its length in four bytes.  Such elements are texts, or one whole file for a model that takes images or sounds.
 Sources: github.com/kserve/open-inference-protocol, specification/protocol/inference_rest.md; github.com/triton-inference-server/server,
 docs/protocol/extension_binary_data.md and extension_classification.md.
 """
@@ -176,7 +176,7 @@ def read_plain_texts(body: bytearray) -> dict[str, str] | None:
 
 def takes_files(manifest: Manifest) -> bool:
     """Whether an input of the type BYTES is an image or sound file for this model, and no list of texts."""
-    return len(manifest.input_names) == 1 and (manifest.pictures is not None or manifest.sampling_rate_hz > 0)
+    return len(manifest.input_names) == 1 and (manifest.images is not None or manifest.sampling_rate_hz > 0)
 
 
 def _quote_not_finite(text: bytes) -> bytes:
@@ -218,7 +218,7 @@ def _read_input(given: _Input, binary: memoryview | None, may_be_file: bool) -> 
 
 
 def _read_file(given: _Input, binary: memoryview | None) -> bytes:
-    """Read a picture or sound file from a tensor with one element.  In JSON, the element is in Base64."""
+    """Read an image or sound file from a tensor with one element.  In JSON, the element is in Base64."""
     if binary is None:
         files = _decode(given.data, list[str], f"input {given.name!r}")
     else:

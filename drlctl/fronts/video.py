@@ -13,7 +13,7 @@ from drlctl.client.submitter import RequestOptions
 from drlctl.fronts.summary import report_computation, report_findings
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
-from drlctl.runtime.media.images import find_all_pictures
+from drlctl.runtime.media.images import find_all_images
 from drlctl.runtime.media.video import follow_frames
 
 
@@ -22,11 +22,11 @@ def answer_frames(client: Client, source: str, options: RequestOptions, is_live:
 
     The images of a folder bypass the filter.
     Only the newest frames of a live source are sent.  A frame without an answer has a `status` other than ok or late.
-    Raises what `read_frames` raises, InvalidInput if the model takes no pictures, and PeerLost if the device is not reached at first.
+    Raises what `read_frames` raises, InvalidInput if the model takes no images, and PeerLost if the device is not reached at first.
     """
     manifest = client.describe(options.get("model", ""))
     if Path(source).is_dir():
-        for file in find_all_pictures(Path(source)):
+        for file in find_all_images(Path(source)):
             yield {"file": str(file), **_answer(client, manifest, file, options)}
         return
     with closing(follow_frames(source, is_live)) as frames:

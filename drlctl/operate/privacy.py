@@ -29,7 +29,7 @@ with needs_extra("train", "the attack network that measures privacy"):
 log = logging.getLogger(__name__)
 
 NUM_SHOWN = 10
-"""Number of pictures in a row of the PNG."""
+"""Number of images in a row of the PNG."""
 Privacy = dict[str, tuple[CutPrivacy, ...]]
 """Variant -> the result of the attack at each cut."""
 
@@ -38,7 +38,7 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
     """Results of the attack on a model."""
 
     unseen: np.ndarray
-    """The attacked pictures, uint8 [N, 1, C, H, W]."""
+    """The attacked images, uint8 [N, 1, C, H, W]."""
     privacy: Privacy
 
     def fill_in(self, profile: Profile) -> Profile:
@@ -73,7 +73,7 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
             for cut in cuts
         ]
 
-    def save_pictures(self, profile_path: Path) -> list[Path]:
+    def save_images(self, profile_path: Path) -> list[Path]:
         """Write one PNG per variant beside the profile.  Without matplotlib there are none, and a warning."""
         try:
             from drlctl.experiments.output.reconstructions import write_reconstructions
@@ -92,14 +92,14 @@ class Attacked(msgspec.Struct, frozen=True, kw_only=True):
 def attack_model(directory: Path, progress: Progress, spec: AttackSpec | None = None, variants: Sequence[str] = ()) -> Attacked:
     """Attack every cut of these variants, or of all.  The attacker learns from the training split and attacks the test split.
 
-    Raises UnknownModel for a model that was not trained on pictures.
+    Raises UnknownModel for a model that was not trained on images.
     """
     engine = Engine(directory)
     manifest = engine.manifest
     if not manifest.dataset:
         raise UnknownModel(f"{manifest.model!r} was not trained on images, so there are none to reconstruct")
     spec = spec or AttackSpec()
-    _, splits = examples_of(find_spec(manifest.model), dict.fromkeys(SIZES, spec.max_pictures))
+    _, splits = examples_of(find_spec(manifest.model), dict.fromkeys(SIZES, spec.max_images))
     own = splits["train"].array
     unseen = splits["test"].array
     privacy: Privacy = {}

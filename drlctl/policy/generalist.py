@@ -26,11 +26,11 @@ from drlctl.envs.cost.catalogue import build_general_catalogue
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, EXITS, PICTURE_CODECS, find_techniques
+from drlctl.runtime.artifacts.losses import ALL_TECHNIQUES, CONFIDENT_EXITS, EXITS, IMAGE_CODECS, find_techniques
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.profiling.profile import Profile
 from drlctl.runtime.profiling.reference import build_reference_profile
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import is_for_images
 
 log = logging.getLogger(__name__)
 
@@ -43,15 +43,15 @@ LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "load_factors", "link
 def measure_reference(model_dir: Path, scenario: Scenario, chooser: str = "") -> Profile:
     """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
 
-    If the scenario names no codecs for pictures, the profile has those that a model's build measures.
+    If the scenario names no codecs for images, the profile has those that a model's build measures.
     For a `chooser` that is a class or an agent, it also has the default ones of the Gymnasium environments, which may be among its actions.
     """
-    codecs = scenario.techniques.picture_codecs
-    if codecs == NO_TECHNIQUES.picture_codecs:
-        codecs = PICTURE_CODECS
+    codecs = scenario.techniques.image_codecs
+    if codecs == NO_TECHNIQUES.image_codecs:
+        codecs = IMAGE_CODECS
         if chooser and not find_rule(chooser):
-            codecs += NO_TECHNIQUES.picture_codecs
-    named = filter(is_for_pictures, scenario.lossy.named)
+            codecs += NO_TECHNIQUES.image_codecs
+    named = filter(is_for_images, scenario.lossy.named)
     return build_reference_profile(model_dir, sorted({*codecs, *scenario.techniques.codecs, *named}))
 
 
@@ -149,8 +149,8 @@ def _warn_of_unused_settings(profile: Profile, scenario: Scenario, useful: Seque
 
     techniques = scenario.techniques
     named = set(techniques.codecs)
-    if set(techniques.picture_codecs) not in (set(NO_TECHNIQUES.picture_codecs), set(PICTURE_CODECS)):
-        named.update(techniques.picture_codecs)
+    if set(techniques.image_codecs) not in (set(NO_TECHNIQUES.image_codecs), set(IMAGE_CODECS)):
+        named.update(techniques.image_codecs)
     if unused := named - {decision.codec for decision in useful}:
         log.warning("codecs has %s, which the policy for %s cannot use within [lossy] and the privacy limit", min(unused), model)
 

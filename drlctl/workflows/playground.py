@@ -127,7 +127,7 @@ class Playground:
                 label = ""
                 if has_labels:
                     label = manifest.classes[examples.labels[index]] if manifest.classes else str(examples.labels[index])
-                requests.create_task(self._send(client, inputs[0] if manifest.pictures else name_inputs(inputs, manifest), label))
+                requests.create_task(self._send(client, inputs[0] if manifest.images else name_inputs(inputs, manifest), label))
 
     async def _send(self, client: AsyncClient, data: Data, label: str) -> None:
         with suppress(DrlctlError):  # the device counts failures, and the dashboard shows them

@@ -65,7 +65,7 @@ def write_example_request(model: str, url: str, site: Path) -> str:
     """Write an input for the model into the site's folder, and return the curl command that sends it."""
     directory = ensure_model(model)
     manifest = load_manifest(directory)
-    if manifest.pictures:
+    if manifest.images:
         file = site / "example.jpg"
         Image.radial_gradient("L").save(file)
     elif manifest.text:

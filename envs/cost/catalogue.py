@@ -57,7 +57,7 @@ _CLOUD_SPEEDUP = 3.0
 _SLOWDOWNS = ((0.1, 1.0, 5.0, 30.0), (0.05, 1.0, 5.0), (0.05, 1.0))
 """Slowdown factors of device, edge and cloud that a catalogue for unknown machines covers."""
 _LARGER_FILES = (1.0, 10.0, 100.0)
-"""Factors by which an application's picture files may be larger than the model's examples."""
+"""Factors by which an application's image files may be larger than the model's examples."""
 _FEW_JOULES = 0.1
 """The energy of a frugal request, which gives the highest sampled price of a joule."""
 _UNREACHABLE_COST = 1e9
@@ -99,7 +99,7 @@ def _move_to_system(cost_model: CostModel, device_s: float, edge_speedup: float,
 
 
 def build_general_catalogue(cost_model_all: CostModel, samples: int = 100) -> CostModel:
-    """Build a catalogue for unknown machine speeds and picture sizes, from `samples` states for each of many combinations of them."""
+    """Build a catalogue for unknown machine speeds and image sizes, from `samples` states for each of many combinations of them."""
     if cost_model_all.num_decisions <= MAX_DECISIONS:
         return cost_model_all
     relative = [
@@ -159,7 +159,7 @@ def sample_states(cost_model: CostModel, num: int, rng: np.random.Generator) -> 
     backlogs of nodes 0..2T, outstanding seconds of links 0..2T                  0 with probability 1/2, else 2T * uniform^2
     ages of reports 0..0.5 s                                                     uniform
     edge and cloud unreachable                                                   with probability 1/30 each
-    sizes of picture files, if inputs are files                                  log-uniform, a quarter to four times the mean
+    sizes of image files, if inputs are files                                  log-uniform, a quarter to four times the mean
     """
     usual_s = cost_model.deadline_s
     raw = RawState.empty(num)

@@ -71,7 +71,7 @@ class RequestComparer:
         model = predictor.cost_model
         path = _find_exit_path(model, ended)
         latency_s = float(predictor.run_exit_paths(RawState.from_observation(observation)).latency_s[path, 0])
-        # The cost model assumes a picture file of mean size.  Correct its times for this request's input, and for each node's speed.
+        # The cost model assumes an image file of mean size.  Correct its times for this request's input, and for each node's speed.
         if model.files is not None and observation.file_bytes:
             more_bytes = observation.file_bytes - model.files.mean_bytes
         else:

@@ -30,7 +30,7 @@ from drlctl.runtime.artifacts.losses import DEFAULT_AGREEMENT
 from drlctl.runtime.inference.calibration import calibrate, thin_checks
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile, read_bits
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import is_for_images
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
 
@@ -114,8 +114,8 @@ def find_right_answers(profile: Profile, decision: Decision, exit: int, split: s
 
 
 def find_decoding_tier(decision: Decision) -> int:
-    """The index of the tier that decodes a picture file: the first that computes, or with a picture codec the device."""
-    if is_for_pictures(decision.codec):
+    """The index of the tier that decodes an image file: the first that computes, or with an image codec the device."""
+    if is_for_images(decision.codec):
         return 0
     return decision.cuts.count(0)
 
@@ -155,7 +155,7 @@ def _find_head_tier(bounds: tuple[int, int, int, int], end: int) -> int:
 
 
 def _estimate_codec_s(profile: Profile, decision: Decision, p: int, q: int, end: int, split: str) -> list[float]:
-    """Seconds of encoding and decoding on each tier.  Picture files have the mean size of the split's files."""
+    """Seconds of encoding and decoding on each tier.  Image files have the mean size of the split's files."""
     seconds = [0.0, 0.0, 0.0]
     codec = profile.variants[decision.variant].codecs.get(decision.codec)
     if codec is not None and p < end:
@@ -172,10 +172,10 @@ def _estimate_codec_s(profile: Profile, decision: Decision, p: int, q: int, end:
 
 
 def _estimate_bytes(profile: Profile, decision: Decision, cut: int, split: str) -> float:
-    """Mean size of the message with the tensors of a cut, or with the picture file."""
+    """Mean size of the message with the tensors of a cut, or with the image file."""
     variant = profile.variants[decision.variant]
     codec = decision.codec
-    if cut == 0 and profile.files is not None and not is_for_pictures(codec):
+    if cut == 0 and profile.files is not None and not is_for_images(codec):
         return HEADER_BYTES + profile.files.compute_mean_bytes(split)
     return float(variant.codecs[codec].cut_bytes[cut] if codec in variant.codecs else variant.cut_bytes[cut])
 

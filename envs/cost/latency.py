@@ -223,7 +223,7 @@ def build_linear_terms(cost_model: CostModel) -> FloatArray:
 
 
 def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> FloatArray:
-    """The change of the linear terms for each byte by which a picture file is larger than the mean, float64 [LINEAR, V, COLUMNS].
+    """The change of the linear terms for each byte by which an image file is larger than the mean, float64 [LINEAR, V, COLUMNS].
 
     `facts`: `CostModel.per_file_byte`, or a part of it with zeros for the rest.
     The imposed delays are quadratic in the size, and this is their derivative at the mean.
@@ -243,7 +243,7 @@ def build_file_terms(cost_model: CostModel, facts: Mapping[str, FloatArray]) -> 
 
 
 def build_tensor_terms(cost_model: CostModel) -> FloatArray:
-    """Corrections to the terms of a picture file if the input is tensors of the same size, float64 [3, LINEAR, V, COLUMNS].
+    """Corrections to the terms of an image file if the input is tensors of the same size, float64 [3, LINEAR, V, COLUMNS].
 
     They are the coefficients of 1, b and b^2, where b is the size minus that of the mean file.  Tensors are not decoded, and they are so
     much larger than files that the derivative of the imposed delays would not do.

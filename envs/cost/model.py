@@ -52,7 +52,7 @@ def _are_amounts(values: Sequence[float]) -> bool:
 
 
 class FileInputs(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Inputs that are picture files of different sizes.  The cost model has the costs of a file of mean size."""
+    """Inputs that are image files of different sizes.  The cost model has the costs of a file of mean size."""
 
     mean_bytes: float
     decode_s_per_byte: tuple[float, float, float]
@@ -294,12 +294,12 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
         return np.array([step.cuts for step in self.exit_path_steps]).T
 
     def _list_decodings(self) -> list[tuple[int, int]]:
-        """(exit path, index of a tier that decodes its picture file). An escalation decodes it twice, first on the device."""
+        """(exit path, index of a tier that decodes its image file). An escalation decodes it twice, first on the device."""
         return [*((path, 0) for path in self.escalations), *enumerate(map(find_decoding_tier, self.exit_path_steps))]
 
     @cached_property
     def per_file_byte(self) -> dict[str, np.ndarray]:
-        """Fact -> float64 [V]: its change for each byte by which a picture file or a packed input is larger than the mean."""
+        """Fact -> float64 [V]: its change for each byte by which an image file or a packed input is larger than the mean."""
         change = {name: np.zeros(self.num_exit_paths) for name in ("device_s", "edge_s", "cloud_s", "uplink_bytes", "wan_bytes")}
         if self.files is not None:
             for exit_path, tier in self._list_decodings():
@@ -315,14 +315,14 @@ class CostModel(msgspec.Struct, frozen=True, kw_only=True, dict=True, omit_defau
 
     @cached_property
     def mean_input_bytes(self) -> float:
-        """The size of the input that the facts assume: a mean picture file, or raw tensors."""
+        """The size of the input that the facts assume: a mean image file, or raw tensors."""
         if self.files is not None:
             return self.files.mean_bytes
         return float(max(self.per_file_byte["uplink_bytes"] * self.uplink_bytes))
 
     @cached_property
     def decoding_s(self) -> dict[str, np.ndarray]:
-        """device_s, edge_s and cloud_s -> float64 [V]: the part that is for decoding a picture file of mean size."""
+        """device_s, edge_s and cloud_s -> float64 [V]: the part that is for decoding an image file of mean size."""
         parts = {f"{tier}_s": np.zeros(self.num_exit_paths) for tier in TIERS}
         if self.files is not None:
             for exit_path, tier in self._list_decodings():
@@ -391,8 +391,8 @@ def list_allowed_decisions(profile: Profile, scenario: Scenario) -> tuple[Decisi
 def list_valid_decisions(profile: Profile, techniques: Techniques = NO_TECHNIQUES) -> tuple[Decision, ...]:
     """All combinations of variant, exit and cuts 0 <= p <= q <= end, such as 67 per variant for exits after 3, 5 and 7 stages.
 
-    `techniques` adds codecs for decisions that use a link, and early exit for decisions with an earlier exit.  Codecs for pictures are for
-    decisions that send the input, if the profile has them.  Codecs for tensors do not apply to picture files.  A model that is only a
+    `techniques` adds codecs for decisions that use a link, and early exit for decisions with an earlier exit.  Codecs for images are for
+    decisions that send the input, if the profile has them.  Codecs for tensors do not apply to image files.  A model that is only a
     table has the decisions whose stages were measured on their tiers.
     """
     return tuple(
@@ -434,7 +434,7 @@ def _list_codecs(profile: Profile, variant: str, techniques: Techniques, first_c
     else:
         for_tensors = ("identity",)
     measured = profile.variants[variant].codecs
-    return for_tensors + tuple(codec for codec in techniques.picture_codecs if first_cut == 0 and codec in measured)
+    return for_tensors + tuple(codec for codec in techniques.image_codecs if first_cut == 0 and codec in measured)
 
 
 def build_cost_model(

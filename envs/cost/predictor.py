@@ -30,7 +30,7 @@ A request that uses the radio also pays for waking it (the promotion), and for t
 requests profit from a radio that is awake, so the prediction counts at most the recent time between two requests as idle.  It adds
 nothing if heartbeats keep the radio awake anyway.
 
-The cost model of a network for pictures describes a file of mean size.  `_FileEffects` corrects that for each request's size.
+The cost model of a network for images describes a file of mean size.  `_FileEffects` corrects that for each request's size.
 Such a network may also get tensors.  They are not decoded, and are so much larger that their correction needs the square of the size.
 All compute times and payload sizes are proportional to a request's `input_scale`.
 
@@ -153,9 +153,9 @@ class Timeline:
         self.wan_s = self["wan_s"]
         self.input_scale: FloatArray | None = None
         self.more_bytes: FloatArray | None = None
-        """[N]: bytes by which each picture or packed input is larger than the mean; None if no size is known."""
+        """[N]: bytes by which each image or packed input is larger than the mean; None if no size is known."""
         self.size_powers: FloatArray | None = None
-        """[3, N]: `more_bytes` to the powers 0, 1 and 2 for pictures that are tensors, and 0 for files; None if all are files."""
+        """[3, N]: `more_bytes` to the powers 0, 1 and 2 for images that are tensors, and 0 for files; None if all are files."""
         self.mixed: Timeline | None = None
         """For a timeline of exit paths: the buffers for the means of each decision, which share its inputs."""
         self.contended: RawState | None = None
@@ -233,7 +233,7 @@ class Predictor:
         timeline.inputs.fill(raw, self.cost_model)
         timeline.input_scale = raw.input_scale
         timeline.contended = raw if raw.contention is not None else None
-        # 1. The linear terms, corrected for the size of each picture.
+        # 1. The linear terms, corrected for the size of each image.
         np.matmul(self._linear, timeline.inputs.columns, out=timeline.linear)
         timeline.more_bytes = None
         if (input_bytes := raw.file_bytes if raw.tensor_bytes is None else raw.input_bytes) is not None:  # usually saves a call
@@ -406,7 +406,7 @@ class Predictor:
 
 
 class _FileEffects:
-    """Effects of each byte by which a picture file is larger than the mean."""
+    """Effects of each byte by which an image file is larger than the mean."""
 
     def __init__(self, cost_model: CostModel, dtype: npt.DTypeLike) -> None:
         self.mean_bytes = cost_model.mean_input_bytes

@@ -3,7 +3,7 @@
 The fit depends only on the cost model and on the reports.  So a device and its controller get the same result.
 
 A `Speed` holds slowdowns: times on a node, divided by the reference times on the host that built the model.  It has them for the stages
-of each variant, and one for decoding picture files.  The fit multiplies each time by the reported slowdown over the one assumed so far.
+of each variant, and one for decoding image files.  The fit multiplies each time by the reported slowdown over the one assumed so far.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def fit_to_speeds(cost_model: CostModel, speeds: dict[Tier, TierSpeed]) -> CostM
 
 
 def _fit_times(model: CostModel, tier: Tier, before: Speed, now: Speed) -> tuple[float, ...]:
-    """[V] a tier's times at its new speed.  A tier without stages only encodes a picture, so it follows the speed of decoding."""
+    """[V] a tier's times at its new speed.  A tier without stages only encodes an image, so it follows the speed of decoding."""
     index = TIERS.index(tier)
     decoding = now.decoding / before.decoding
     # [4, V] for the V exit paths: 0, the cuts p and q, and the end.  Tier i runs the stages from row i to row i + 1, and none past the end.
@@ -104,7 +104,7 @@ def _fit_times(model: CostModel, tier: Tier, before: Speed, now: Speed) -> tuple
     factors = np.where(
         starts < stops, _average_slowdowns(model, now, starts, stops) / _average_slowdowns(model, before, starts, stops), decoding
     )
-    decoding_s = model.decoding_s[f"{tier}_s"]  # the part of the tier's time that decodes the picture file
+    decoding_s = model.decoding_s[f"{tier}_s"]  # the part of the tier's time that decodes the image file
     computing_s = np.maximum(0.0, getattr(model, f"{tier}_s") - decoding_s)
 
     # An escalation includes the time of its first step, which has another variant.

@@ -341,5 +341,5 @@ class Encoder:
             fields[CANDIDATE["others_imposed"]] = self._fleet.estimate_lost_s(raw, np.ones((3, 1)))
             fields[CANDIDATE["edge_imposed"]] *= 1 + CROWD_QUEUE_FACTORS[-1] * crowd
         fields[_CANDIDATE_TIMES] /= deadline_s
-        # The imposed delays of a small picture are extrapolated from the mean one's, and may be negative.
+        # The imposed delays of a small image are extrapolated from the mean one's, and may be negative.
         return np.maximum(fields, 0.0, out=fields)

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.inputs import perturb_picture
+from drlctl.envs.inputs import perturb_image
 from drlctl.envs.live.emulated_model import ensure_emulated_models
 from drlctl.envs.live.episode import EPISODE_BITS, LiveEpisode
 from drlctl.envs.live.training_job import LiveJob, build_job_access, make_live_job
@@ -60,7 +60,7 @@ DRAIN_S = 60.0
 MAX_STARTS = 3
 """Largest number of attempts to start an episode in which this process decides."""
 PERTURBED_CODEC = "jpeg90"
-"""The codec that re-encodes a perturbed picture if the inputs are files."""
+"""The codec that re-encodes a perturbed image if the inputs are files."""
 SPIN_S = 1e-3
 """Within this time before a message is due, the thread sleeps and does not wait in the poller."""
 
@@ -336,7 +336,7 @@ class LiveSystem:
         if not episode.requests.perturbed[index]:
             return self._examples.get_sent_inputs(example)
         image, *others = self._examples.inputs(example)
-        perturbed = perturb_picture(self.scenario.workload.inputs, episode.seed, self._index * self.num_requests + index, image)
+        perturbed = perturb_image(self.scenario.workload.inputs, episode.seed, self._index * self.num_requests + index, image)
         if self._examples.count_file_bytes() is not None:
             perturbed = np.frombuffer(find_codec(PERTURBED_CODEC).encode(perturbed).frame, np.uint8)
         return [perturbed, *others]

@@ -13,7 +13,7 @@ import math
 import numpy as np
 from msgspec.structs import asdict
 
-from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
+from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, VariantInfo
 from drlctl.runtime.inference.calibration import thin_checks
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 from drlctl.runtime.profiling.profile import Profile, VariantProfile
@@ -45,7 +45,7 @@ class TierManifest(Manifest, frozen=True, kw_only=True):
 
 
 def build_tier_manifests(profile: Profile, split: str, input_spec: TensorSpec | None = None) -> dict[Tier, TierManifest]:
-    """The manifest of each tier.  `input_spec`: shape and dtype of the pictures, if the simulation has them."""
+    """The manifest of each tier.  `input_spec`: shape and dtype of the images, if the simulation has them."""
     plain = {tier: _build_manifest(profile, split, tier, input_spec) for tier in TIERS}
     return {tier: TierManifest(**asdict(manifest), of_tier=plain, profiled=profile.variants) for tier, manifest in plain.items()}
 
@@ -58,17 +58,17 @@ def _build_manifest(profile: Profile, split: str, tier: Tier, input_spec: Tensor
         num_stages=profile.num_stages,
         exit_ends=profile.exit_ends,
         variants={name: _build_variant(profile, info, split, tier, input_spec) for name, info in profile.variants.items()},
-        pictures=_build_picture_input(profile, tier),
+        images=_build_image_input(profile, tier),
         dataset="",
         built_on=profile.measured_on,
     )
 
 
-def _build_picture_input(profile: Profile, tier: Tier) -> PictureInput | None:
+def _build_image_input(profile: Profile, tier: Tier) -> ImageInput | None:
     if profile.files is None:
         return None
     fixed_s, per_byte_s = profile.files.decode_s[tier]
-    return PictureInput(decode_s=fixed_s, decode_s_per_byte=per_byte_s)
+    return ImageInput(decode_s=fixed_s, decode_s_per_byte=per_byte_s)
 
 
 def _build_variant(profile: Profile, info: VariantProfile, split: str, tier: Tier, input_spec: TensorSpec | None) -> VariantInfo:

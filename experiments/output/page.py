@@ -67,13 +67,13 @@ def write_page(report: Report, path: Path, plots: Path) -> None:
     from drlctl.experiments.output.style import write_figure
 
     figures = [block for block in report.blocks if isinstance(block, Plot)]
-    pictures = {plot.name: write_figure(plots / plot.name, plot.draw) for plot in figures}
-    write_atomically(path, as_html(report, pictures).encode())
+    images = {plot.name: write_figure(plots / plot.name, plot.draw) for plot in figures}
+    write_atomically(path, as_html(report, images).encode())
 
 
-def as_html(report: Report, pictures: Mapping[str, bytes]) -> str:
-    """The whole document.  `pictures` has the PNG of each plot by name; a plot without one is left out."""
-    sections = [_render_section(section, pictures) for section in report.select_sections("page")]
+def as_html(report: Report, images: Mapping[str, bytes]) -> str:
+    """The whole document.  `images` has the PNG of each plot by name; a plot without one is left out."""
+    sections = [_render_section(section, images) for section in report.select_sections("page")]
     return (
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         f'<meta http-equiv="Content-Security-Policy" content="{_POLICY}">\n'
@@ -83,10 +83,10 @@ def as_html(report: Report, pictures: Mapping[str, bytes]) -> str:
     )
 
 
-def _render_section(section: Section, pictures: Mapping[str, bytes]) -> str:
+def _render_section(section: Section, images: Mapping[str, bytes]) -> str:
     content = ""
     for is_narrow, blocks in groupby(section.blocks, _is_narrow):
-        html = "".join(_render_block(block, pictures) for block in blocks)
+        html = "".join(_render_block(block, images) for block in blocks)
         content += f'<div class="columns">{html}</div>' if is_narrow and html else html
     heading = _render_tag("h2", section.title) if section.title else ""
     if content:
@@ -99,7 +99,7 @@ def _is_narrow(block: Block) -> bool:
     return isinstance(block, Plot) and not block.is_wide
 
 
-def _render_block(block: Block, pictures: Mapping[str, bytes]) -> str:
+def _render_block(block: Block, images: Mapping[str, bytes]) -> str:
     match block:
         case Text():
             return _render_text(block) if block.lines else ""
@@ -108,8 +108,8 @@ def _render_block(block: Block, pictures: Mapping[str, bytes]) -> str:
         case Grid():
             return _render_table(block)
         case Plot(name=name):
-            if pictures.get(name):
-                return _render_figure(block, pictures[name])
+            if images.get(name):
+                return _render_figure(block, images[name])
             return ""
         case Sheet():
             return ""

@@ -1,4 +1,4 @@
-"""Pictures beside their reconstructions by an attacker at each cut."""
+"""Images beside their reconstructions by an attacker at each cut."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def _draw_grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
     side_inches = (COLUMN_INCHES - LABEL_INCHES) / num
     figure = Figure(figsize=(COLUMN_INCHES, side_inches * len(rows)))
     grid = figure.subplots(len(rows), num, squeeze=False)
-    for line, (label, pictures) in zip(grid, rows, strict=True):
-        for axes, picture in zip(line, pictures[:num], strict=True):
-            axes.imshow(_to_channels_last(picture), cmap="gray_r" if len(picture) == 1 else None, vmin=0, vmax=1)
+    for line, (label, images) in zip(grid, rows, strict=True):
+        for axes, image in zip(line, images[:num], strict=True):
+            axes.imshow(_to_channels_last(image), cmap="gray_r" if len(image) == 1 else None, vmin=0, vmax=1)
             axes.set(xticks=[], yticks=[])
             axes.grid(visible=False)
             axes.spines[:].set_visible(False)
@@ -34,6 +34,6 @@ def _draw_grid(rows: Sequence[tuple[str, np.ndarray]], num: int) -> Figure:
     return figure
 
 
-def _to_channels_last(picture: np.ndarray) -> np.ndarray:
+def _to_channels_last(image: np.ndarray) -> np.ndarray:
     """Convert [C, H, W] for matplotlib: to [H, W, 3] if there are three channels, else to the first channel, [H, W]."""
-    return np.asarray(picture.transpose(1, 2, 0) if len(picture) == 3 else picture[0])
+    return np.asarray(image.transpose(1, 2, 0) if len(image) == 3 else image[0])

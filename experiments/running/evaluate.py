@@ -1,6 +1,6 @@
 """Evaluation of several policies on the same seeds, in turns.
 
-A seed determines the arrivals, the pictures and the links.  The speed of the host drifts, so all policies run on one seed before the
+A seed determines the arrivals, the images and the links.  The speed of the host drifts, so all policies run on one seed before the
 next begins, and each seed begins with another policy.  Live episodes with much steal time are repeated, whatever their results.
 
 `evaluate` makes a `Turn` for each policy and seed.  `run_turns` runs them, each on its `EpisodeRunner`, which owns the system.

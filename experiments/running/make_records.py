@@ -33,7 +33,7 @@ class RecordSources(msgspec.Struct, frozen=True, kw_only=True):
     exit_ends: tuple[int, ...] | None = None
     """Number of stages up to each exit of the model, for the tiers that a decision used."""
     num_examples: int | None = None
-    """Number of pictures in the held-out split, for the picture of each request."""
+    """Number of images in the held-out split, for the image of each request."""
     forecast: Forecast | None = None
     replayer: Replayer | None = None
     """A simulator of the same scenario that replays live decisions."""

@@ -14,7 +14,7 @@ from numpy.lib.npyio import NpzFile
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import UnknownModel
-from drlctl.runtime.media.images import Frame, PictureFiles, PictureSpec
+from drlctl.runtime.media.images import Frame, ImageFiles, ImageSpec
 from drlctl.runtime.messages import TensorSpec
 
 EXAMPLES_NAME = "examples.npz"
@@ -24,10 +24,10 @@ SPLITS = ("validation", "test")
 class Examples(msgspec.Struct, frozen=True, kw_only=True):
     """One split of the data: inputs and labels."""
 
-    images: np.ndarray | PictureFiles
-    """[N, 1, ...] with the dtype of the model's input; pictures are uint8 [N, 1, C, H, W]. images[i] is the input of one request.
+    images: np.ndarray | ImageFiles
+    """[N, 1, ...] with the dtype of the model's input; images are uint8 [N, 1, C, H, W]. images[i] is the input of one request.
 
-    Pictures that came as files are kept as files, and decoded when they are read."""
+    Images that came as files are kept as files, and decoded when they are read."""
     labels: np.ndarray
     """int64 [N], indices of the manifest's classes; -1 without data. In training also [N, ...], one for each position.
 
@@ -58,14 +58,14 @@ class Examples(msgspec.Struct, frozen=True, kw_only=True):
         return [self.inputs(index) for index in range(len(self.labels))]
 
     def get_sent_inputs(self, index: int) -> list[np.ndarray]:
-        """All inputs of one request, as a client sends them: a picture file is a tensor uint8 [number of bytes]."""
-        if isinstance(self.images, PictureFiles):
+        """All inputs of one request, as a client sends them: an image file is a tensor uint8 [number of bytes]."""
+        if isinstance(self.images, ImageFiles):
             return [np.frombuffer(self.images.files[index], np.uint8)]
         return self.inputs(index)
 
     def count_file_bytes(self) -> np.ndarray | None:
-        """Size of each picture file, int64 [N]; None if the inputs are tensors."""
-        if isinstance(self.images, PictureFiles):
+        """Size of each image file, int64 [N]; None if the inputs are tensors."""
+        if isinstance(self.images, ImageFiles):
             return np.array([len(file) for file in self.images.files])
         return None
 
@@ -89,8 +89,8 @@ def load_examples(directory: Path, split: str) -> Examples:
         if f"{split}_file_ends" in arrays:
             files = [part.tobytes() for part in np.split(images, arrays[f"{split}_file_ends"][:-1])]
             channels, height, width = arrays[f"{split}_frame"].tolist()[:3]
-            spec = msgspec.json.decode(arrays[f"{split}_preprocessing"].tobytes(), type=PictureSpec)
-            return Examples(images=PictureFiles(files, channels, Frame(height, width, spec)), labels=labels)
+            spec = msgspec.json.decode(arrays[f"{split}_preprocessing"].tobytes(), type=ImageSpec)
+            return Examples(images=ImageFiles(files, channels, Frame(height, width, spec)), labels=labels)
         further = tuple(arrays[name] for name in arrays if name.startswith(f"{split}_further_"))
         return Examples(images=images, labels=labels, further=further)
 
@@ -117,7 +117,7 @@ def save_examples(directory: Path, examples: dict[str, Examples], results: dict[
     """Write splits, and the results of each variant's exits on them."""
     arrays: dict[str, np.ndarray] = {}
     for split, part in examples.items():
-        if isinstance(part.images, PictureFiles):
+        if isinstance(part.images, ImageFiles):
             files = part.images.files
             frame = part.images.frame
             arrays[f"{split}_images"] = np.frombuffer(b"".join(files), np.uint8)
@@ -170,7 +170,7 @@ def _open_examples(directory: Path) -> Iterator[NpzFile]:
 
 # ----------------------------------------------------------------
 # A sample of the examples, evenly spread over a split. Live systems, profiles and simulators draw the inputs of requests from it, so that a
-# request has the same picture everywhere. It is limited because a profile computes each example from every cut with every codec.
+# request has the same image everywhere. It is limited because a profile computes each example from every cut with every codec.
 
 MAX_SAMPLE = 1000
 """Largest size of the sample. The standard error of an accuracy of 90 % is then below one percentage point."""

@@ -13,7 +13,7 @@ import msgspec
 
 from drlctl.runtime.messages import Decision
 from drlctl.runtime.messages.common import LossLevel
-from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
+from drlctl.runtime.transport.codecs import is_for_images, is_lossless
 
 EXITS = "exits"
 """The name of the technique that answers before the last exit."""
@@ -28,8 +28,8 @@ MIN_AGREEMENT = 1 / 3
 """Graceful degradation never uses a choice that agrees with the full model less often.  A late response is worth more."""
 CODEC_SUFFIX = "-codec"
 """Suffix that distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
-PICTURE_CODECS = ("jpeg75", "webp30")
-"""The codecs for pictures that a build tests, and that the generalist can choose."""
+IMAGE_CODECS = ("jpeg75", "webp30")
+"""The codecs for images that a build tests, and that the generalist can choose."""
 MIN_EXAMPLES = 10
 """Graceful degradation never uses a technique for which fewer examples count, because it may be blind."""
 
@@ -184,8 +184,8 @@ def find_techniques(model: JudgedModel, decision: Decision) -> dict[str, str]:
 
 
 def name_codec(codec: str) -> str:
-    """The technique's name for a lossy codec.  A picture codec like `webp30` keeps its name; `int8+zstd` gives `int8-codec`."""
-    if is_for_pictures(codec):
+    """The technique's name for a lossy codec.  An image codec like `webp30` keeps its name; `int8+zstd` gives `int8-codec`."""
+    if is_for_images(codec):
         return codec
     return codec.partition("+")[0] + CODEC_SUFFIX
 

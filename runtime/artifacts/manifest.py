@@ -29,7 +29,7 @@ from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION, compute_version
 from drlctl.runtime.errors import InvalidDecision, InvalidTensor, UnknownModel, describe_unknown_name
-from drlctl.runtime.media.images import Frame, PictureSpec, decode_picture
+from drlctl.runtime.media.images import Frame, ImageSpec, decode_image
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Tier
 from drlctl.runtime.messages.artifacts import Sha256
 from drlctl.runtime.storage.files import resolve_below, write_json
@@ -70,7 +70,7 @@ class VariantInput(msgspec.Struct, frozen=True):
     """The input of a variant's graph, and its preprocessing.  The fields mean the same as in `Manifest`."""
 
     own_inputs: tuple[TensorType, ...]
-    pictures: PictureSpec | None
+    images: ImageSpec | None = msgspec.field(name="pictures")
     input: TensorSpec
 
 
@@ -90,7 +90,7 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     weights: StoredFile | None = None
     """safetensors file with the large tensors, each once. None if there are none."""
     outputs: tuple[tuple[TensorSpec, ...], ...] = ()
-    """Tensors of each exit's answer: logits of a classifier, a picture, or several such as classes and boxes."""
+    """Tensors of each exit's answer: logits of a classifier, an image, or several such as classes and boxes."""
     stage_reference_s: tuple[float, ...]
     """Median seconds of each stage on the host that built the model. Emulated tiers multiply these."""
     head_reference_s: tuple[float, ...]
@@ -106,7 +106,7 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
     checks: tuple[tuple[float, ...], ...] = ()
     """For each exit of a classifier, its checks on the validation examples (runtime/inference/calibration.py). Cascades start from them."""
     reconstruction_ssim: tuple[float, ...] = ()
-    """Structural similarity between pictures and their best reconstruction from each cut 0..S; empty if it was not measured.
+    """Structural similarity between images and their best reconstruction from each cut 0..S; empty if it was not measured.
 
     `drlctl profile --privacy` measures it (runtime/models/privacy/leakage.py)."""
     size_bytes: int
@@ -155,8 +155,8 @@ class VariantInfo(msgspec.Struct, frozen=True, kw_only=True):
         return count_payload_bytes(self.cuts[cut])
 
 
-class PictureInput(PictureSpec, frozen=True, kw_only=True):
-    """How nodes turn a picture file into the input of a model, and how long they take to decode it."""
+class ImageInput(ImageSpec, frozen=True, kw_only=True):
+    """How nodes turn an image file into the input of a model, and how long they take to decode it."""
 
     decode_s: float = 0.0
     """Reference seconds for any file on the host that built the model."""
@@ -187,16 +187,16 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """The sampling rate of a model whose input is sound samples. 0: the input is something else."""
     standardises_sounds: bool = False
     """Whether the samples of a sound get the mean 0 and the variance 1."""
-    pictures: PictureInput | None = None
-    """None: requests of this model cannot be picture files."""
+    images: ImageInput | None = msgspec.field(name="pictures", default=None)
+    """None: requests of this model cannot be image files."""
     text: TextInput | None = None
     """None: requests of this model cannot be plain text."""
     output_names: tuple[str, ...] = ()
     """Names of the tensors of the last exit's answer, such as the keys of a dictionary."""
     own_inputs: tuple[TensorType, ...] = ()
-    """The inputs of a user's network, which its first stage takes, and which a request may have in place of a picture.
+    """The inputs of a user's network, which its first stage takes, and which a request may have in place of an image.
 
-    Empty for a network that drlctl has trained or comes with.  It takes the tensors of cut 0, and normalises pictures itself."""
+    Empty for a network that drlctl has trained or comes with.  It takes the tensors of cut 0, and normalises images itself."""
     own_outputs: tuple[TensorType, ...] = ()
     """The outputs of a user's network."""
     metadata: dict[str, str] = {}
@@ -252,7 +252,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             raise InvalidDecision(f"a cascade needs a lossy step that the build has calibrated, which {variant} x{exit} is not")
 
     def check_tensors(self, variant: str, cut: int, specs: tuple[TensorSpec, ...]) -> None:
-        """Raise InvalidTensor unless these are the specifications of the tensors of the cut, or cut 0 and a picture file."""
+        """Raise InvalidTensor unless these are the specifications of the tensors of the cut, or cut 0 and an image file."""
         info = self.variants[variant]
         expected = info.cuts[cut]
         if specs == expected or (cut == 0 and (self.is_file(specs) or self.are_own_inputs(specs))):
@@ -261,7 +261,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             return  # ONNX Runtime checks the shapes
         want = format_specs(expected)
         if cut == 0 and self.own_inputs:
-            want = ", ".join(map(str, self.own_inputs)) + (f", an image file, or {want}" if self.pictures else "")
+            want = ", ".join(map(str, self.own_inputs)) + (f", an image file, or {want}" if self.images else "")
         raise InvalidTensor(f"cut {cut} of {self.model}/{variant} carries {want}; got {format_specs(specs) or 'nothing'}")
 
     def are_own_inputs(self, specs: Sequence[TensorSpec]) -> bool:
@@ -269,14 +269,14 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return 0 < len(specs) == len(self.own_inputs) and all(map(TensorType.accepts, self.own_inputs, specs))
 
     def is_file(self, specs: Sequence[TensorSpec]) -> bool:
-        """Whether the tensors of a request are a picture file, uint8 [number of bytes]."""
-        return self.pictures is not None and len(specs) == 1 and specs[0].dtype == "uint8" and len(specs[0].shape) == 1
+        """Whether the tensors of a request are an image file, uint8 [number of bytes]."""
+        return self.images is not None and len(specs) == 1 and specs[0].dtype == "uint8" and len(specs[0].shape) == 1
 
     def decode(self, file: np.ndarray, variant: str = "") -> np.ndarray:
-        """A picture file uint8 [number of bytes] -> the pixels of the model's input, or of a variant's own. Raises InvalidPicture."""
+        """An image file uint8 [number of bytes] -> the pixels of the model's input, or of a variant's own. Raises InvalidImage."""
         model = (self.variants[variant].preprocessing if variant else None) or self
         _, channels, height, width = model.input.shape
-        return decode_picture(file.data, channels, Frame(height, width, model.pictures or PictureSpec()))
+        return decode_image(file.data, channels, Frame(height, width, model.images or ImageSpec()))
 
     def fits_all_variants(self, specs: Sequence[TensorSpec]) -> bool:
         """Whether every variant takes these input tensors.  Those with their own preprocessing need one image of the model's size."""
@@ -287,19 +287,19 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @functools.cached_property
     def framing(self) -> tuple[int, Frame]:
-        """The channels and the frame to which picture files are decoded."""
+        """The channels and the frame to which image files are decoded."""
         return self.input.shape[1], self.frame
 
     @functools.cached_property
     def frame(self) -> Frame:
-        """The input size of a model for pictures, and the preprocessing that fits pictures to it."""
+        """The input size of a model for images, and the preprocessing that fits images to it."""
         height, width = self.input.shape[-2:]
-        return Frame(height, width, self.pictures or PictureSpec())
+        return Frame(height, width, self.images or ImageSpec())
 
     @functools.cached_property
     def is_detector(self) -> bool:
-        """Whether it finds objects in pictures."""
-        return bool(self.reading.boxes) and self.pictures is not None
+        """Whether it finds objects in images."""
+        return bool(self.reading.boxes) and self.images is not None
 
     @functools.cached_property
     def inputs(self) -> tuple[TensorSpec, ...]:
@@ -326,7 +326,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.exit_ends[decision.exit]
 
     def get_similarity(self, decision: Decision) -> float:
-        """Structural similarity between a picture and what can be rebuilt of it from the tensors that leave the device.
+        """Structural similarity between an image and what can be rebuilt of it from the tensors that leave the device.
 
         0 if nothing leaves, and 1 for the input itself and for cuts that were not measured.
         """

@@ -28,7 +28,8 @@ def _select_counted(value: object) -> object:
     """The part of a value that counts for the version, as plain data."""
     if isinstance(value, msgspec.Struct):
         defaults = _collect_defaults(value.__class__)
-        fields = {name: _select_counted(getattr(value, name)) for name in value.__struct_fields__ if name not in NOT_IN_VERSION}
+        stored = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
+        fields = {name: _select_counted(field) for name, field in stored if name not in NOT_IN_VERSION}
         return {name: field for name, field in fields.items() if field != defaults[name]}
     if isinstance(value, dict):
         return {key: _select_counted(item) for key, item in value.items()}
@@ -41,6 +42,6 @@ def _select_counted(value: object) -> object:
 def _collect_defaults(kind: type[msgspec.Struct]) -> dict[str, object]:
     """Field -> its default, as `_select_counted` gives it; NODEFAULT for a required field."""
     return {
-        field.name: _select_counted(field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        field.encode_name: _select_counted(field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
         for field in msgspec.structs.fields(kind)
     }

@@ -19,7 +19,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.policy import DEFAULT_LIMITS, DevicePolicy, RequestLimits
 from drlctl.runtime.errors import OtherVersion
 from drlctl.runtime.inference.fingerprint import Fingerprint, Sketcher
-from drlctl.runtime.media import images as pictures
+from drlctl.runtime.media import images as images
 from drlctl.runtime.messages import Message, ReleaseRef, Speed, Status
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
 from drlctl.runtime.messages.health import Condition
@@ -313,8 +313,8 @@ class Inspect(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     payload: Payload
     digest: bool = False
     """Whether to compute a fingerprint."""
-    framing: tuple[int, pictures.Frame] | None = None
-    """`Manifest.framing` if the payload is a picture file."""
+    framing: tuple[int, images.Frame] | None = None
+    """`Manifest.framing` if the payload is an image file."""
     sketcher: Sketcher | None = None
     """Computes the fingerprint's sketch; None for an exact fingerprint only."""
     thumbnail_side: int = 0

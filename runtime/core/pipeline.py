@@ -27,7 +27,7 @@ from drlctl.runtime.core.reports.state_notes import make_fault_note
 from drlctl.runtime.core.request import Attempt, Failed, Request, Response
 from drlctl.runtime.inference.tenancy import Refusal, TenantUsage
 from drlctl.runtime.messages import ANSWERED, TIERS, Decision, Failure, Result, Span
-from drlctl.runtime.transport.codecs import PACKED, is_for_pictures
+from drlctl.runtime.transport.codecs import PACKED, is_for_images
 from drlctl.runtime.transport.codecs.payload import IDENTITY, NO_PAYLOAD, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_frame_bytes
 
@@ -316,4 +316,4 @@ def is_encoded(payload: Payload, decision: Decision, manifest: Manifest) -> bool
     """Whether the payload can be sent as it is. Codecs for tensors do not apply to image files."""
     if payload.codec == decision.codec or (payload.codec, decision.codec) == (PACKED, IDENTITY):
         return True
-    return payload.codec == IDENTITY and manifest.is_file(payload.specs) and not is_for_pictures(decision.codec)
+    return payload.codec == IDENTITY and manifest.is_file(payload.specs) and not is_for_images(decision.codec)

@@ -63,7 +63,7 @@ class Layout(NamedTuple):
 
 
 def find_objects(outputs: Sequence[np.ndarray], reading: Reading, size: Size, *, with_duplicates: bool = False) -> np.ndarray:
-    """The confident objects of one picture, the most likely first: float32 [number of objects, 6].
+    """The confident objects of one image, the most likely first: float32 [number of objects, 6].
 
     `outputs`: all outputs of the model.  Raises InvalidTensor if they do not have the layout of `reading`.
     """

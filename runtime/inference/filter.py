@@ -8,7 +8,7 @@
 
 Frames are compared with the last *processed* frame, so that slow changes accumulate until they exceed the threshold.
 Source: Kang et al., "NoScope: optimizing neural network queries over video at scale", VLDB 2017, section 5, whose detectors use the mean
-squared error of frames or blocks. Mean absolute differences are in grey levels, so that a threshold has the same meaning for all pictures.
+squared error of frames or blocks. Mean absolute differences are in grey levels, so that a threshold has the same meaning for all images.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from drlctl.runtime.messages.common import NotNegative, Positive
 
 Reason = Literal["first", "stale", "unchanged", "changed"]
 NUM_BLOCKS = 8
-"""Blocks per side. An object of interest is assumed to cover about an eighth of the picture's width."""
+"""Blocks per side. An object of interest is assumed to cover about an eighth of the image's width."""
 
 A = TypeVar("A")
 

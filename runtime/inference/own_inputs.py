@@ -1,7 +1,7 @@
-"""Conversion of a request's tensors to the inputs of a user's network: pictures are normalised, and texts decoded.
+"""Conversion of a request's tensors to the inputs of a user's network: images are normalised, and texts decoded.
 
 A network's "own inputs" are the tensors that it takes as its user gave it, such as normalised floats or strings.  A request carries a
-picture as uint8 pixels, and a text as bytes.  The engine (engine.py) converts these just before the network's first stage.
+image as uint8 pixels, and a text as bytes.  The engine (engine.py) converts these just before the network's first stage.
 
 A variant may have its own size and normalisation.  A request's tensor is then restored to pixels, resized, and converted for the variant.
 """
@@ -15,7 +15,7 @@ import numpy as np
 from PIL import Image
 
 from drlctl.runtime.artifacts.tensor_types import TEXT, TensorType, to_texts
-from drlctl.runtime.media.images import PictureSpec
+from drlctl.runtime.media.images import ImageSpec
 from drlctl.runtime.messages import TensorSpec
 
 
@@ -25,7 +25,7 @@ class HasOwnInputs(Protocol):
     @property
     def own_inputs(self) -> Sequence[TensorType]: ...  # noqa: D102
     @property
-    def pictures(self) -> PictureSpec | None: ...  # noqa: D102
+    def images(self) -> ImageSpec | None: ...  # noqa: D102
     @property
     def input(self) -> TensorSpec: ...  # noqa: D102
 
@@ -35,17 +35,17 @@ class OwnInputs:
 
     def __init__(self, model: HasOwnInputs) -> None:
         self._types = model.own_inputs
-        self._pictures = model.pictures
+        self._images = model.images
         self._pixels_shape = model.input.shape[1:]
-        self._gain, self._offset = (model.pictures or PictureSpec()).compute_affine()
-        self._colours = slice(None, None, -1 if model.pictures and model.pictures.colours == "bgr" else 1)
+        self._gain, self._offset = (model.images or ImageSpec()).compute_affine()
+        self._colours = slice(None, None, -1 if model.images and model.images.colours == "bgr" else 1)
         self._is_channels_last = is_channels_last(model.own_inputs[0])
 
     def convert(self, tensors: Sequence[np.ndarray]) -> Sequence[np.ndarray]:
-        """Pictures uint8 [N, C, H, W] become the network's input, and bytes its texts.  Other tensors stay.  Raises InvalidTensor."""
+        """Images uint8 [N, C, H, W] become the network's input, and bytes its texts.  Other tensors stay.  Raises InvalidTensor."""
         first = tensors[0]
-        # Only uint8 pixels of the model's picture size are normalised.  A request may also have the network's own inputs already.
-        if self._pictures is None or first.dtype != np.uint8 or first.shape[1:] != self._pixels_shape:
+        # Only uint8 pixels of the model's image size are normalised.  A request may also have the network's own inputs already.
+        if self._images is None or first.dtype != np.uint8 or first.shape[1:] != self._pixels_shape:
             return [to_texts(tensor) if own.dtype == TEXT else tensor for own, tensor in zip(self._types, tensors, strict=True)]
         return [self.normalise(first)]
 
@@ -71,5 +71,5 @@ class OwnInputs:
 
 
 def is_channels_last(own: TensorType) -> bool:
-    """Whether an input takes pictures as [N, H, W, C], which is TensorFlow's layout."""
+    """Whether an input takes images as [N, H, W, C], which is TensorFlow's layout."""
     return own.shape is not None and len(own.shape) == 4 and own.shape[3] in {1, 3} and own.shape[1] not in {1, 3}

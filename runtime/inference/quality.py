@@ -104,7 +104,7 @@ def _pad(values: np.ndarray, shape: Sequence[int]) -> np.ndarray:
 def compute_lowest_iou(found: np.ndarray, expected: np.ndarray) -> float:
     """The lowest intersection over union of a class in either map.  Both have the class of each position.
 
-    Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 2010, section 4.3; here for a single picture.
+    Source: Everingham et al., "The PASCAL Visual Object Classes challenge", IJCV 2010, section 4.3; here for a single image.
     """
     masks = [(found == number, expected == number) for number in np.union1d(found, expected)]
     return float(min((one & other).sum() / (one | other).sum() for one, other in masks))

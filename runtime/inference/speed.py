@@ -189,7 +189,7 @@ class SpeedEstimate:
     def __init__(self) -> None:
         self._measured: Speed | None = None
         self._stages, self._decoding = _Recent(), _Recent()
-        """The timings of computing the network, and of decoding picture files."""
+        """The timings of computing the network, and of decoding image files."""
         self._decoding_share = 1.0
         """The share of decoding in the time of the latest request that had some."""
         self._has_changed = False

@@ -1,4 +1,4 @@
-"""Grey pictures and thumbnails, for frame filters and caches. Pictures are [..., C, H, W] like model inputs, uint8 or float32."""
+"""Grey images and thumbnails, for frame filters and caches. Images are [..., C, H, W] like model inputs, uint8 or float32."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ LUMA = np.array([0.299, 0.587, 0.114], dtype=np.float32)
 """Weights of red, green and blue. Source: ITU-R BT.601, section 2.5.1."""
 
 
-def convert_to_grey(picture: np.ndarray) -> np.ndarray:
-    """Convert a picture [..., C, H, W] with 1 or 3 channels, and leading dimensions of 1, to grey: float32 [H, W] with the same scale.
+def convert_to_grey(image: np.ndarray) -> np.ndarray:
+    """Convert an image [..., C, H, W] with 1 or 3 channels, and leading dimensions of 1, to grey: float32 [H, W] with the same scale.
 
     Raises InvalidTensor for other shapes.
     """
-    shape = picture.shape
+    shape = image.shape
     if len(shape) < 3 or any(extent != 1 for extent in shape[:-3]) or shape[-3] not in (1, 3) or 0 in shape:
         raise InvalidTensor(f"expected an image [1, C, H, W] or [C, H, W] with 1 or 3 channels, got {list(shape)}")
-    planes = picture.reshape(shape[-3:])
+    planes = image.reshape(shape[-3:])
     if len(planes) == 1:
         shades: np.ndarray = planes[0].astype(np.float32)
     else:
@@ -44,6 +44,6 @@ def average_blocks(planes: np.ndarray, num_rows: int, num_columns: int) -> np.nd
     return sums / np.outer(np.diff(row_edges), np.diff(column_edges)).astype(np.float32)
 
 
-def make_thumbnail(picture: np.ndarray, side: int) -> np.ndarray:
-    """Grey block means of a picture, float32 [at most side, at most side]. Raises InvalidTensor like `convert_to_grey`."""
-    return average_blocks(convert_to_grey(picture), side, side)
+def make_thumbnail(image: np.ndarray, side: int) -> np.ndarray:
+    """Grey block means of an image, float32 [at most side, at most side]. Raises InvalidTensor like `convert_to_grey`."""
+    return average_blocks(convert_to_grey(image), side, side)

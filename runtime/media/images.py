@@ -1,10 +1,10 @@
-"""Picture files: reading, decoding to the input of a network, and encoding.
+"""Image files: reading, decoding to the input of a network, and encoding.
 
-Training, profiles, clients and nodes all read pictures here.  They are rotated by their EXIF orientation, and transparent parts become
+Training, profiles, clients and nodes all read images here.  They are rotated by their EXIF orientation, and transparent parts become
 white.  Channels of 16 bits are reduced to 8.
 
-`read_picture` decodes one file.  A `Frame` is the size of a network's input, with a `PictureSpec` that says how a picture is cropped,
-stretched or padded to that size.  `decode_picture` does both, and returns the uint8 tensor [1, C, H, W] that a network takes.
+`read_image` decodes one file.  A `Frame` is the size of a network's input, with a `ImageSpec` that says how an image is cropped,
+stretched or padded to that size.  `decode_image` does both, and returns the uint8 tensor [1, C, H, W] that a network takes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 from PIL import ExifTags, GifImagePlugin, Image, ImageOps, UnidentifiedImageError
 
-from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidPicture
+from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidImage
 from drlctl.runtime.host.limits import check_free_memory
 from drlctl.runtime.media.plain_jpeg import decode_plain, read_plain_size
 from drlctl.runtime.storage.files import get_cache_dir, list_visible
@@ -35,7 +35,7 @@ SUFFIXES = frozenset({".avif", ".bmp", ".gif", ".jpeg", ".jpg", ".pgm", ".png", 
 FORMATS = ("AVIF", "BMP", "GIF", "JPEG", "PNG", "PPM", "TIFF", "WEBP")
 """Accepted formats.  Pillow supports more, but uses external programs for some."""
 MAX_PIXELS = 64_000_000
-"""Larger pictures are refused before they are decoded.  It is about the resolution of the largest phone cameras."""
+"""Larger images are refused before they are decoded.  It is about the resolution of the largest phone cameras."""
 MAX_SIDE = 65_535
 """Largest side in pixels, which is the limit of the JPEG format.  Pillow needs memory for each row, however short it is."""
 PIXEL_BYTES, COPIED_PIXEL_BYTES = 8, 16
@@ -50,14 +50,14 @@ Buffer = bytes | memoryview
 """The content of a file."""
 
 MAX_BYTES = 2**31
-"""Largest size of the decoded pictures of one data set.  It also protects against files whose header has a wrong size."""
+"""Largest size of the decoded images of one data set.  It also protects against files whose header has a wrong size."""
 REDUCING_GAP = 2
 """`draft` decodes a JPEG file at a lower resolution if that is still at least this multiple of the size to which it is resized."""
 
 _ROUNDING_ERROR = 1e-6
 """Added before a length is rounded down, so that 223.99999999 counts as 224."""
 _MAX_CROPPED = 8
-"""A picture is resized as a whole if it then has at most this multiple of the frame's pixels."""
+"""An image is resized as a whole if it then has at most this multiple of the frame's pixels."""
 _BAND_ROWS = 16
 """Rows that are resized together.  Their intermediate values stay in the processor's cache."""
 _DEEP = frozenset({"I", "I;16", "I;16B", "I;16L"})
@@ -70,30 +70,30 @@ warnings.filterwarnings("ignore", category=UserWarning, module=r"PIL\.")  # abou
 
 
 def load_formats() -> None:
-    """Load Pillow's decoders of FORMATS, which otherwise delays the first picture by about 50 ms."""
+    """Load Pillow's decoders of FORMATS, which otherwise delays the first image by about 50 ms."""
     for name in ("Avif", "Bmp", "Gif", "Jpeg", "Png", "Ppm", "Tiff", "WebP"):
         importlib.import_module(f"PIL.{name}ImagePlugin")
 
 
-def is_picture(shape: tuple[int, ...], dtype: str) -> bool:
-    """Whether tensors of this shape and dtype are pictures for a network: uint8 [1, C, H, W] with 1 or 3 channels."""
+def is_image(shape: tuple[int, ...], dtype: str) -> bool:
+    """Whether tensors of this shape and dtype are images for a network: uint8 [1, C, H, W] with 1 or 3 channels."""
     return dtype == "uint8" and len(shape) == 4 and shape[0] == 1 and shape[1] in {1, 3} and min(shape) > 0
 
 
 def check_size(what: object, num_bytes: int) -> None:
-    """Raise InvalidDataset if `num_bytes` is more than MAX_BYTES.  Call it before reading pictures."""
+    """Raise InvalidDataset if `num_bytes` is more than MAX_BYTES.  Call it before reading images."""
     if num_bytes > MAX_BYTES:
         raise InvalidDataset(f"{what} has {num_bytes} bytes of images, at most {MAX_BYTES} are allowed; use fewer or smaller images")
 
 
-def find_pictures(folder: Path, pattern: str = "*") -> list[Path]:
-    """Sorted picture files in a folder, recognised by their suffixes.  Empty if the folder does not exist."""
+def find_images(folder: Path, pattern: str = "*") -> list[Path]:
+    """Sorted image files in a folder, recognised by their suffixes.  Empty if the folder does not exist."""
     return [file for file in list_visible(folder, pattern) if file.suffix.lower() in SUFFIXES and file.is_file()]
 
 
-def find_all_pictures(folder: Path) -> list[Path]:
-    """Sorted picture files in a folder and below.  Raises InvalidDataset if there are none."""
-    found = find_pictures(folder, "**/*")
+def find_all_images(folder: Path) -> list[Path]:
+    """Sorted image files in a folder and below.  Raises InvalidDataset if there are none."""
+    found = find_images(folder, "**/*")
     if not found:
         raise InvalidDataset(f"{folder} has no images, which are files with the suffix {', '.join(sorted(SUFFIXES))}")
     return found
@@ -103,8 +103,8 @@ MAX_MEAN_OR_STD = 4
 """Largest mean or std, relative to the value of white.  A correct one is below 1, and one meant for 0..255 is mostly above 50."""
 
 
-class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """The preprocessing of pictures for a network: how they get the size of its input, and which values it expects."""
+class ImageSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """The preprocessing of images for a network: how they get the size of its input, and which values it expects."""
 
     fit: Literal["crop", "stretch", "letterbox", "pad"] = "crop"
     """crop: cover the input, and keep the centre.  stretch: change the proportions.  letterbox: keep the proportions, and pad on both
@@ -139,7 +139,7 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
         return Image.Resampling[self.interpolation.replace("draft", "bilinear").replace("opencv", "bilinear").upper()]
 
     def check_normalisation(self, channels: int) -> None:
-        """Raise InvalidConfig unless mean and std fit the scale, and pictures with so many channels."""
+        """Raise InvalidConfig unless mean and std fit the scale, and images with so many channels."""
         white = 255 * self.scale
         for number in map(abs, self.mean + self.std):
             # The number seems meant for 0..255 with values of 0..1, or the other way round.
@@ -157,12 +157,12 @@ class PictureSpec(msgspec.Struct, frozen=True, kw_only=True):
         return (self.scale / std).astype(np.float32), (-mean / std).astype(np.float32)
 
 
-IMAGENET = PictureSpec(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
+IMAGENET = ImageSpec(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
 """The normalisation of most networks for colour photographs.  Source: torchvision's pretrained models."""
 
 
 class Placement(NamedTuple):
-    """Size and position of a resized picture in the network's input, in pixels.  It starts outside if it is cropped."""
+    """Size and position of a resized image in the network's input, in pixels.  It starts outside if it is cropped."""
 
     width: int
     height: int
@@ -171,14 +171,14 @@ class Placement(NamedTuple):
 
 
 class Frame(NamedTuple):
-    """The size that pictures get, and how they get it."""
+    """The size that images get, and how they get it."""
 
     height: int
     width: int
-    spec: PictureSpec = PictureSpec()
+    spec: ImageSpec = ImageSpec()
 
     def place(self, width: int, height: int) -> Placement:
-        """The size and position in the frame that a picture of this size gets."""
+        """The size and position in the frame that an image of this size gets."""
         scales = self.width / width, self.height / height
         if self.spec.fit == "stretch":
             return Placement(self.width, self.height)
@@ -193,12 +193,12 @@ class Frame(NamedTuple):
         return Placement(width, height, (self.width - width) // 2, (self.height - height) // 2)
 
     def compute_seen_share(self, width: int, height: int) -> float:
-        """Share of a picture of this size that is inside the frame."""
+        """Share of an image of this size that is inside the frame."""
         placed = self.place(width, height)
         return min(1.0, self.width / placed.width) * min(1.0, self.height / placed.height)
 
-    def to_picture(self, corners: np.ndarray, width: int, height: int, *, clip: bool = True) -> np.ndarray:
-        """Convert box corners x1, y1, x2, y2, [N, 4], from the frame's coordinates to those of a picture of this size."""
+    def to_image(self, corners: np.ndarray, width: int, height: int, *, clip: bool = True) -> np.ndarray:
+        """Convert box corners x1, y1, x2, y2, [N, 4], from the frame's coordinates to those of an image of this size."""
         placed = self.place(width, height)
         sides = np.array([width, height] * 2)
         moved: np.ndarray = (corners - [placed.left, placed.top] * 2) * sides / ([placed.width, placed.height] * 2)
@@ -206,25 +206,27 @@ class Frame(NamedTuple):
             return np.clip(moved, 0, sides)
         return moved
 
-    def fit(self, picture: Image.Image | np.ndarray, placed: Placement | None = None) -> Image.Image:
-        """The picture, which may be uint8 [H, W, 3], with the frame's size.  `placed`: by default as for the picture's present size.
+    def fit(self, image: Image.Image | np.ndarray, placed: Placement | None = None) -> Image.Image:
+        """The image, which may be uint8 [H, W, 3], with the frame's size.  `placed`: by default as for the image's present size.
 
-        Of a very long picture only the part that remains is resized, because 1 x 5,000 pixels would otherwise grow to a gigabyte.
+        Of a very long image only the part that remains is resized, because 1 x 5,000 pixels would otherwise grow to a gigabyte.
         """
-        width, height = picture.size if isinstance(picture, Image.Image) else picture.shape[1::-1]
+        width, height = image.size if isinstance(image, Image.Image) else image.shape[1::-1]
         placed = placed or self.place(width, height)
-        # The part inside the frame has `size` and starts at (left, top) in the resized picture. In the original it is x1, y1, x2, y2.
+        # The part inside the frame has `size` and starts at (left, top) in the resized image. In the original it is x1, y1, x2, y2.
         size = min(self.width, placed.width), min(self.height, placed.height)
         left = max(0, -placed.left)
         top = max(0, -placed.top)
         x1, x2 = (x * width / placed.width for x in (left, left + size[0]))
         y1, y2 = (y * height / placed.height for y in (top, top + size[1]))
         if self.spec.interpolation == "opencv" and placed[:2] != (width, height):
-            return self._pad(_resize_like_opencv(np.asarray(picture), size, (x1, y1, x2, y2)), placed)
-        image = picture if isinstance(picture, Image.Image) else Image.fromarray(picture)
+            return self._pad(_resize_like_opencv(np.asarray(image), size, (x1, y1, x2, y2)), placed)
+        pillow_image = image if isinstance(image, Image.Image) else Image.fromarray(image)
         if placed.width * placed.height > _MAX_CROPPED * self.width * self.height:
-            return self._pad(image.resize(size, self.spec.resampling, (x1, y1, x2, y2)), placed)
-        whole = image.resize(placed[:2], self.spec.resampling)  # as torchvision and transformers do; resizing a part gives other values
+            return self._pad(pillow_image.resize(size, self.spec.resampling, (x1, y1, x2, y2)), placed)
+        whole = pillow_image.resize(
+            placed[:2], self.spec.resampling
+        )  # as torchvision and transformers do; resizing a part gives other values
         return self._pad(whole if whole.size == size else whole.crop((left, top, left + size[0], top + size[1])), placed)
 
     def _pad(self, image: Image.Image, placed: Placement) -> Image.Image:
@@ -235,7 +237,7 @@ class Frame(NamedTuple):
         return padded
 
     def compute_needed_share(self, width: int, height: int) -> float:
-        """Share of the resolution of a picture of this size that the frame needs.  It is 1 except with `draft`."""
+        """Share of the resolution of an image of this size that the frame needs.  It is 1 except with `draft`."""
         if self.spec.interpolation != "draft":
             return 1.0
         return min(1.0, REDUCING_GAP * max(self.height, self.width, self.spec.resize) / min(width, height))
@@ -247,7 +249,7 @@ class Frame(NamedTuple):
 
 
 def _resize_like_opencv(values: np.ndarray, size: tuple[int, int], box: tuple[float, float, float, float]) -> Image.Image:
-    """Resize a part of a picture by bilinear interpolation between the four nearest pixels, as cv2.INTER_LINEAR does.
+    """Resize a part of an image by bilinear interpolation between the four nearest pixels, as cv2.INTER_LINEAR does.
 
     Source of the integer arithmetic, with weights of 11 bits: `VResizeLinear` in OpenCV's resize.cpp.
     With floats, about one value in eight would differ from OpenCV's.
@@ -285,38 +287,38 @@ def _find_neighbours(length: int, count: int, start: float, stop: float) -> list
     return neighbours
 
 
-class PictureHeader(NamedTuple):
-    """What a picture file says about itself."""
+class ImageHeader(NamedTuple):
+    """What an image file says about itself."""
 
     width: int
-    """Width of the picture after it is turned upright."""
+    """Width of the image after it is turned upright."""
     height: int
     is_animated: bool
     """Whether it has further frames or pages, which are not read."""
 
 
-def read_header(source: Path | Buffer) -> PictureHeader:
-    """The header of a picture file, or of its content.  Raises InvalidPicture."""
+def read_header(source: Path | Buffer) -> ImageHeader:
+    """The header of an image file, or of its content.  Raises InvalidImage."""
     if (size := _find_plain_size(source, MAX_PIXELS)) is not None:
-        return PictureHeader(*size, is_animated=False)
-    with _open_picture(source) as image:
+        return ImageHeader(*size, is_animated=False)
+    with _open_image(source) as image:
         width, height = reversed(image.size) if _is_on_its_side(image) else image.size
-        return PictureHeader(width, height, image.format != "MPO" and getattr(image, "is_animated", False))  # MPO adds previews
+        return ImageHeader(width, height, image.format != "MPO" and getattr(image, "is_animated", False))  # MPO adds previews
 
 
 def are_grey(files: Sequence[Path]) -> bool:
-    """Whether all pictures are greyscale according to their headers.  Raises InvalidPicture."""
+    """Whether all images are greyscale according to their headers.  Raises InvalidImage."""
     modes = set()
     for file in files:
-        with _open_picture(file) as image:
+        with _open_image(file) as image:
             modes.add(image.mode)
     return modes <= _GREY
 
 
-def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, max_pixels: int = MAX_PIXELS) -> Image.Image:
-    """Read a picture from a file or its content, and fit it into the frame, if there is one.
+def read_image(source: Path | Buffer, mode: Mode, frame: Frame | None = None, max_pixels: int = MAX_PIXELS) -> Image.Image:
+    """Read an image from a file or its content, and fit it into the frame, if there is one.
 
-    Raises InvalidPicture if it is no picture, is damaged, or has more than `max_pixels`; OutOfMemory if this host cannot decode it.
+    Raises InvalidImage if it is no image, is damaged, or has more than `max_pixels`; OutOfMemory if this host cannot decode it.
     """
     # A plain JPEG file takes a shortcut (plain_jpeg.py), unless half of its resolution is enough, which `Frame.reduce` can exploit.
     size = _find_plain_size(source, max_pixels)
@@ -330,7 +332,7 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
         _check_memory(source, size, "JPEG")
         with suppress(ValueError):  # Pillow's own way tells what is wrong
             return frame.fit(decode_plain(source, size))
-    with _open_picture(source, max_pixels) as image:
+    with _open_image(source, max_pixels) as image:
         full_size = image.size
         if frame is not None:
             frame.reduce(image)
@@ -345,8 +347,8 @@ def read_picture(source: Path | Buffer, mode: Mode, frame: Frame | None = None, 
         return frame.fit(shown if shown.mode == mode else shown.convert(mode), frame.place(*full_size))
 
 
-def convert_picture(image: Image.Image, mode: Mode) -> Image.Image:
-    """A copy of a picture in memory, as `read_picture` would read it from a file.  Raises InvalidPicture."""
+def convert_image(image: Image.Image, mode: Mode) -> Image.Image:
+    """A copy of an image in memory, as `read_image` would read it from a file.  Raises InvalidImage."""
     with _convert_errors("the image"):
         _check_pixels(image, MAX_PIXELS)
         own = image.copy()
@@ -358,44 +360,44 @@ def convert_picture(image: Image.Image, mode: Mode) -> Image.Image:
 
 
 def read_file(file: Path) -> np.ndarray:
-    """The content of a picture file, as requests send it: uint8 [number of bytes].  Raises InvalidPicture for an invalid header."""
-    with _open_picture(file):
+    """The content of an image file, as requests send it: uint8 [number of bytes].  Raises InvalidImage for an invalid header."""
+    with _open_image(file):
         return np.fromfile(file, dtype=np.uint8)
 
 
-def read_pictures(files: Sequence[Path], mode: Mode, frame: Frame | None = None) -> np.ndarray:
-    """Read pictures to uint8 [N, C, H, W].  Without a frame, they must have the same size.
+def read_images(files: Sequence[Path], mode: Mode, frame: Frame | None = None) -> np.ndarray:
+    """Read images to uint8 [N, C, H, W].  Without a frame, they must have the same size.
 
     With a frame, the array is in a temporary file, so that a data set may be larger than the memory.
     Raises InvalidDataset if sizes differ, or if there are too many.
     """
-    first = put_channels_first(read_picture(files[0], mode, frame))
+    first = put_channels_first(read_image(files[0], mode, frame))
     shape = (len(files), *first.shape)
     if frame is None:
         check_size(files[0].parent, len(files) * first.nbytes)
-        pictures = np.empty(shape, dtype=np.uint8)
+        images = np.empty(shape, dtype=np.uint8)
     else:
         get_cache_dir().mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryFile(dir=get_cache_dir()) as space:
-            pictures = np.asarray(np.memmap(space, dtype=np.uint8, shape=shape, mode="w+"))
+            images = np.asarray(np.memmap(space, dtype=np.uint8, shape=shape, mode="w+"))
     for index, file in enumerate(files):
-        picture = put_channels_first(read_picture(file, mode, frame))
-        if picture.shape != first.shape:
-            raise InvalidDataset(f"{files[0]} is {_format_size(first)} and {file} {_format_size(picture)}; resize them to one size first")
-        pictures[index] = picture
-    return pictures
+        image = put_channels_first(read_image(file, mode, frame))
+        if image.shape != first.shape:
+            raise InvalidDataset(f"{files[0]} is {_format_size(first)} and {file} {_format_size(image)}; resize them to one size first")
+        images[index] = image
+    return images
 
 
 def put_channels_first(image: Image.Image) -> np.ndarray:
-    """A greyscale or colour picture as uint8 [C, H, W]."""
+    """A greyscale or colour image as uint8 [C, H, W]."""
     values = np.asarray(image)
     if values.ndim == 2:
         return values[None]
     return values.transpose(2, 0, 1)
 
 
-class PictureFiles:
-    """Pictures as files in memory, which are decoded when they are read.
+class ImageFiles:
+    """Images as files in memory, which are decoded when they are read.
 
     Behaves like an array uint8 [N, 1, C, H, W] for `len`, `shape`, `dtype`, iteration, `np.asarray`, and indexing of the first axis.
     """
@@ -421,22 +423,22 @@ class PictureFiles:
     @overload
     def __getitem__(self, index: int | np.integer[Any]) -> np.ndarray: ...
     @overload
-    def __getitem__(self, index: slice | np.ndarray) -> PictureFiles: ...
-    def __getitem__(self, index: int | np.integer[Any] | slice | np.ndarray) -> np.ndarray | PictureFiles:
-        """A decoded picture uint8 [1, C, H, W], or some of the files."""
+    def __getitem__(self, index: slice | np.ndarray) -> ImageFiles: ...
+    def __getitem__(self, index: int | np.integer[Any] | slice | np.ndarray) -> np.ndarray | ImageFiles:
+        """A decoded image uint8 [1, C, H, W], or some of the files."""
         if isinstance(index, slice | np.ndarray):
             chosen = np.arange(len(self))[index].tolist()
-            return PictureFiles([self.files[each] for each in chosen], self.channels, self.frame)
-        return decode_picture(self.files[index], self.channels, self.frame)
+            return ImageFiles([self.files[each] for each in chosen], self.channels, self.frame)
+        return decode_image(self.files[index], self.channels, self.frame)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         check_size("the data set", math.prod(self.shape))
         return np.stack(list(self)).astype(dtype or self.dtype, copy=False)
 
 
-def decode_picture(data: Buffer, channels: int, frame: Frame, max_pixels: int = MAX_PIXELS) -> np.ndarray:
-    """The content of a picture file -> uint8 [1, C, H, W].  Raises InvalidPicture."""
-    return np.ascontiguousarray(put_channels_first(read_picture(data, "L" if channels == 1 else "RGB", frame, max_pixels)))[None]
+def decode_image(data: Buffer, channels: int, frame: Frame, max_pixels: int = MAX_PIXELS) -> np.ndarray:
+    """The content of an image file -> uint8 [1, C, H, W].  Raises InvalidImage."""
+    return np.ascontiguousarray(put_channels_first(read_image(data, "L" if channels == 1 else "RGB", frame, max_pixels)))[None]
 
 
 def _find_plain_size(source: Path | Buffer, max_pixels: int) -> tuple[int, int] | None:
@@ -446,12 +448,12 @@ def _find_plain_size(source: Path | Buffer, max_pixels: int) -> tuple[int, int] 
     return None
 
 
-def _format_size(picture: np.ndarray) -> str:
-    return f"{picture.shape[2]}x{picture.shape[1]}"
+def _format_size(image: np.ndarray) -> str:
+    return f"{image.shape[2]}x{image.shape[1]}"
 
 
 def _turn_upright(image: Image.Image) -> None:
-    """Rotate the picture by its EXIF orientation, if that can be read."""
+    """Rotate the image by its EXIF orientation, if that can be read."""
     image.load()
     with suppress(Exception):  # Pillow raises errors of many kinds for damaged metadata
         ImageOps.exif_transpose(image, in_place=True)
@@ -466,7 +468,7 @@ def _is_on_its_side(image: Image.Image) -> bool:
 
 
 def _as_shown(image: Image.Image, kind: str | None) -> Image.Image:
-    """The picture with 8 bits per channel and without transparency.  `kind`: Pillow's name of the file format."""
+    """The image with 8 bits per channel and without transparency.  `kind`: Pillow's name of the file format."""
     shown = _reduce_to_8_bits(image, kind)
     if shown.has_transparency_data:
         return _paste_on_white(shown)
@@ -474,7 +476,7 @@ def _as_shown(image: Image.Image, kind: str | None) -> Image.Image:
 
 
 def _paste_on_white(image: Image.Image) -> Image.Image:
-    """A picture with transparent parts in front of a white background, with few copies, because it may have 256 MB."""
+    """An image with transparent parts in front of a white background, with few copies, because it may have 256 MB."""
     front = image if image.mode == "RGBA" else image.convert("RGBA")
     white = Image.new("RGB", image.size, "white")
     white.paste(front, mask=front)
@@ -482,7 +484,7 @@ def _paste_on_white(image: Image.Image) -> Image.Image:
 
 
 def _reduce_to_8_bits(image: Image.Image, kind: str | None) -> Image.Image:
-    """The picture with 8 bits per channel, because Pillow would clip larger values at 255.  `kind`: Pillow's name of the file format.
+    """The image with 8 bits per channel, because Pillow would clip larger values at 255.  `kind`: Pillow's name of the file format.
 
     Raises ValueError for floats and 32-bit integers, whose range is unknown.
     """
@@ -519,8 +521,8 @@ class _StillGif(GifImagePlugin.GifImageFile):
 
 
 @contextmanager
-def _open_picture(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Image.Image]:
-    """Open a picture.  All errors, also those in the `with` block, become InvalidPicture."""
+def _open_image(source: Path | Buffer, max_pixels: int = MAX_PIXELS) -> Iterator[Image.Image]:
+    """Open an image.  All errors, also those in the `with` block, become InvalidImage."""
     name, file = (str(source), source) if isinstance(source, Path) else (f"the file of {len(source)} bytes", _GuardedFile(source))
     is_gif = not isinstance(source, Path) and source[:3] == b"GIF"
     formats = ("JPEG", "PNG") if not isinstance(source, Path) and source[:2] in JPEG_OR_PNG else FORMATS
@@ -547,7 +549,7 @@ def _convert_errors(name: str) -> Iterator[None]:
             reason = f"expected one of the formats {', '.join(FORMATS)}"
         else:
             reason = str(exc)
-        raise InvalidPicture(f"{name} is not a readable image: {reason}") from exc
+        raise InvalidImage(f"{name} is not a readable image: {reason}") from exc
 
 
 def _check_pixels(image: Image.Image, max_pixels: int) -> None:
@@ -556,11 +558,11 @@ def _check_pixels(image: Image.Image, max_pixels: int) -> None:
 
 
 def _check_memory(source: Path | Buffer, size: tuple[int, int], kind: str | None) -> None:
-    """Refuse a request's picture before its pixels are allocated.  `kind`: Pillow's name of the file format."""
+    """Refuse a request's image before its pixels are allocated.  `kind`: Pillow's name of the file format."""
     needed_bytes = math.prod(size) * (COPIED_PIXEL_BYTES if kind in ("AVIF", "WEBP") else PIXEL_BYTES)
     if isinstance(source, Path):
         return
     what = f"decoding {size[0]}x{size[1]} pixels"
     if needed_bytes > max(BOMB_BYTES, BOMB_RATIO * len(source)):
-        raise InvalidPicture(f"{what} needs {needed_bytes / 1e6:.0f} MB, so it counts as a decompression bomb; send a smaller image")
+        raise InvalidImage(f"{what} needs {needed_bytes / 1e6:.0f} MB, so it counts as a decompression bomb; send a smaller image")
     check_free_memory(what, needed_bytes)

@@ -11,7 +11,7 @@ import struct
 from PIL import Image
 
 _FRAMES = frozenset({0xFFC0, 0xFFC2})
-"""Markers of baseline and of progressive pictures."""
+"""Markers of baseline and of progressive images."""
 _TABLES = frozenset({0xFFC4, 0xFFDB, 0xFFDD, 0xFFE0, 0xFFFE})
 """Markers of Huffman and quantisation tables, restart intervals, JFIF and comments."""
 _SCAN = 0xFFDA
@@ -44,5 +44,5 @@ def read_plain_size(data: bytes | memoryview) -> tuple[int, int] | None:
 
 
 def decode_plain(data: bytes | memoryview, size: tuple[int, int]) -> Image.Image:
-    """The picture in RGB.  `size` must be that of `read_plain_size`.  Raises ValueError if the file is damaged."""
+    """The image in RGB.  `size` must be that of `read_plain_size`.  Raises ValueError if the file is damaged."""
     return Image.frombytes("RGB", size, data, "jpeg", "RGB", "")

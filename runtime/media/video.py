@@ -52,7 +52,7 @@ _PLACE = re.compile(r"([\w.-]+|\[[\w:]+\])(:\d+)?")
 
 
 class VideoFrame(NamedTuple):
-    """One upright picture of a video."""
+    """One upright image of a video."""
 
     number: int
     """Number of the frame, from 0.  Dropped frames are counted too."""
@@ -107,7 +107,7 @@ def read_frames(source: str) -> Generator[VideoFrame]:
             for packet in packets:
                 try:
                     frames = track.decode(packet)
-                except av.FFmpegError:  # the picture recovers at the next key frame
+                except av.FFmpegError:  # the image recovers at the next key frame
                     log_state("a damaged packet of the video is skipped", {"source": name, "frame": number}, "warning")
                     continue
                 for frame in frames:
@@ -215,7 +215,7 @@ def _convert_frame(frame: av.VideoFrame, pixel_aspect: float) -> np.ndarray:
 
 
 def _open(source: str, stack: ExitStack) -> InputContainer:
-    """Open the source.  Raises FFmpeg's errors.  RTSP goes over TCP, because lost UDP packets smear the picture.
+    """Open the source.  Raises FFmpeg's errors.  RTSP goes over TCP, because lost UDP packets smear the image.
 
     An MP4 file is downloaded first if there is room.  Its index may be at its end, and not every server can go back from there.
     """

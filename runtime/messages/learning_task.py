@@ -24,13 +24,13 @@ class ModelFacts(Config, kw_only=True):
 
     version: Version
     input: TensorSpec
-    """Shape and dtype of one example, with a batch of one. Pictures are uint8 [1, C, H, W]."""
+    """Shape and dtype of one example, with a batch of one. Images are uint8 [1, C, H, W]."""
     input_name: str = ""
     """The keyword by which the network takes it. Empty: by position."""
-    pictures: dict[str, Any] | None = None
-    """The fields of a PictureSpec, for a model of pictures."""
+    images: dict[str, Any] | None = msgspec.field(name="pictures", default=None)
+    """The fields of a ImageSpec, for a model of images."""
     scales_pixels: bool = False
-    """Whether the network takes pictures as floats, normalised as `pictures` says."""
+    """Whether the network takes images as floats, normalised as `images` says."""
     is_channels_last: bool = False
     sampling_rate_hz: Count = 0
     """The sampling rate, for a model whose input is audio samples."""

@@ -104,9 +104,9 @@ class Submit(Tagged, kw_only=True):
     fresh: bool = False
     """Always compute the answer: no node uses or fills a cache or filter for this request."""
     max_similarity: Fraction = 1.0
-    """Largest structural similarity (SSIM) between the picture and what can be rebuilt of it from the data that leave the device."""
+    """Largest structural similarity (SSIM) between the image and what can be rebuilt of it from the data that leave the device."""
     with_output: bool = False
-    """Send the exit's output (a generator's picture, a classifier's logits) as a tensor behind the Outcome."""
+    """Send the exit's output (a generator's image, a classifier's logits) as a tensor behind the Outcome."""
     version: Version = ""
     """Version of the model for which the client prepares the input and reads the answer; empty: any. A device without it refuses."""
     frame_at_s: NotNegative | None = None
@@ -114,7 +114,7 @@ class Submit(Tagged, kw_only=True):
     label: Annotated[str, msgspec.Meta(max_length=MAX_LABEL_CHARS)] = ""
     """Name of the right class, if the client knows it. The device only compares the answer with it, and sends it nowhere."""
     wants_objects: WantsObjects = False
-    """For one picture and a detector: the output is float32 [N, 6], the objects of `find_objects`, in place of the network's tensors."""
+    """For one image and a detector: the output is float32 [N, 6], the objects of `find_objects`, in place of the network's tensors."""
     grace_s: NotNegative = 0.0
     """Time from the deadline to the timeout. 0 makes the deadline hard. Otherwise it is an SLO, and a later response has status `late`."""
     is_second_choice: bool = False

@@ -37,7 +37,7 @@ class Speed(msgspec.Struct, frozen=True, array_like=True):
     slowdowns: Annotated[tuple[tuple[Name, Slowdown], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)] = ()
     """(variant, slowdown of its stages) for each variant that was measured, the full model first."""
     decoding: Slowdown = 1.0
-    """Slowdown of decoding picture files, which a GPU does not help with."""
+    """Slowdown of decoding image files, which a GPU does not help with."""
     speedup: Annotated[float, msgspec.Meta(ge=1.0, le=MAX_SLOWDOWN)] = 1.0
     """Gain from several threads.  Stages take this many times as long beside other requests."""
     stage_percents: Annotated[tuple[tuple[Name, StagePercents], ...], msgspec.Meta(max_length=MAX_MEASURED_VARIANTS)] = ()

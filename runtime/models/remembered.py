@@ -118,8 +118,8 @@ def _infer_options(spec: ModelSpec) -> ModelOptions:
         "sampling_rate_hz": spec.sampling_rate_hz,
         "standardise": spec.standardises_sounds,
     }
-    if spec.pictures is not None:
-        values |= asdict(spec.pictures) | {"size": spec.input.shape[2:]}
+    if spec.images is not None:
+        values |= asdict(spec.images) | {"size": spec.input.shape[2:]}
 
     dataset = spec.dataset or ""
     return ModelOptions(

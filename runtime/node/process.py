@@ -42,7 +42,7 @@ from drlctl.runtime.core.events import Event, Instruction
 from drlctl.runtime.core.peers.cloud_choice import CloudChoice
 from drlctl.runtime.core.permissions import Permissions
 from drlctl.runtime.core.policy import Fallback, PolicyStore
-from drlctl.runtime.errors import DrlctlError, InvalidPicture, PeerLost, SystemFailure
+from drlctl.runtime.errors import DrlctlError, InvalidImage, PeerLost, SystemFailure
 from drlctl.runtime.host.event_loop import make_event_loop
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.runtime.host.limits import read_peak_memory_bytes
@@ -340,7 +340,7 @@ class NodeLoop:
     async def try_image(self, file: Payload, framing: tuple[int, Frame] | None) -> None:
         """Let the worker process read an image's header, or with `framing` decode it.
 
-        Raises InvalidPicture if that fails or crashes it, and SystemFailure if it cannot tell.
+        Raises InvalidImage if that fails or crashes it, and SystemFailure if it cannot tell.
         """
         number = -1 - next(self._request_ids)
         self._trials[number] = trial = self._loop.create_future()
@@ -348,7 +348,7 @@ class NodeLoop:
         try:
             inspected = await trial
             if inspected.error:
-                raise InvalidPicture(inspected.error)
+                raise InvalidImage(inspected.error)
             if inspected.is_skipped:
                 raise SystemFailure("the device cannot check the image; see `drlctl status`")
         finally:

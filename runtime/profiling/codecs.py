@@ -17,7 +17,7 @@ from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import make_answer_kind
 from drlctl.runtime.messages import TIERS, Decision, TensorSpec, Work
 from drlctl.runtime.profiling.profile import CodecProfile, VariantProfile, read_bits, write_bits
-from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
+from drlctl.runtime.transport.codecs import is_for_images, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack, unpack
 from drlctl.runtime.transport.frames import count_frame_bytes, seal
 
@@ -86,8 +86,8 @@ def time_codec(codec: str, samples: Sequence[Tensors]) -> np.ndarray:
 
 
 def _applies(codec: str, cut: int, *, files: bool) -> bool:
-    """Whether the codec changes what is sent at the cut.  `files`: inputs are picture files, which only codecs for pictures encode anew."""
-    if is_for_pictures(codec):
+    """Whether the codec changes what is sent at the cut.  `files`: inputs are image files, which only codecs for images encode anew."""
+    if is_for_images(codec):
         return cut == 0
     return cut > 0 or not files
 

@@ -33,7 +33,7 @@ def measure_lookup_s(inputs: Sequence[np.ndarray]) -> float:
 
 
 def measure_thumbnail_s(inputs: Sequence[np.ndarray], side: int, file_for: Manifest | None = None) -> float:
-    """Seconds for the thumbnail of one of these inputs; 0 if they are not pictures.  `file_for`: the model, if they are picture files."""
+    """Seconds for the thumbnail of one of these inputs; 0 if they are not images.  `file_for`: the model, if they are image files."""
     try:
         return _time_inspection_s(inputs, thumbnail_side=side, framing=file_for and file_for.framing)
     except InvalidTensor:

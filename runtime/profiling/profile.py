@@ -87,7 +87,7 @@ class VariantProfile(msgspec.Struct, frozen=True, kw_only=True):
     codecs: dict[str, CodecProfile] = {}
     """The codecs that the scenario allows, except identity."""
     reconstruction_nmse: tuple[float, ...] = ()
-    """Error of an attacker's reconstruction of the input from cut k, 0..S: 0 for the input itself, 1 for the mean picture.
+    """Error of an attacker's reconstruction of the input from cut k, 0..S: 0 for the input itself, 1 for the mean image.
 
     Empty unless measured with `drlctl profile --privacy`. Source: runtime/models/privacy/reconstruction.py.
     """
@@ -161,7 +161,7 @@ def list_tier_stages(cuts: tuple[int, int], end: int) -> tuple[tuple[Tier, int, 
 
 
 class FileProfile(msgspec.Struct, frozen=True, kw_only=True):
-    """Inputs that are picture files. They have different sizes, and are decoded where the first stage runs."""
+    """Inputs that are image files. They have different sizes, and are decoded where the first stage runs."""
 
     num_bytes: dict[str, tuple[int, ...]]
     """split -> size of each example's file."""
@@ -277,8 +277,8 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds for the fingerprint of any payload on the edge, emulated slowdown included; 0: not measured."""
     edge_lookup_s_per_byte: float = 0.0
     """Additional seconds per byte of the payload."""
-    takes_pictures: bool = False
-    """Whether the model's input is a picture, so that codecs for pictures were measured."""
+    takes_images: bool = msgspec.field(name="takes_pictures", default=False)
+    """Whether the model's input is an image, so that codecs for images were measured."""
     files: FileProfile | None = None
     """None: inputs are tensors."""
     job: JobProfile | None = None

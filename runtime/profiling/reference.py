@@ -1,6 +1,6 @@
 """The reference profile: a model on three tiers that are as fast as the host that built it.  It needs no running node.
 
-Times, sizes and accuracies are those of the manifest.  The model's examples add their results, the sizes of picture files, and codecs.
+Times, sizes and accuracies are those of the manifest.  The model's examples add their results, the sizes of image files, and codecs.
 Nodes report their speeds relative to these times (runtime/inference/speed.py).
 """
 
@@ -32,11 +32,11 @@ from drlctl.runtime.profiling.profile import (
     VariantProfile,
     write_bits,
 )
-from drlctl.runtime.transport.codecs import is_for_pictures, is_lossless
+from drlctl.runtime.transport.codecs import is_for_images, is_lossless
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 
 USUAL_FILE_BYTES = 50_000
-"""Assumed size of a picture file if there are no example files.  A prediction uses the size of each request's own file."""
+"""Assumed size of an image file if there are no example files.  A prediction uses the size of each request's own file."""
 USUAL_LINK = LinkProfile(rate_bytes_per_s=1.25e6, delay_s=0.01)
 """10 Mbit/s.  Predictions do not use it: they take the measured rates and delays from each observation."""
 USUAL_OVERHEADS = Overheads(base_s=2.6e-3, uplink_s=1.5e-3, wan_s=1.7e-3)
@@ -51,10 +51,10 @@ def build_manifest_profile(manifest: Manifest) -> Profile:
     A model without measured accuracies gets only the full variant.  Its last exit counts as always right, and the others as always wrong.
     """
     names = [name for name, info in manifest.variants.items() if info.accuracy] or [manifest.full_variant]
-    pictures = manifest.pictures
+    images = manifest.images
     files = None
-    if pictures is not None:
-        decode_s = (pictures.decode_s, pictures.decode_s_per_byte)
+    if images is not None:
+        decode_s = (images.decode_s, images.decode_s_per_byte)
         files = FileProfile(
             num_bytes=dict.fromkeys(SPLITS, (USUAL_FILE_BYTES,) * NUM_UNKNOWN_ANSWERS), decode_s=dict.fromkeys(TIERS, decode_s)
         )
@@ -74,7 +74,7 @@ def build_manifest_profile(manifest: Manifest) -> Profile:
         wan=USUAL_LINK,
         overheads=USUAL_OVERHEADS,
         memory_bytes={},
-        takes_pictures=pictures is not None,
+        takes_images=images is not None,
         files=files,
         machines=dict.fromkeys(TIERS, Machine(full_model_s=manifest.full_reference_s, emulated=False)),
         host_full_model_s=manifest.full_reference_s,
@@ -117,7 +117,7 @@ def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_f
         return profile
     variants = {name: _add_results(info, manifest, model_dir, name) for name, info in profile.variants.items()}
     examples = {split: load_sample(model_dir, split) for split in SPLITS}
-    codecs = [codec for codec in codecs if codec != IDENTITY and (profile.takes_pictures or not is_for_pictures(codec))]
+    codecs = [codec for codec in codecs if codec != IDENTITY and (profile.takes_images or not is_for_images(codec))]
     # Both stay empty for experiments with data: `profile_codecs` then tests every example, and the times stay those of this host.
     spoiled_shares = {}  # lossy codec -> the estimated share of right answers that it makes wrong
     to_reference = {}
@@ -130,7 +130,7 @@ def build_reference_profile(model_dir: Path, codecs: Sequence[str] = (), *, is_f
     for name, info in variants.items():
         measured = profile_codecs(engine, examples, name, info, codecs, spoiled_shares, of_input)
         variants[name] = replace(info, codecs={codec: one.scale_times(to_reference) for codec, one in measured.items()})
-    # Requests carry no picture files if the model takes no pictures, or if an experiment sends examples that are stored as tensors.
+    # Requests carry no image files if the model takes no images, or if an experiment sends examples that are stored as tensors.
     if profile.files is None or (is_for_experiments and examples[SPLITS[0]].count_file_bytes() is None):
         return replace(profile, variants=variants, files=None)
     sizes = {split: _list_input_bytes(part) for split, part in examples.items()}

@@ -30,7 +30,7 @@ from drlctl.runtime.artifacts.reading import CLASS, PROBABILITIES
 from drlctl.runtime.config.factories import import_from_here
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
-from drlctl.runtime.media.images import PictureSpec, is_picture
+from drlctl.runtime.media.images import ImageSpec, is_image
 from drlctl.runtime.messages import FitJob, ModelFacts, NetworkSpec
 from drlctl.runtime.models.added.hub_architectures import read_architecture
 from drlctl.runtime.models.added.spec import HUB_FACTORY
@@ -178,16 +178,16 @@ def _load_served_network(spec: ModelSpec, num_classes: int) -> nn.Module:
 
 def _collect_input_facts(spec: ModelSpec, version: str) -> ModelFacts:
     own = spec.own_inputs[0] if spec.is_untouched else None
-    pictures = spec.pictures or (PictureSpec() if own is None and is_picture(spec.input.shape, spec.input.dtype) else None)
+    images = spec.images or (ImageSpec() if own is None and is_image(spec.input.shape, spec.input.dtype) else None)
     if spec.input.shape[:1] != (1,):
         raise InvalidModel(f"a job needs an input whose first axis is the batch, and {spec.name} has {list(spec.input.shape)}")
     return ModelFacts(
         version=version,
         input=spec.input,
         input_name=spec.input_name or "",
-        pictures=msgspec.json.decode(msgspec.json.encode(pictures)),
+        images=msgspec.json.decode(msgspec.json.encode(images)),
         scales_pixels=spec.scale_pixels and (own is None or own.dtype != "uint8"),
-        is_channels_last=pictures is not None and own is not None and is_channels_last(own),
+        is_channels_last=images is not None and own is not None and is_channels_last(own),
         sampling_rate_hz=spec.sampling_rate_hz,
         standardises_sounds=spec.standardises_sounds,
         has_softmax=spec.reading.scores == PROBABILITIES,

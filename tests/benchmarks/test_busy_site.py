@@ -20,8 +20,8 @@ from tests.runtime.models.onnx_files import COLOURS, EYE, paint, write
 @pytest.mark.parametrize(("faults", "mbit", "num_done"), [((), 100, 12.5), ((Fault("frozen", 0, 0.5),), 100, 7.5), ((), 0.008, 3.5)])
 def test_the_bound_by_hand(faults: tuple[Fault, ...], mbit: float, num_done: float, tmp_path: Path) -> None:
     """Of 20 requests at once, the server does 10 by the deadline, and the device 2.5.  The slow link carries one."""
-    (tmp_path / "picture").write_bytes(bytes(1000))
-    arrivals = [Arrival(0.0, 0, tmp_path / "picture")] * 20
+    (tmp_path / "image").write_bytes(bytes(1000))
+    arrivals = [Arrival(0.0, 0, tmp_path / "image")] * 20
     assert 20 * compute_bound(Situation(1, 20, faults=faults), arrivals, [mbit], 0.1) == pytest.approx(num_done, abs=0.06)
 
 

@@ -152,10 +152,10 @@ def test_daemon(run: Run) -> None:
 def test_exits(run: Run) -> None:
     torch.save(test_transfer.pretrained().state_dict(), "weights.pt")
     for number in range(120):
-        file = Path("pictures", str(number % 2), f"{number}.png")
+        file = Path("images", str(number % 2), f"{number}.png")
         file.parent.mkdir(parents=True, exist_ok=True)
         Image.new("RGB", (32, 32), (number, 200 * (number % 2), 0)).save(file)
-    assert "| trained |" in run(f"exits weights.pt pictures --network {test_transfer.FACTORY} --epochs 1")
+    assert "| trained |" in run(f"exits weights.pt images --network {test_transfer.FACTORY} --epochs 1")
 
 
 def test_fleets(run: Run) -> None:

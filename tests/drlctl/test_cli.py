@@ -108,8 +108,8 @@ CASES = {
     "no profile": (65, ("train", "--profile", "{tmp}/nothing.json")),
     "bad profile": (65, ("evaluate", "--profile", "{bad_scenario}")),
     "no run": (65, ("report", "{tmp}")),
-    "nobody there": (69, ("infer", "{picture}")),
-    "nobody at that address": (69, ("infer", "{picture}", "--address", "tcp://127.0.0.1:1")),
+    "nobody there": (69, ("infer", "{image}")),
+    "nobody at that address": (69, ("infer", "{image}", "--address", "tcp://127.0.0.1:1")),
     "no such command": (2, ("launch",)),
     "no such option": (2, ("doctor", "--fast")),
     "wrong type": (2, ("train", "--profile", "x", "--n-timesteps", "many")),
@@ -129,7 +129,7 @@ def test_exit_codes(what: str, tmp_path: Path, bundle_path: Path, run_here: RunH
     bad_bundle = tmp_path / "bad-bundle"
     bad_bundle.mkdir()
     (bad_bundle / "manifest.json").write_text("{}")
-    places = {"tmp": tmp_path, "bad_scenario": bad_scenario, "bad_bundle": bad_bundle, "bundle": bundle_path, "picture": tmp_path / "x.png"}
+    places = {"tmp": tmp_path, "bad_scenario": bad_scenario, "bad_bundle": bad_bundle, "bundle": bundle_path, "image": tmp_path / "x.png"}
     code, arguments = CASES[what]
     given = [argument.format(**places) for argument in arguments]
     done = run_cli(*given) if what in IN_A_PROCESS else run_here(*given, cwd=tmp_path)

@@ -54,14 +54,14 @@ def output(*arguments: str) -> str:
 def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
     body = f"first = Conv(image, same)  x = Conv(first, same)  {COLOURS}  y = MatMul(rgb, order)"
     file = write(tmp_path, f"(float[1,3,16,16] image) => (float[1,3] y) {{ {body} }}", same=EYE[:, :, None, None], order=EYE[::-1])
-    pictures = paint(tmp_path, blue="blue", green="lime", red="red")
-    added = json.loads(output("models", "add", str(file), "--data", pictures, "--json"))
+    images = paint(tmp_path, blue="blue", green="lime", red="red")
+    added = json.loads(output("models", "add", str(file), "--data", images, "--json"))
     assert list(added["variants"]) == ["fp32"]
     assert added["variants"]["fp32"]["accuracy"] == [1.0]
     assert "no layer gains time" in output("models", "show", "net")
     assert added["version"] in output("models", "list", "--wide")
     with up(tmp_path, "calm", "--model", "net"):
-        answer = json.loads(output("infer", f"{pictures}/red/0.png", "--deadline", "30", "--json"))
+        answer = json.loads(output("infer", f"{images}/red/0.png", "--deadline", "30", "--json"))
     assert (answer["answer"], answer["exact"], answer["produced_by"]) == ("red", True, "full model")
 
 
@@ -69,8 +69,8 @@ def test_an_onnx_file_is_added_and_served(tmp_path: Path) -> None:
 def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
     file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, order) }}", order=EYE[::-1])
-    pictures = paint(tmp_path, blue="blue", green="lime", red="red")
-    output("models", "add", str(file), "--data", pictures)
+    images = paint(tmp_path, blue="blue", green="lime", red="red")
+    output("models", "add", str(file), "--data", images)
     own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
     with running(tmp_path / "edge", "init", "net", *own) as init:
         token = next(line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
@@ -79,7 +79,7 @@ def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pyt
         with running(tmp_path / "pi", "join", token, "--name", "pi", "--listen", free_address(), "--http", "127.0.0.1:0") as device:
             assert "ready" in device.stdout.readline(), (tmp_path / "pi" / "log").read_text()
             for command, text in (
-                (("infer", f"{pictures}/red/0.png", "--deadline", "30"), "red"),
+                (("infer", f"{images}/red/0.png", "--deadline", "30"), "red"),
                 (("status",), "pi"),
                 (("doctor",), "site"),
             ):
@@ -91,11 +91,11 @@ def test_a_machine_joins_without_the_extra_site(tmp_path: Path, monkeypatch: pyt
 def test_another_model_is_served_as_a_variant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     monkeypatch.setitem(ENVIRONMENT, "DRLCTL_MODELS", str(tmp_path / "models"))
-    pictures = colours(tmp_path)
-    add(tmp_path, "coarse", f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}", pictures, HALF_BLIND, **PLAIN)
+    images = colours(tmp_path)
+    add(tmp_path, "coarse", f"{SIGNATURE.replace('16', '8')} {{ {BODY} }}", images, HALF_BLIND, **PLAIN)
     large = write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1])
-    assert "* small" in output("models", "add", str(large), "--data", pictures, "--variant", "small=coarse", "--name", "colours")
-    red = Path(pictures, "test", "red", "0.png")
+    assert "* small" in output("models", "add", str(large), "--data", images, "--variant", "small=coarse", "--name", "colours")
+    red = Path(images, "test", "red", "0.png")
     with up(tmp_path, "calm", "--model", "colours"), Client() as client:
         for cuts in ("d0-e0", "d1-e1", "d0-e0 jpeg75"):
             small = client.infer(red, decision=f"small x0 {cuts}", deadline_s=30)

@@ -43,7 +43,7 @@ _SPEED = {"device": 1.0, "edge": 6.0, "cloud": 20.0}
 def with_techniques(scenario: Scenario, techniques: Techniques = TECHNIQUES) -> Scenario:
     """A built-in model's scenario whose decisions have these options."""
     lossy = LossyConfig(always=("all", "confident-exits")) if techniques.early_exit else scenario.lossy
-    return msgspec.structs.replace(scenario, codecs=(*techniques.codecs[1:], *techniques.picture_codecs), lossy=lossy)
+    return msgspec.structs.replace(scenario, codecs=(*techniques.codecs[1:], *techniques.image_codecs), lossy=lossy)
 
 
 def make_scenario() -> Scenario:
@@ -112,7 +112,7 @@ def with_cascade(profile: Profile) -> Profile:
 
 
 def with_files(profile: Profile) -> Profile:
-    """The profile with picture files of 2 to 40 kB as inputs, and the codec webp30, which takes 3 ms on the device."""
+    """The profile with image files of 2 to 40 kB as inputs, and the codec webp30, which takes 3 ms on the device."""
     rng = np.random.default_rng(5)
     sizes = {split: tuple(rng.integers(2_000, 40_000, NUM_EXAMPLES).tolist()) for split in ("validation", "test")}
     files = FileProfile(num_bytes=sizes, decode_s={tier: (0.002 / speed, 1e-7 / speed) for tier, speed in _SPEED.items()})
@@ -127,11 +127,11 @@ def with_files(profile: Profile) -> Profile:
         )
         others = {codec: _without_first_cut(measured) for codec, measured in info.codecs.items()}
         variants[name] = msgspec.structs.replace(info, codecs=others | {"webp30": webp})
-    return msgspec.structs.replace(profile, files=files, variants=variants, takes_pictures=True)
+    return msgspec.structs.replace(profile, files=files, variants=variants, takes_images=True)
 
 
 def _without_first_cut(codec: CodecProfile) -> CodecProfile:
-    """The codec as measured with picture files, to which it does not apply."""
+    """The codec as measured with image files, to which it does not apply."""
 
     def nothing_first(seconds: dict[str, tuple[float, ...]]) -> dict[str, tuple[float, ...]]:
         return {tier: (0.0, *each[1:]) for tier, each in seconds.items()}

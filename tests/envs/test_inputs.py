@@ -19,12 +19,12 @@ from drlctl.envs.inputs import (
     draw_examples,
     draw_perturbed,
     perturb,
-    perturb_picture,
+    perturb_image,
 )
 from drlctl.envs.workload import WorkloadConfig, draw_requests
 from drlctl.runtime.errors import InvalidTensor
 
-PICTURE = np.random.default_rng(0).integers(40, 216, (1, 1, 16, 16)).astype(np.uint8)
+IMAGE = np.random.default_rng(0).integers(40, 216, (1, 1, 16, 16)).astype(np.uint8)
 
 
 @pytest.mark.parametrize(("seed", "digest"), [(1, "d8e6eeb1eb3c423e"), (7, "1e6905775f59f150"), (1001, "c11c703e1f8d286b")])
@@ -46,7 +46,7 @@ def test_inputs_never_change_the_arrivals(
     exponent: float | None, frames: float, perturbation: PerturbationName, seed: int, num_examples: int
 ) -> None:
     """The choice of inputs is reproducible and does not change arrival times."""
-    inputs = InputsConfig(zipf_exponent=exponent, frames_per_picture=frames, perturbation=perturbation, perturbed_fraction=0.5)
+    inputs = InputsConfig(zipf_exponent=exponent, frames_per_image=frames, perturbation=perturbation, perturbed_fraction=0.5)
     config = WorkloadConfig(num_requests=40, inputs=inputs)
     requests, again = draw_requests(config, seed, num_examples), draw_requests(config, seed, num_examples)
     np.testing.assert_array_equal(requests.arrival_s, draw_requests(WorkloadConfig(num_requests=40), seed, num_examples).arrival_s)
@@ -77,7 +77,7 @@ def test_an_exponent_of_zero_is_uniform() -> None:
 
 def test_a_scene_lasts_as_many_requests_as_said() -> None:
     """The mean number of consecutive requests with the same image is as configured."""
-    examples = draw_examples(InputsConfig(frames_per_picture=5.0), np.random.default_rng(2), 100_000, 10_000)
+    examples = draw_examples(InputsConfig(frames_per_image=5.0), np.random.default_rng(2), 100_000, 10_000)
     assert 100_000 / (1 + np.count_nonzero(np.diff(examples))) == pytest.approx(5.0, rel=0.03)
 
 
@@ -89,13 +89,13 @@ def test_the_share_of_perturbed_requests_is_as_said() -> None:
 
 
 @pytest.mark.parametrize("name", get_args(PerturbationName))
-def test_a_perturbation_keeps_the_kind_of_picture(name: PerturbationName) -> None:
+def test_a_perturbation_keeps_the_kind_of_image(name: PerturbationName) -> None:
     """A perturbation is reproducible, keeps shape and dtype, and does not change its input."""
-    before = PICTURE.copy()
+    before = IMAGE.copy()
     config = InputsConfig(perturbation=name)
-    one, same, other = (perturb_picture(config, 3, index, PICTURE) for index in (5, 5, 6))
-    assert (one.shape, one.dtype) == (PICTURE.shape, PICTURE.dtype)
-    np.testing.assert_array_equal(PICTURE, before)
+    one, same, other = (perturb_image(config, 3, index, IMAGE) for index in (5, 5, 6))
+    assert (one.shape, one.dtype) == (IMAGE.shape, IMAGE.dtype)
+    np.testing.assert_array_equal(IMAGE, before)
     np.testing.assert_array_equal(one, same)
     assert (one == other).all() == (name == "none")
 
@@ -103,17 +103,17 @@ def test_a_perturbation_keeps_the_kind_of_picture(name: PerturbationName) -> Non
 def test_perturbations_are_as_small_as_they_say() -> None:
     """Each perturbation changes images by as much as its constant allows."""
     rng = np.random.default_rng(4)
-    steps = perturb("brightness", PICTURE, rng).astype(int) - PICTURE
+    steps = perturb("brightness", IMAGE, rng).astype(int) - IMAGE
     assert np.ptp(steps) <= 1
     assert np.abs(steps).max() <= BRIGHTNESS_LEVELS + 0.5
     levels = perturb("noise", np.full((1, 1, 100, 100), 128, np.uint8), rng).astype(float)
     assert levels.std() == pytest.approx(NOISE_LEVELS, rel=0.05)
-    moved = {perturb("shift", PICTURE, rng).tobytes() for _ in range(200)}
-    assert PICTURE.tobytes() in moved
+    moved = {perturb("shift", IMAGE, rng).tobytes() for _ in range(200)}
+    assert IMAGE.tobytes() in moved
     assert len(moved) == (2 * SHIFT_PIXELS + 1) ** 2
 
 
-def test_what_is_no_picture_is_refused() -> None:
+def test_what_is_no_image_is_refused() -> None:
     """A tensor that is no uint8 image cannot be perturbed."""
     with pytest.raises(InvalidTensor, match="uint8 images"):
         perturb("noise", np.zeros((1, 8), dtype=np.float32), np.random.default_rng(0))

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 FLEET = drlctl.load_scenario("congested", settings=["topology.num_devices=3", "workload.num_requests=8"])
 
 
-@pytest.mark.filterwarnings("ignore::UserWarning")  # it recommends arrays as observations, names like player_0, and pictures
+@pytest.mark.filterwarnings("ignore::UserWarning")  # it recommends arrays as observations, names like player_0, and images
 def test_it_passes_the_tests_of_pettingzoo() -> None:
     pettingzoo_test.api_test(drlctl.make_pettingzoo(FLEET), num_cycles=100)
     pettingzoo_test.seed_test(lambda: drlctl.make_pettingzoo(FLEET), num_cycles=20)

@@ -265,7 +265,7 @@ def test_the_vectorised_environment_follows_gymnasium() -> None:
 
 
 @pytest.mark.slow
-def test_a_picture_of_each_step(cost_model: CostModel) -> None:
+def test_a_image_of_each_step(cost_model: CostModel) -> None:
     """`render` returns an array, whose content changes with the decisions; without a render mode it returns nothing."""
     made = OffloadEnv(EventSystem(busy_scenario(), make_profile()), cost_model, render_mode="rgb_array")
     made.reset(seed=1)

@@ -152,7 +152,7 @@ def test_a_scenario_says_how_its_inputs_repeat() -> None:
     """Inputs are configured in a table of the workload, and errors name the wrong key."""
     data = {"name": "any", "workload": {"inputs": {"zipf_exponent": 0.8, "perturbation": "noise"}}}
     assert decode_config(data, Scenario, "test").workload.inputs == InputsConfig(zipf_exponent=0.8, perturbation="noise")
-    for wrong, word in (({"zipf": 1}, "zipf_exponent, frames"), ({"perturbation": "blur"}, "blur"), ({"frames_per_picture": 0.5}, ">= 1")):
+    for wrong, word in (({"zipf": 1}, "zipf_exponent, frames"), ({"perturbation": "blur"}, "blur"), ({"frames_per_image": 0.5}, ">= 1")):
         with pytest.raises(InvalidConfig, match=word):
             decode_config({"name": "any", "workload": {"inputs": wrong}}, Scenario, "test")
 

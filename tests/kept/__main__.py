@@ -71,19 +71,19 @@ def keep_messages(folder: Path) -> None:
 
 
 def keep_model(folder: Path, scratch: Path) -> None:
-    """A classifier of pictures with random weights, as `drlctl models add` builds it, and its profile."""
+    """A classifier of images with random weights, as `drlctl models add` builds it, and its profile."""
     rng = np.random.default_rng(0)
     shapes = {"first": (4, 3, 3, 3), "second": (4, 4, 3, 3), "last": (4, 2)}
     file = write(scratch, NETWORK, **{name: rng.normal(0.05, 0.2, shape).astype(np.float32) for name, shape in shapes.items()})
     options = ModelOptions(data=paint(scratch, blue="blue", red="red"), variants=("fp32", "fp16"))
     model = shutil.copytree(build_spec(add_spec(str(file), options), scratch), folder / "model")
-    picture = io.BytesIO()
-    Image.fromarray(rng.integers(0, 256, (16, 16, 3), np.uint8)).save(picture, "png")
+    image = io.BytesIO()
+    Image.fromarray(rng.integers(0, 256, (16, 16, 3), np.uint8)).save(image, "png")
     engine = Engine(model)
     manifest = engine.manifest
-    inputs = [manifest.decode(np.frombuffer(picture.getvalue(), np.uint8))]
+    inputs = [manifest.decode(np.frombuffer(image.getvalue(), np.uint8))]
     outputs = {variant: engine.run(variant, 0, manifest.num_stages, 0, inputs)[0].ravel().tolist() for variant in manifest.variants}
-    write_lines(folder / "answers.json", KeptAnswers(manifest.version, picture.getvalue(), outputs))
+    write_lines(folder / "answers.json", KeptAnswers(manifest.version, image.getvalue(), outputs))
     save_profile(profile := build_reference_profile(model), folder / "profile.json")
     write_lines(folder / "profile-values.json", plain(profile))
 

@@ -37,7 +37,7 @@ class KeptMessages(msgspec.Struct):
 
 class KeptAnswers(msgspec.Struct):
     version: str
-    picture: bytes
+    image: bytes
     outputs: dict[str, list[float]]
     """By variant."""
 

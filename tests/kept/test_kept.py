@@ -96,7 +96,7 @@ def test_the_model_has_its_version_and_gives_its_answers_at_every_cut(folder: Pa
     manifest = engine.manifest
     assert manifest.version == kept.version, ADVICE
     assert_new_fields_are_empty(manifest, folder / "model" / "manifest.json", NOT_IN_VERSION)
-    inputs = [manifest.decode(np.frombuffer(kept.picture, np.uint8))]
+    inputs = [manifest.decode(np.frombuffer(kept.image, np.uint8))]
     for variant, expected in kept.outputs.items():
         for cut in range(manifest.num_stages):
             tensors = engine.run(variant, 0, cut, None, inputs) if cut else inputs

@@ -68,7 +68,7 @@ def caching_device(
     return device
 
 
-def picture(level: int = 0) -> np.ndarray:
+def image(level: int = 0) -> np.ndarray:
     return np.array([[[[level, 255 - level], [level // 2, 7]]]], dtype=np.uint8)
 
 

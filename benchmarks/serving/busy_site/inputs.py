@@ -1,4 +1,4 @@
-"""The inputs in the work folder: models, pictures, the untouched models' answers, and the rivals' certificate."""
+"""The inputs in the work folder: models, images, the untouched models' answers, and the rivals' certificate."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from benchmarks.serving.busy_site.quotas import time_probe
 from benchmarks.serving.busy_site.rival import PlainModel, load_model
 from benchmarks.serving.busy_site.sequences import LENGTHS, write_encoder, write_sequences
 from drlctl.runtime.artifacts.manifest import load_manifest, name_segment, read_stored
-from drlctl.runtime.media.images import find_all_pictures
+from drlctl.runtime.media.images import find_all_images
 
-PICTURES = {"small": (600, 256, 85), "large": (200, 768, 80), "scenes": (300, 256, 85), "examples": (100, 256, 85)}
-"""Folder -> the number of its pictures, their side and their JPEG quality."""
+IMAGES = {"small": (600, 256, 85), "large": (200, 768, 80), "scenes": (300, 256, 85), "examples": (100, 256, 85)}
+"""Folder -> the number of its images, their side and their JPEG quality."""
 PREPROCESSING = "--unlabelled examples --fit stretch --interpolation bilinear"
 OPTIONS = {
     "classifier": PREPROCESSING,
@@ -40,7 +40,7 @@ FOLDERS = {"classifier": ("small", "large"), "detector": ("scenes",), "encoder":
 def prepare_inputs(work: Path, photos: Path, models: dict[str, Path], *, with_encoder: bool) -> None:
     """Make what the folder lacks."""
     if not (work / "tls.pem").exists():
-        write_pictures(work, photos)
+        write_images(work, photos)
         write_certificate(work)
     for name, file in models.items():
         if not (work / f"{name}.json").exists():
@@ -57,12 +57,12 @@ def write_certificate(work: Path) -> None:
     (work / "tls.pem").write_bytes(subprocess.run(command.split(), capture_output=True, check=True).stdout)
 
 
-def write_pictures(work: Path, photos: Path) -> None:
+def write_images(work: Path, photos: Path) -> None:
     """The folders share photographs only if there are too few.  A photograph in a folder that is named by a number has that label."""
-    files = find_all_pictures(photos)
+    files = find_all_images(photos)
     random.Random(0).shuffle(files)
     labels = {}
-    for folder, (count, side, quality) in PICTURES.items():
+    for folder, (count, side, quality) in IMAGES.items():
         (work / folder).mkdir(parents=True, exist_ok=True)
         for index, file in enumerate(files[:count]):
             with Image.open(file) as photo:
@@ -74,7 +74,7 @@ def write_pictures(work: Path, photos: Path) -> None:
 
 
 def add_model(work: Path, name: str) -> None:
-    """Give a model to drlctl and to the rivals.  The detector keeps only the pictures in which it finds something."""
+    """Give a model to drlctl and to the rivals.  The detector keeps only the images in which it finds something."""
     file = work / f"{name}.onnx"
     run_models_add(work, f"{name}.onnx --name {name} {OPTIONS[name]}")
     model = load_model(file)
@@ -143,11 +143,11 @@ def run_models_add(work: Path, words: str, *more: str) -> None:
 
 
 def count_probes(work: Path, name: str) -> float:
-    """The time of a model for a small picture, in probes (quotas.py).  The folder keeps it, so that all runs have the same speeds."""
+    """The time of a model for a small image, in probes (quotas.py).  The folder keeps it, so that all runs have the same speeds."""
     kept = work / f"{name}.probes"
     if not kept.exists():
         model = PlainModel(work / f"{name}.onnx")
-        picture = (work / "small" / "0.jpg").read_bytes()
-        timer = timeit.Timer(lambda: model.answer(picture), timer=time.thread_time)
+        image = (work / "small" / "0.jpg").read_bytes()
+        timer = timeit.Timer(lambda: model.answer(image), timer=time.thread_time)
         kept.write_text(str(median(timer.timeit(1) / time_probe() for _ in range(100))))
     return float(kept.read_text())

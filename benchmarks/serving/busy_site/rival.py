@@ -38,28 +38,28 @@ class PlainModel:
         self._side = self._input.shape[-1]
         self._is_detector = len(self._session.get_outputs()[0].shape) == 3
 
-    def _resize(self, picture: Image.Image) -> Image.Image:
-        return picture.convert("RGB").resize((self._side, self._side), Image.Resampling.BILINEAR)
+    def _resize(self, image: Image.Image) -> Image.Image:
+        return image.convert("RGB").resize((self._side, self._side), Image.Resampling.BILINEAR)
 
-    def prepare(self, picture: Image.Image) -> dict[str, np.ndarray]:
-        values = np.asarray(self._resize(picture), np.float32) / 255
+    def prepare(self, image: Image.Image) -> dict[str, np.ndarray]:
+        values = np.asarray(self._resize(image), np.float32) / 255
         if not self._is_detector:
             values = (values - MEAN) / STD
         return {self._input.name: values.transpose(2, 0, 1)[None]}
 
     def shrink(self, file: bytes) -> bytes:
-        """The picture as a JPEG file with the size of the input."""
+        """The image as a JPEG file with the size of the input."""
         smaller = io.BytesIO()
         self._resize(Image.open(io.BytesIO(file))).save(smaller, "JPEG", quality=90)
         return smaller.getvalue()
 
     def answer(self, file: bytes) -> Answer:
         """The class or the objects, with the names that drlctl's JSON has."""
-        picture = Image.open(io.BytesIO(file))
-        output = self._session.run(None, self.prepare(picture))[0][0]
+        image = Image.open(io.BytesIO(file))
+        output = self._session.run(None, self.prepare(image))[0][0]
         if not self._is_detector:
             return {"answer": str(output.argmax()), "objects": []}
-        sides = np.tile(picture.size, 2)
+        sides = np.tile(image.size, 2)
         objects = [{"number": number, "corners": ((box / self._side).clip(0, 1) * sides).tolist()} for number, box in find_boxes(output)]
         return {"answer": None, "objects": objects}
 
@@ -186,5 +186,5 @@ if __name__ == "__main__":
     parser.add_argument("--server", action="append", default=[], metavar="URL")
     parser.add_argument("--room", type=int, default=4, help="requests on a server from which the device helps")
     parser.add_argument("--cheap", type=Path, help="the model for requests whose header Backend ends in -cheap")
-    parser.add_argument("--shrink", action="store_true", help="send pictures with the size of the model's input")
+    parser.add_argument("--shrink", action="store_true", help="send images with the size of the model's input")
     asyncio.run(serve(parser.parse_args()))

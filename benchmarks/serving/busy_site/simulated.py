@@ -40,7 +40,7 @@ from drlctl.runtime.node.build import Equipment, Machine, build_machine
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.node.workers.speed_meter import CHECK_S
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import is_for_images
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 NOISE = 0.07
@@ -142,16 +142,16 @@ class Host(VirtualNode):
         now_s = self._clock.now_s
         manifest = self._site.model.manifest
         reference_s = run.scale * manifest.sum_reference_s(run.variant, run.start, run.stop, run.exit)
-        if manifest.pictures is not None and run.start == 0:
-            reference_s += manifest.pictures.estimate_reference_s(len(run.payload.frames[0]))
-        if run.stop == 0 and is_for_pictures(run.codec):
+        if manifest.images is not None and run.start == 0:
+            reference_s += manifest.images.estimate_reference_s(len(run.payload.frames[0]))
+        if run.stop == 0 and is_for_images(run.codec):
             reference_s += self._site.model.profile.variants[run.variant].codecs[run.codec].encode_s["device"][0]
         work_s = self._slowdown * reference_s * self._site.rng.lognormvariate(0, NOISE)
         end_s = find_end_s(partial(self._site.find_cpu_share, self._name), now_s, work_s)
         variant = manifest.variants[run.variant]
         specs = variant.cuts[run.stop] if run.exit is None else variant.outputs[run.exit]
         payload = pack([np.zeros(spec.shape, spec.dtype) for spec in specs])
-        if run.stop == 0 and is_for_pictures(run.codec):
+        if run.stop == 0 and is_for_images(run.codec):
             payload = pack([manifest.decode(np.frombuffer(run.payload.frames[0], np.uint8))], run.codec)
         self._running = Computed(
             request_id=run.request_id, payload=payload, exit=run.exit, started_at_s=now_s, finished_at_s=end_s, at_s=end_s
@@ -257,8 +257,8 @@ def main() -> None:
     given = parser.parse_args()
     load_model = cache(partial(SiteModel, given.work, degrades=given.degrade, without=given.without))
     manifest = load_manifest(find_model_folder(given.work, "classifier"))
-    assert manifest.pictures is not None
-    slowdown = SERVER_S / (manifest.full_reference_s + manifest.pictures.estimate_reference_s((given.work / "small/0.jpg").stat().st_size))
+    assert manifest.images is not None
+    slowdown = SERVER_S / (manifest.full_reference_s + manifest.images.estimate_reference_s((given.work / "small/0.jpg").stat().st_size))
     print(f"{'SIMULATED, %':14}  on time   urgent  offloaded  failover   exact  agreement")
     for row in given.situations:
         situation = SITUATIONS[row]

@@ -1,4 +1,4 @@
-"""The systems that are compared.  Each takes pictures over HTTP on every device, and encrypts what crosses the link."""
+"""The systems that are compared.  Each takes images over HTTP on every device, and encrypts what crosses the link."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from scipy.special import log_softmax
 from benchmarks.serving.busy_site.inputs import export_variants, run_models_add, write_certificate
 from benchmarks.serving.busy_site.rival import PlainModel
 from drlctl.runtime.host.threads import map_in_threads
-from drlctl.runtime.media.images import find_all_pictures
+from drlctl.runtime.media.images import find_all_images
 
 MODEL = "classifier"
 PREPROCESSING = "--fit stretch --interpolation bilinear"
@@ -42,9 +42,9 @@ def read_product(file: Path) -> str:
 
 def prepare_inputs(work: Path, network: Path, shop: Path, held_out: Path) -> Photos:
     """Make what the folder lacks."""
-    usual = _copy([*find_all_pictures(shop / "train"), *find_all_pictures(shop / "test")], work, "usual")
-    unseen = _copy(find_all_pictures(held_out), work, "held-out")
-    other_visits = _copy(find_all_pictures(shop / "val"), work, "visit")
+    usual = _copy([*find_all_images(shop / "train"), *find_all_images(shop / "test")], work, "usual")
+    unseen = _copy(find_all_images(held_out), work, "held-out")
+    other_visits = _copy(find_all_images(shop / "val"), work, "visit")
     if not (work / f"{MODEL}.json").exists():
         write_certificate(work)
         _write_shop_model(work, network, usual, [*unseen, *other_visits])

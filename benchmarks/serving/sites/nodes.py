@@ -22,7 +22,7 @@ from drlctl.fronts.http.api import MAX_UNANSWERED
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.generalist import SCENARIO, make_general_policy
 from drlctl.policy.model_policy import ModelPolicy
-from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, SegmentFile, VariantInfo, name_segment
+from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, SegmentFile, VariantInfo, name_segment
 from drlctl.runtime.core import events
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.policy import RequestLimits
@@ -67,7 +67,7 @@ def build_manifest(model: ModelSpec) -> Manifest:
         num_stages=2,
         exit_ends=(2,),
         variants=variants,
-        pictures=PictureInput(decode_s=REFERENCE_DECODE_S),
+        images=ImageInput(decode_s=REFERENCE_DECODE_S),
         dataset="",
         built_on="",
     )

@@ -18,7 +18,7 @@ import numpy as np
 from drlctl.client.answers import Answer
 from drlctl.client.client import Client
 from drlctl.fronts.frigate.decoding import LAYOUTS_OF_TYPE, decode_outputs, select_objects
-from drlctl.fronts.frigate.protocol import READY, Header, describe_losses, encode_status, to_picture, to_rows
+from drlctl.fronts.frigate.protocol import READY, Header, describe_losses, encode_status, to_image, to_rows
 from drlctl.fronts.frigate.received import ReceivedModels
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, PeerLost, UnknownModel
@@ -103,16 +103,16 @@ class Detector:
                 if self._received is None or not self._received.has(file_name):
                     raise
                 return [to_rows(*self._received.detect(tensor, header.model_type))]
-            picture = to_picture(tensor, manifest)
-        found, answer = self._find_objects(picture, manifest, header.model_type, deadline_at_s)
-        return [*describe_losses(answer.outcome.losses), to_rows(found, *picture.shape[:2])]
+            image = to_image(tensor, manifest)
+        found, answer = self._find_objects(image, manifest, header.model_type, deadline_at_s)
+        return [*describe_losses(answer.outcome.losses), to_rows(found, *image.shape[:2])]
 
-    def _find_objects(self, picture: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float) -> tuple[np.ndarray, Answer]:
+    def _find_objects(self, image: np.ndarray, manifest: Manifest, model_type: str, deadline_at_s: float) -> tuple[np.ndarray, Answer]:
         """The objects that Frigate would find.  If the model is not of `model_type`, the objects that drlctl's own decoding finds."""
-        height, width, _ = picture.shape
+        height, width, _ = image.shape
         ask = partial(
             self._client.infer,
-            picture,
+            image,
             model=manifest.model,
             deadline_s=max(1e-3, deadline_at_s - time.perf_counter()),
             bgr=manifest.frame.spec.colours == "bgr",  # Frigate is configured for the model, and sends its order
@@ -127,7 +127,7 @@ class Detector:
             outputs = list(answer.tensors.values())
             logits, boxes = (outputs[index] for index in manifest.reading.outputs)
             found = decode_outputs([boxes, logits], model_type, manifest.frame[:2])
-            found[:, :4] = manifest.frame.to_picture(found[:, :4], width, height, clip=False)
+            found[:, :4] = manifest.frame.to_image(found[:, :4], width, height, clip=False)
             return found, answer
         answer = ask(duplicates=is_of_type)
         found = np.array([(*one.corners, one.number, one.probability) for one in answer.objects]).reshape(-1, 6)

@@ -58,7 +58,7 @@ def describe_losses(losses: str) -> list[bytes]:
     return [msgspec.json.encode({"shape": (NUM_ROWS, 6), "dtype": "float32", "exact": False, "produced_by": losses})]
 
 
-def to_picture(tensor: np.ndarray, manifest: Manifest) -> np.ndarray:
+def to_image(tensor: np.ndarray, manifest: Manifest) -> np.ndarray:
     """Frigate's tensor in any of its layouts -> the bytes that it was made of, uint8 [H, W, 3].  Raises InvalidTensor.
 
     Floats are in 0..1 or in 0..255.  If no value is above 1, the model's scale tells which.

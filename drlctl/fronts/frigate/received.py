@@ -54,6 +54,6 @@ class ReceivedModels:
         session = self._loaded[1]
         height, width = tensor.shape[2:] if tensor.shape[1] == 3 else tensor.shape[1:3]
         feed = {session.session.get_inputs()[0].name: tensor}
-        if model_type == "dfine":  # D-FINE detectors take the picture's size as a second input
+        if model_type == "dfine":  # D-FINE detectors take the image's size as a second input
             feed[SIZE_INPUT] = np.array([[width, height]], np.int64)
         return decode_outputs(session.run(feed), model_type, (height, width)), height, width

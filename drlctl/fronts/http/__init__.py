@@ -1,1 +1,1 @@
-"""The HTTP front: the Open Inference Protocol, picture files, and a page on which to try a picture."""
+"""The HTTP front: the Open Inference Protocol, image files, and a page on which to try an image."""

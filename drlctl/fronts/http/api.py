@@ -5,7 +5,7 @@ GET  /v2/health/live, /v2/health/ready      200 if the server runs; 200 if its d
 GET  /v2/models                             the names of the models; not in the protocol
 POST /v2/repository/index                   the same, as Triton lists them
 GET  /v2/models/NAME[/versions/V]           its inputs and outputs; also with /ready and /config
-POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a text, picture or WAV file as the whole body
+POST /v2/models/NAME[/versions/V]/infer     tensors as in inference_protocol.py, or a text, image or WAV file as the whole body
 
 It runs in the device's event loop.  Large inputs and outputs are converted in threads, so that decisions do not wait for them.
 """
@@ -58,7 +58,7 @@ OPTIONS = ("deadline_s", "tenant", "stream", "frame_at_s", "max_similarity", "de
 TRITON_PARAMETERS = ("binary_data_output", "priority", "timeout")
 MAX_BODY_BYTES = MAX_TENSOR_BYTES
 MAX_JSON_BYTES = 16 << 20
-"""A float picture of 224 x 224 takes 3 MB in JSON, and several times that while it is read."""
+"""A float image of 224 x 224 takes 3 MB in JSON, and several times that while it is read."""
 MAX_HELD_BYTES = 256 << 20
 """Total size of the bodies of unfinished requests."""
 SMALL_BODY_BYTES = 1 << 20
@@ -267,7 +267,7 @@ async def _prepare_in_thread(
     is_harmless = not isinstance(data, bytes | bytearray) or (data.startswith(JPEG_OR_PNG) and not is_drawing)
     if is_harmless and manifest.text is None:
         return await asyncio.to_thread(prepare)
-    if manifest.pictures is not None and isinstance(data, bytes | bytearray):
+    if manifest.images is not None and isinstance(data, bytes | bytearray):
         await device.try_image(pack([np.frombuffer(bytes(data), np.uint8)]), manifest.framing if is_drawing else None)
     return await asyncio.wrap_future(_READER.submit(prepare))  # one at a time, as each may take half the memory
 

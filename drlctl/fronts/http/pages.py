@@ -1,4 +1,4 @@
-"""The web page of a device, on which a user drops a picture to see the model's answer.  try.js implements that.
+"""The web page of a device, on which a user drops an image to see the model's answer.  try.js implements that.
 
 If the device is given the address of a controller's pages, as under `drlctl up`, it serves the controller's live page with try.js added.
 It then forwards the paths in OF_CONTROLLER to the controller, so that one address serves both.

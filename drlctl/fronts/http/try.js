@@ -1,4 +1,4 @@
-// A section on which one drops a picture, and sees the answer with its decision (api.py).
+// A section on which one drops an image, and sees the answer with its decision (api.py).
 // Models choose some of the texts, so texts enter the page only as text nodes.
 
 import { html } from "./elements.js";
@@ -38,14 +38,14 @@ function decisionText({ model_version, parameters: how }) {
       `${how.uplink_bytes.toLocaleString("en")} bytes left the device. Version ${model_version}.`));
 }
 
-async function drawPicture(file, objects) {
-  const picture = await createImageBitmap(file).catch(() => null);  // the device reads more formats than a browser
-  canvas.hidden = !picture;
-  if (!picture) return;
-  const scale = 640 / Math.max(picture.width, picture.height);
-  Object.assign(canvas, { width: picture.width * scale, height: picture.height * scale });
+async function drawImage(file, objects) {
+  const image = await createImageBitmap(file).catch(() => null);  // the device reads more formats than a browser
+  canvas.hidden = !image;
+  if (!image) return;
+  const scale = 640 / Math.max(image.width, image.height);
+  Object.assign(canvas, { width: image.width * scale, height: image.height * scale });
   const pen = Object.assign(canvas.getContext("2d"), { strokeStyle: "#e69f00", lineWidth: 4, font: "bold 24px system-ui" });
-  pen.drawImage(picture, 0, 0, canvas.width, canvas.height);
+  pen.drawImage(image, 0, 0, canvas.width, canvas.height);
   for (const { name, corners } of [...objects].reverse()) {  // the most likely on top
     const [x1, y1, x2, y2] = corners.map((each) => each * scale);
     pen.strokeRect(x1, y1, x2 - x1, y2 - y1);
@@ -71,7 +71,7 @@ async function send(file) {
     .then((response) => response.json())
     .catch(() => ({ error: "The device is not responding." }));
   if (file !== latest) return;
-  await drawPicture(file, answer.objects ?? []);
+  await drawImage(file, answer.objects ?? []);
   result.replaceChildren(...(answer.error ? [html("span", "bad", answer.error)] : describe(answer)));
 }
 

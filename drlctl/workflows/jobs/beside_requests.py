@@ -165,4 +165,4 @@ def copy_reference_times(first: Manifest, later: Manifest) -> Manifest:
         )
         for name, info in later.variants.items()
     }
-    return replace(later, variants=variants, pictures=first.pictures)
+    return replace(later, variants=variants, images=first.images)

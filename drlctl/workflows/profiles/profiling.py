@@ -106,7 +106,7 @@ def _profile_nodes(scenario: Scenario, nodes: RunningNodes, progress: Progress) 
             with Session(context, nodes.addresses[tier]) as session:
                 reports[tier] = session.status()
     progress("testing codecs on the model's examples", 0.0)
-    reference = build_reference_profile(model_dir, scenario.techniques.codecs + scenario.techniques.picture_codecs, is_for_experiments=True)
+    reference = build_reference_profile(model_dir, scenario.techniques.codecs + scenario.techniques.image_codecs, is_for_experiments=True)
     progress("leakage at each partition point, batches and caches", 0.5)
     measured = _apply_reports(complete_reference(reference, model_dir, scenario.topology.device.filter), scenario, reports)
     progress("calibrating the simulator on real requests", 0.7)

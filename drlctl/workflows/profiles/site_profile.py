@@ -91,7 +91,7 @@ def _shows_slow_server(unserved: Sequence[Recorded], deadline_s: float) -> bool:
 
 
 def _fit_inputs(profile: Profile, requests: Sequence[Recorded]) -> Profile:
-    """Give the profile's examples the sizes of the requests' pictures.  If most requests carried raw pixels, decoding takes no time."""
+    """Give the profile's examples the sizes of the requests' images.  If most requests carried raw pixels, decoding takes no time."""
     files = profile.files
     sizes = [min(size, LARGEST_INPUT_BYTES) for one in requests if (size := one.observation.file_bytes or one.observation.tensor_bytes)]
     if files is None or not sizes:

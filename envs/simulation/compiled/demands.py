@@ -11,7 +11,7 @@ from drlctl.envs.simulation.compiled.state import NONE, Demand, make_dtype
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.codecs import find_codec, is_for_pictures
+from drlctl.runtime.transport.codecs import find_codec, is_for_images
 from drlctl.runtime.transport.codecs.payload import IDENTITY
 from drlctl.runtime.transport.frames import HEADER_BYTES
 
@@ -55,7 +55,7 @@ def _describe_decisions(cost_model: CostModel, profile: Profile, manifest: Manif
         demand["reference_s"] = [manifest.expected_s(decision, tier) for tier in TIERS]
         demand["gets_file"][0] = file_bytes > 0
         for link, cut in enumerate(decision.cuts[: demand["top"]]):
-            if file_bytes and cut == 0 and not is_for_pictures(decision.codec):
+            if file_bytes and cut == 0 and not is_for_images(decision.codec):
                 demand["gets_file"][link + 1] = True
                 demand["expected_bytes"][link] = file_bytes + HEADER_BYTES
                 continue

@@ -69,7 +69,7 @@ class Setup:
         else:
             sizes = np.array(profile.files.num_bytes[split], dtype=np.float64)
         self.file_bytes = sizes
-        """float64 [examples]: size of each picture file, or None if inputs are tensors."""
+        """float64 [examples]: size of each image file, or None if inputs are tensors."""
         self.more_bytes = sizes - sizes.mean() if sizes is not None else np.zeros(self.answers.num_examples)
         first_backup = cost_model.num_exit_paths if runnable else 0
         self.constants = _build_constants(scenario, profile, split, manifest, first_backup)

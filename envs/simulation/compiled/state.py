@@ -65,7 +65,7 @@ class Constants:
     cloud_time_factor: float
     """The time of a computation in the cloud, over that on the usual edge."""
     decode_s: Annotated[list[float], 3]
-    """Time for each tier to decode a picture file of mean size."""
+    """Time for each tier to decode an image file of mean size."""
     decode_s_per_byte: Annotated[list[float], 3]
     computing_watts: float
     sending_watts: float
@@ -85,7 +85,7 @@ class Demand:
     sent_bytes: Annotated[list[float], 2]
     work_s_per_byte: Annotated[list[float], 3]
     sent_bytes_per_byte: Annotated[list[float], 2]
-    """The changes of `work_s` and `sent_bytes` for each byte by which a picture file is larger than the mean."""
+    """The changes of `work_s` and `sent_bytes` for each byte by which an image file is larger than the mean."""
     edge_path: int
     cloud_path: int
     """The same exit path with all offloaded stages on the edge, and in the cloud; NONE if the profile has no times for that."""
@@ -110,7 +110,7 @@ class DrawnArrival:
     """The request's id in its episode (envs/workload.py)."""
     example: int
     more_bytes: float
-    """Bytes by which the request's picture file is larger than the mean."""
+    """Bytes by which the request's image file is larger than the mean."""
 
 
 @dataclass(slots=True)

@@ -50,8 +50,8 @@ class DeviceClient:
     def _submit(self, request_id: int) -> None:
         scenario = self._constants.scenario
         example = int(self.requests.example[request_id])
-        own_picture = -1 - request_id - self.first_id  # unique among the requests of all devices
-        self.inputs[request_id] = SimulatedInput(example, own_picture if self.requests.perturbed[request_id] else example)
+        own_image = -1 - request_id - self.first_id  # unique among the requests of all devices
+        self.inputs[request_id] = SimulatedInput(example, own_image if self.requests.perturbed[request_id] else example)
         workload = scenario.workload
         submit = Submit(
             request_id=request_id,

@@ -30,12 +30,12 @@ class SimulationConstants:
     """
 
     def __init__(self, scenario: Scenario, profile: Profile, split: str, examples: Examples | None = None) -> None:
-        """`examples`: the split's pictures; None loads them if the simulation needs them."""
+        """`examples`: the split's images; None loads them if the simulation needs them."""
         self.scenario = scenario
         self.profile = profile
         self.split = split
         self.num_examples = len(next(iter(profile.variants.values())).correct[split][0])
-        self.examples = load_pictures(scenario, self.num_examples, split, examples) if needs_pictures(scenario) else None
+        self.examples = load_images(scenario, self.num_examples, split, examples) if needs_images(scenario) else None
         spec = make_tensor_spec(self.examples.images[0]) if self.examples is not None else None
         self.manifests = build_tier_manifests(profile, split, spec)
         self.payloads = SimulatedPayloads(profile, self.manifests["device"], split)
@@ -92,15 +92,15 @@ class SimulationConstants:
         return {name: fraction for name, fraction in measured.items() if fraction is not None}
 
 
-def needs_pictures(scenario: Scenario) -> bool:
-    """Whether the simulation depends on the contents of pictures, because of a frame filter or a cache for similar inputs."""
+def needs_images(scenario: Scenario) -> bool:
+    """Whether the simulation depends on the contents of images, because of a frame filter or a cache for similar inputs."""
     topology = scenario.topology
     similar = any(config.cache is not None and config.cache.max_distance is not None for config in map(topology.tier, TIERS))
     return similar or (topology.device.filter is not None and scenario.workload.inputs.stream != "")
 
 
-def load_pictures(scenario: Scenario, num_examples: int, split: str, examples: Examples | None) -> Examples:
-    """The pictures of the split: `examples`, or those of the built model, which is built if the cache does not have it.
+def load_images(scenario: Scenario, num_examples: int, split: str, examples: Examples | None) -> Examples:
+    """The images of the split: `examples`, or those of the built model, which is built if the cache does not have it.
 
     Raises InvalidProfile unless there are `num_examples`, the number of examples in the profile.
     """

@@ -2,7 +2,7 @@
 
 A node inspects an input to find out whether it can reuse an earlier answer.  The fingerprint is the key of its cache: a digest for equal
 inputs, and optionally a sketch for similar ones.  The frame filter compares thumbnails.
-Durations come from the profile.  Sketches and thumbnails come from the real pictures, whereas a digest hashes only the input's identity.
+Durations come from the profile.  Sketches and thumbnails come from the real images, whereas a digest hashes only the input's identity.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import hashlib
 
 import numpy as np
 
-from drlctl.envs.inputs import perturb_picture
+from drlctl.envs.inputs import perturb_image
 from drlctl.envs.simulation.event_driven.constants import SimulationConstants
 from drlctl.envs.simulation.event_driven.payload import SimulatedInput, SimulatedPayload
 from drlctl.runtime.core.events import Inspect, Inspected
@@ -34,12 +34,12 @@ class SimulatedInspector:
         payload = job.payload
         assert isinstance(payload, SimulatedPayload), "the inspector got a payload that is not simulated"
         end_s = started_at_s + job.slowdown * self._estimate_s(job, payload)
-        needs_picture = job.sketcher is not None or job.thumbnail_side
-        picture = self._make_picture(payload.simulated_input) if needs_picture else None
+        needs_image = job.sketcher is not None or job.thumbnail_side
+        image = self._make_image(payload.simulated_input) if needs_image else None
         fingerprint = None
         if job.digest:
-            if job.sketcher is not None and picture is not None:
-                sketch = job.sketcher.sketch([picture])
+            if job.sketcher is not None and image is not None:
+                sketch = job.sketcher.sketch([image])
             else:
                 sketch = None
             fingerprint = Fingerprint(digest=_hash_payload(payload), sketch=sketch)
@@ -50,17 +50,17 @@ class SimulatedInspector:
             finished_at_s=end_s,
             at_s=end_s,
             fingerprint=fingerprint,
-            thumbnail=make_thumbnail(picture, job.thumbnail_side) if job.thumbnail_side and picture is not None else None,
+            thumbnail=make_thumbnail(image, job.thumbnail_side) if job.thumbnail_side and image is not None else None,
         )
 
-    def _make_picture(self, simulated_input: SimulatedInput) -> np.ndarray:
-        """The picture of a request, with its perturbation if it has one."""
+    def _make_image(self, simulated_input: SimulatedInput) -> np.ndarray:
+        """The image of a request, with its perturbation if it has one."""
         assert self._constants.examples is not None, "SimulationConstants loads the examples if inspectors need images"
         image: np.ndarray = self._constants.examples.images[simulated_input.example]
-        # `picture` is the example's index, or for a perturbed picture -1 minus the request's index.
-        if simulated_input.picture >= 0:
+        # `image` is the example's index, or for a perturbed image -1 minus the request's index.
+        if simulated_input.image >= 0:
             return image
-        return perturb_picture(self._constants.scenario.workload.inputs, self._seed, -1 - simulated_input.picture, image)
+        return perturb_image(self._constants.scenario.workload.inputs, self._seed, -1 - simulated_input.image, image)
 
     def _estimate_s(self, job: Inspect, payload: SimulatedPayload) -> float:
         """The profiled duration: on the device by type of inspection, on edge and cloud by payload size.
@@ -75,5 +75,5 @@ class SimulatedInspector:
 
 def _hash_payload(payload: SimulatedPayload) -> bytes:
     """A digest that is equal for equal tensors in the same codec.  Raw inputs are the same for every variant."""
-    content = f"{payload.simulated_input.picture} {payload.variant if payload.cut else ''} {payload.cut} {payload.codec}"
+    content = f"{payload.simulated_input.image} {payload.variant if payload.cut else ''} {payload.cut} {payload.codec}"
     return hashlib.blake2b(content.encode(), digest_size=DIGEST_BYTES).digest()

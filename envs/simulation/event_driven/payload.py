@@ -2,8 +2,8 @@
 
 State machines only use a payload's specs, codec and size.
 
-If a model's examples are picture files, a request that is sent before its first stage travels as its original file, whose size differs
-from request to request.  A codec for pictures encodes the picture anew.  That payload, like the rest, has one size for each cut and codec.
+If a model's examples are image files, a request that is sent before its first stage travels as its original file, whose size differs
+from request to request.  A codec for images encodes the image anew.  That payload, like the rest, has one size for each cut and codec.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.peers.connection import PROBE_WIRE_BYTES
 from drlctl.runtime.messages import Decision, Message, Ping, Result, TensorSpec, Tier, Work
 from drlctl.runtime.profiling.profile import Profile
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import is_for_images
 from drlctl.runtime.transport.codecs.payload import IDENTITY, Payload
 from drlctl.runtime.transport.frames import HEADER_BYTES, count_frame_bytes, seal
 
@@ -25,8 +25,8 @@ class SimulatedInput:
 
     example: int
     """Index in the split."""
-    picture: int
-    """Equal for equal pictures: `example`, or a negative number of its own if the workload has altered the picture, as by noise."""
+    image: int
+    """Equal for equal images: `example`, or a negative number of its own if the workload has altered the image, as by noise."""
     decision: Decision | None = None
     """None before the decision."""
 
@@ -52,7 +52,7 @@ class SimulatedPayloads:
     def make(
         self, simulated_input: SimulatedInput, variant: str, cut: int, codec: str = IDENTITY, *, as_tensors: bool = False
     ) -> SimulatedPayload:
-        """The payload of a request at `cut`.  `as_tensors`: the decoded picture in place of its file."""
+        """The payload of a request at `cut`.  `as_tensors`: the decoded image in place of its file."""
         if self._is_file(cut, codec) and not as_tensors:
             size = self._file_bytes[simulated_input.example]
             file = TensorSpec(shape=(size,), dtype="uint8")
@@ -73,14 +73,14 @@ class SimulatedPayloads:
         return sizes[cut]
 
     def estimate_decode_s(self, payload: Payload, tier: Tier) -> float:
-        """Seconds to decode a picture file on this tier; 0 for other payloads."""
+        """Seconds to decode an image file on this tier; 0 for other payloads."""
         if self._profile.files is None or not self._manifest.is_file(payload.specs):
             return 0.0
         fixed_s, per_byte_s = self._profile.files.decode_s[tier]
         return fixed_s + per_byte_s * len(payload.frames[0])
 
     def _is_file(self, cut: int, codec: str) -> bool:
-        return cut == 0 and bool(self._file_bytes) and not is_for_pictures(codec)
+        return cut == 0 and bool(self._file_bytes) and not is_for_images(codec)
 
     def count_bytes(self, message: Message, payload: Payload) -> int:
         """Size of any message on the wire."""

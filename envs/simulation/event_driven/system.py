@@ -25,7 +25,7 @@ class EventSystem:
     """
 
     def __init__(self, scenario: Scenario, profile: Profile, *, split: str = "validation", examples: Examples | None = None) -> None:
-        """`examples`: the split's pictures; None loads them if the simulation needs them."""
+        """`examples`: the split's images; None loads them if the simulation needs them."""
         self.scenario = scenario
         self.profile = profile
         self.cost_model = build_cost_model(profile, scenario, split=split)

@@ -1,4 +1,4 @@
-"""Inference for `drlctl study levels`: the same pictures through the network and the placement of every level, on live nodes.
+"""Inference for `drlctl study levels`: the same images through the network and the placement of every level, on live nodes.
 
 A level says on which tiers a network is trained and on which it answers, from all in the cloud to all on the device (scale.py).
 Its network is the one that was trained there.  Its placement is the one decision that all requests to that network get.
@@ -47,7 +47,7 @@ class _Placement(NamedTuple):
 def serve_levels(
     scenario: Scenario, networks: Mapping[Place, Sequence[Path]], num_requests: int, folder: RunFolder, progress: Progress
 ) -> list[Record]:
-    """Answer `num_requests` pictures of the test split at every level, and write the records, whose policy is the key of the level.
+    """Answer `num_requests` images of the test split at every level, and write the records, whose policy is the key of the level.
 
     At level 6, where each device has its own network, the networks take turns.  Raises SystemFailure if a node does not start or a tier
     does not report, PeerLost if the device does not answer, InvalidModel for a network that cannot be cut, OSError.

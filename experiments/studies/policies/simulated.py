@@ -40,7 +40,7 @@ from drlctl.runtime.profiling.profile import Profile
 logger = logging.getLogger(__name__)
 
 SPLIT = "test"
-"""The split with pictures on which neither the model nor the policy was trained."""
+"""The split with images on which neither the model nor the policy was trained."""
 FIRST_SEED = 700_000
 """Seed of the first episode.  Training and tuning use other seeds."""
 NUM_TOGETHER = 256

@@ -29,11 +29,11 @@ from drlctl.runtime.messages import Decision, Tier
 
 REFERENCE_VARIANT = "fp32"
 POPULARITY = 0.83
-"""Zipf exponent of repeated pictures.  Source: Breslau et al., INFOCOM 1999: 0.64 to 0.83 at web proxies."""
+"""Zipf exponent of repeated images.  Source: Breslau et al., INFOCOM 1999: 0.64 to 0.83 at web proxies."""
 SIMILAR_BITS = 24
-"""Largest distance, in bits out of 256, at which the cache treats pictures as similar.  Calibrated on digits for 5 % wrong answers."""
-FRAMES_PER_PICTURE = 3.0
-"""Consecutive requests for a popular picture, so that short episodes have repetitions too."""
+"""Largest distance, in bits out of 256, at which the cache treats images as similar.  Calibrated on digits for 5 % wrong answers."""
+FRAMES_PER_IMAGE = 3.0
+"""Consecutive requests for a popular image, so that short episodes have repetitions too."""
 FRAMES_PER_SCENE = 6.0
 FILTER_LEVELS = 12.0
 FILTER_AGE_S = 2.0
@@ -157,9 +157,9 @@ def make_node_techniques(scenario: Scenario, cost_model: CostModel) -> tuple[Tec
             on=TechniqueTrial(scenario=switched, decision=decision),
         )
 
-    popular = InputsConfig(zipf_exponent=POPULARITY, frames_per_picture=FRAMES_PER_PICTURE)
+    popular = InputsConfig(zipf_exponent=POPULARITY, frames_per_image=FRAMES_PER_IMAGE)
     noisy = replace(popular, perturbation="noise")
-    scenes = InputsConfig(frames_per_picture=FRAMES_PER_SCENE, perturbation="noise", stream="camera")
+    scenes = InputsConfig(frames_per_image=FRAMES_PER_SCENE, perturbation="noise", stream="camera")
     similar = CacheConfig(max_distance=SIMILAR_BITS)
     watching = FilterConfig(threshold=FILTER_LEVELS, max_age_s=FILTER_AGE_S)
     return (

@@ -13,7 +13,7 @@ import numpy as np
 from PIL import Image
 
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.media.images import find_pictures, read_picture
+from drlctl.runtime.media.images import find_images, read_image
 from drlctl.runtime.media.video import hide_password, is_video, read_frames
 
 MIN_FRAMES = 16
@@ -26,17 +26,17 @@ FramesBySize = dict[tuple[int, int], list[np.ndarray]]
 
 
 def encode_frames(source: str, count: int) -> FramesBySize:
-    """Encode the first frames of a video, or the first pictures of a folder in the order of the numbers in their names.
+    """Encode the first frames of a video, or the first images of a folder in the order of the numbers in their names.
 
     Raises InvalidDataset for too few frames, for different sizes, and for one that cannot be read; MissingExtra for a video.
     """
     frames: FramesBySize = {}
     sizes = []
-    with closing(_read_pictures(source)) as pictures:
-        for picture in islice(pictures, count):
-            sizes.append(picture.size)
-            # Two divisors can give a tiny picture the same size.  The dict keeps one of them.
-            for size, smaller in {each.size: each for each in map(picture.reduce, DIVISORS)}.items():
+    with closing(_read_images(source)) as images:
+        for image in islice(images, count):
+            sizes.append(image.size)
+            # Two divisors can give a tiny image the same size.  The dict keeps one of them.
+            for size, smaller in {each.size: each for each in map(image.reduce, DIVISORS)}.items():
                 file = io.BytesIO()
                 smaller.save(file, "jpeg", quality=JPEG_QUALITY)
                 frames.setdefault(size, []).append(np.frombuffer(file.getvalue(), np.uint8))
@@ -48,14 +48,14 @@ def encode_frames(source: str, count: int) -> FramesBySize:
     return frames
 
 
-def _read_pictures(source: str) -> Generator[Image.Image]:
+def _read_images(source: str) -> Generator[Image.Image]:
     if is_video(source):
         with closing(read_frames(source)) as frames:
             for frame in frames:
                 yield Image.fromarray(frame.pixels)
     else:
-        for file in sorted(find_pictures(Path(source)), key=_find_numbers):
-            yield read_picture(file, "RGB")
+        for file in sorted(find_images(Path(source)), key=_find_numbers):
+            yield read_image(file, "RGB")
 
 
 def _find_numbers(file: Path) -> list[int]:

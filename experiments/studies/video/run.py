@@ -58,8 +58,8 @@ def _analyse(session: Session, manifest: Manifest, tier: Tier, file: np.ndarray,
         raise SystemFailure(f"a frame got no answer from the {tier}: {outcome.status}: {outcome.message}")
     frame = manifest.frame
     objects = find_objects(outputs, manifest.reading, (frame.height, frame.width))
-    # A row is x1, y1, x2, y2, class, confidence.  The corners change from pixels of the network's input to shares of the picture.
-    objects[:, :4] = frame.to_picture(objects[:, :4], *size) / (*size, *size)
+    # A row is x1, y1, x2, y2, class, confidence.  The corners change from pixels of the network's input to shares of the image.
+    objects[:, :4] = frame.to_image(objects[:, :4], *size) / (*size, *size)
     has_area = (objects[:, 2:4] > objects[:, :2]).all(axis=1)  # an object in the padding would not even match itself
     return Analysis(objects[has_area], FrameCost(outcome.energy_joules, outcome.link_bytes[0], sum(outcome.breakdown.compute_s)))
 

@@ -10,7 +10,7 @@ from drlctl.runtime.core.request import Request
 from drlctl.runtime.inference.answers import omit_outputs
 from drlctl.runtime.messages import Decision, Result, Span, Speed
 from drlctl.runtime.messages.common import OmittedOutputs, WantsObjects
-from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_pictures
+from drlctl.runtime.transport.codecs import PACKED, find_codec, is_for_images
 from drlctl.runtime.transport.codecs.payload import IDENTITY, pack
 from drlctl.runtime.transport.frames import HEADER_BYTES, BytesOf, count_sealed_bytes
 
@@ -32,10 +32,10 @@ def estimate_work(request: Request, plan: Plan, tier: int, speed: Speed) -> tupl
     full_slowdown = speed.slowdown
     stages_s = plan.reference_s[tier] * request.scale * slowdown / full_slowdown
 
-    pictures = request.hosted.manifest.pictures
-    if pictures is None or not request.is_file or any(plan.has_stages[:tier]):
+    images = request.hosted.manifest.images
+    if images is None or not request.is_file or any(plan.has_stages[:tier]):
         return stages_s, 0.0
-    decoding_s = pictures.estimate_reference_s(request.input_bytes)
+    decoding_s = images.estimate_reference_s(request.input_bytes)
     return stages_s, decoding_s * speed.decoding / full_slowdown
 
 
@@ -66,7 +66,7 @@ class PayloadSizes:
         """Expected size of the message at this cut: an average of earlier ones, at first the codec's estimate."""
         manifest = request.hosted.manifest
         # An image file is sent as it is, unless the codec is one for images.
-        if request.is_file and cut == 0 and (decision.codec == IDENTITY or not is_for_pictures(decision.codec)):
+        if request.is_file and cut == 0 and (decision.codec == IDENTITY or not is_for_images(decision.codec)):
             return request.input_bytes + HEADER_BYTES
         if cut == 0 and request.payload.codec == PACKED and decision.codec in (IDENTITY, PACKED):
             return request.input_bytes + HEADER_BYTES

@@ -8,7 +8,7 @@ import msgspec
 
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS, TENSORS
-from drlctl.runtime.media.images import PictureSpec
+from drlctl.runtime.media.images import ImageSpec
 from drlctl.runtime.models.spec.settings import ASSUMED
 
 SHOWN_CLASSES = 3
@@ -50,30 +50,30 @@ Row = tuple[str, str, str]
 
 
 def _describe_inputs(manifest: Manifest) -> Iterator[Row]:
-    if manifest.pictures is not None:
+    if manifest.images is not None:
         yield "size", "--input", f"images of {manifest.frame.width} x {manifest.frame.height} pixels"
-        yield from _describe_pictures(manifest, manifest.pictures)
+        yield from _describe_images(manifest, manifest.images)
     if manifest.sampling_rate_hz:
         yield "sampling_rate_hz", "--sampling-rate", f"{manifest.sampling_rate_hz} Hz, the mean of all channels"
         yield "standardise", "--standardise", "to the mean 0 and the variance 1" if manifest.standardises_sounds else "no, in -1..1"
         yield "size", "--input", _describe_length(manifest)
 
 
-def _describe_pictures(manifest: Manifest, pictures: PictureSpec) -> Iterator[Row]:
+def _describe_images(manifest: Manifest, images: ImageSpec) -> Iterator[Row]:
     _, channels, height, width = manifest.input.shape
-    yield "fit", "--fit", _FITS[pictures.fit]
-    if pictures.fit == "crop":
-        yield "resize", "--resize", f"shorter side {max(pictures.resize, min(height, width))}, before the crop"
-    elif pictures.fit != "stretch":
-        yield "padding", "--padding", f"grey level {pictures.padding}"
-    yield ("interpolation", "--interpolation", pictures.interpolation)
+    yield "fit", "--fit", _FITS[images.fit]
+    if images.fit == "crop":
+        yield "resize", "--resize", f"shorter side {max(images.resize, min(height, width))}, before the crop"
+    elif images.fit != "stretch":
+        yield "padding", "--padding", f"grey level {images.padding}"
+    yield ("interpolation", "--interpolation", images.interpolation)
     if channels > 1:
-        yield "colours", "--rgb, --bgr", pictures.colours
+        yield "colours", "--rgb, --bgr", images.colours
     if manifest.own_inputs and manifest.own_inputs[0].dtype == "uint8":
         return
-    yield "scale", "--scale", "1/255" if abs(pictures.scale * 255 - 1) < 1e-6 else f"{pictures.scale:g}"
-    yield "mean", "--mean", ",".join(f"{number:g}" for number in pictures.mean)
-    yield "std", "--std", ",".join(f"{number:g}" for number in pictures.std)
+    yield "scale", "--scale", "1/255" if abs(images.scale * 255 - 1) < 1e-6 else f"{images.scale:g}"
+    yield "mean", "--mean", ",".join(f"{number:g}" for number in images.mean)
+    yield "std", "--std", ",".join(f"{number:g}" for number in images.std)
 
 
 def _describe_length(manifest: Manifest) -> str:

@@ -1,4 +1,4 @@
-"""The inputs of a user's network: their types, the shapes of a typical request, and the preprocessing of pictures.
+"""The inputs of a user's network: their types, the shapes of a typical request, and the preprocessing of images.
 
 `own` is the type that the network itself declares for an input.  None in its shape is a variable axis, and the shape None is unknown.
 `options` are those of `drlctl models add`.  The preprocessing is merged from several Sources, each of which gives some of the Settings.
@@ -18,15 +18,15 @@ from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.own_inputs import is_channels_last
-from drlctl.runtime.media.images import IMAGENET, MAX_MEAN_OR_STD, PictureSpec
+from drlctl.runtime.media.images import IMAGENET, MAX_MEAN_OR_STD, ImageSpec
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import ASSUMED, Settings, Source
 
-PICTURE_SIDE = 224
+IMAGE_SIDE = 224
 OTHER_LENGTH = 64
-"""Assumed lengths of the variable axes of pictures, and of other inputs without examples."""
-PICTURE_SETTINGS = PictureSpec.__struct_fields__
+"""Assumed lengths of the variable axes of images, and of other inputs without examples."""
+IMAGE_SETTINGS = ImageSpec.__struct_fields__
 
 _YOLO = Settings(fit="letterbox", interpolation="opencv", mean=(0.0,), std=(1.0,))
 _FAMILIES = {
@@ -42,14 +42,14 @@ _FAMILIES = {
 """Layout of boxes -> the usual preprocessing of such detectors.  Source: the example programs of their makers."""
 
 
-def infer_module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, picture: tuple[int, int] | None) -> list[TensorType]:
-    """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of a picture's size.
+def infer_module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions, image: tuple[int, int] | None) -> list[TensorType]:
+    """The inputs of a PyTorch module, with the shapes of the arrays, of the options, or of an image's size.
 
     Raises InvalidConfig if no shape is known, and InvalidDataset for arrays that messages cannot carry.
     """
     if arrays:
         return [_make_type(name, array.dtype.name, (1, *array.shape[1:])) for name, array in arrays.items()]
-    shape = options.shape or ((1, 3, *picture) if picture else ())
+    shape = options.shape or ((1, 3, *image) if image else ())
     if not shape:
         raise InvalidConfig("the input is unknown; give images, arrays, or a shape like --input 1x3x224x224, or 1x16000 for sounds")
     further = [_make_type(name, spec.dtype, spec.shape) for name, spec in options.further_inputs.items()]
@@ -59,7 +59,7 @@ def infer_module_inputs(arrays: Mapping[str, np.ndarray], options: ModelOptions,
 def infer_typical_inputs(types: Sequence[TensorType], options: ModelOptions, length: int = OTHER_LENGTH) -> list[TensorSpec]:
     """The tensors of a request, for a model without arrays as examples.  Variable axes are as in the options, else assumed.
 
-    `length`: for variable axes other than the first axis and those of a picture.  Raises InvalidModel and InvalidConfig.
+    `length`: for variable axes other than the first axis and those of an image.  Raises InvalidModel and InvalidConfig.
     """
     names = [own.name for own in types]
     if unknown := [name for name in options.further_inputs if name not in names[1:]]:
@@ -71,7 +71,7 @@ def infer_typical_inputs(types: Sequence[TensorType], options: ModelOptions, len
         if own.dtype == "text" or (own.shape is None and own.name not in given):
             raise InvalidModel(f"the input {own.name!r} is {own}, so drlctl cannot make one up; give some with --example FILE.npz")
         if len(own.shape or ()) == 4:
-            assumed: tuple[int, ...] = (1, 3, PICTURE_SIDE, PICTURE_SIDE)
+            assumed: tuple[int, ...] = (1, 3, IMAGE_SIDE, IMAGE_SIDE)
         else:
             assumed = (1, *[length] * len(own.shape or ()))
         # Without a given shape, each variable axis takes its assumed length.  `assumed` may have a spare entry.
@@ -98,8 +98,8 @@ def mark_channel_axis(own: TensorType, shape: Sequence[int]) -> TensorType:
     return own
 
 
-def can_take_pictures(types: Sequence[TensorType]) -> bool:
-    """Whether a network has one input that may be a picture, [1, C, H, W] or [1, H, W, C] with 1 or 3 channels."""
+def can_take_images(types: Sequence[TensorType]) -> bool:
+    """Whether a network has one input that may be an image, [1, C, H, W] or [1, H, W, C] with 1 or 3 channels."""
     first, *further = types
     shape = first.shape or (None,) * 4
     is_numeric = first.dtype == "uint8" or first.dtype.startswith("float")
@@ -112,13 +112,13 @@ def has_three_channels(own: TensorType) -> bool:
 
 
 def infer_pixels_input(types: Sequence[TensorType], options: ModelOptions, size: tuple[int, int] | None) -> tuple[TensorSpec, bool]:
-    """The specification of a network's picture, uint8 [1, C, H, W], and whether its size is fixed.
+    """The specification of a network's image, uint8 [1, C, H, W], and whether its size is fixed.
 
     `size`: the size to use if it is not fixed.
 
-    Raises InvalidConfig for a network that takes no pictures.
+    Raises InvalidConfig for a network that takes no images.
     """
-    if not can_take_pictures(types):
+    if not can_take_images(types):
         got = ", ".join(f"{own.name} {own}" for own in types)
         raise InvalidConfig(
             f"a network for images must have one input like 1x3x224x224 or 1x28x28x1, got {got}; give the data as arrays, in a .npz file"
@@ -128,19 +128,19 @@ def infer_pixels_input(types: Sequence[TensorType], options: ModelOptions, size:
         raise InvalidModel(f"the input {own.name!r} is {own}, got {'x'.join(map(str, options.shape))}")
     _, *sides = options.shape or own.shape or (None,) * 4
     channels, height, width = (sides[2], *sides[:2]) if is_channels_last(own) else sides
-    default = size or (PICTURE_SIDE, PICTURE_SIDE)
+    default = size or (IMAGE_SIDE, IMAGE_SIDE)
     return TensorSpec(shape=(1, channels or 3, height or default[0], width or default[1]), dtype="uint8"), bool(height and width)
 
 
 def assume_preprocessing(known: Settings, channels: int) -> list[Source]:
-    """The default preprocessing for settings that no source gives.  Only a classifier's or an embedding's pictures are cropped."""
+    """The default preprocessing for settings that no source gives.  Only a classifier's or an embedding's images are cropped."""
     if known.answer == BOXES:
         family = _FAMILIES.get(known.boxes or "", Settings())
     else:
         family = Settings()
-    usual = PictureSpec()
+    usual = ImageSpec()
     if max((known.mean or ()) + (known.std or ()), default=0) > MAX_MEAN_OR_STD:  # for levels of 0..255, as in Caffe and OpenMMLab
-        usual = PictureSpec(scale=1.0)
+        usual = ImageSpec(scale=1.0)
     elif channels == 3 and known.scale in (None, IMAGENET.scale):
         usual = IMAGENET
     order = -1 if known.colours == "bgr" else 1  # the usual mean and std are in RGB order
@@ -160,22 +160,22 @@ def adapt_preprocessing(published: Settings, known: Settings) -> Source:
     return Source(ASSUMED, Settings(**changes))
 
 
-def make_picture_spec(settings: Settings, own: TensorType, channels: int) -> PictureSpec:
+def make_image_spec(settings: Settings, own: TensorType, channels: int) -> ImageSpec:
     """The preprocessing of complete settings, for a network with this input.  Raises InvalidConfig."""
-    values = {name: getattr(settings, name) for name in PICTURE_SETTINGS}
+    values = {name: getattr(settings, name) for name in IMAGE_SETTINGS}
     if own.dtype == "uint8":  # the network takes the pixels as they are
         values |= {"scale": 1.0, "mean": (0.0,), "std": (1.0,)}
     if own.dtype == "uint8" and settings.colours == "bgr" and not is_channels_last(own):
         raise InvalidConfig(f"--bgr needs another input than {own}, which nodes cannot tell from a decoded image; give arrays as data")
     for name in ("mean", "std"):
-        # One value stands for all channels, so three equal ones also fit a grey picture.
+        # One value stands for all channels, so three equal ones also fit a grey image.
         values[name] = values[name][:1] if len(set(values[name])) == 1 else values[name]
     try:
-        pictures = msgspec.convert(values, PictureSpec)
+        images = msgspec.convert(values, ImageSpec)
     except msgspec.ValidationError as exc:
         raise InvalidConfig(f"a setting of the images is invalid: {exc}; `drlctl models add --help` has the choices") from exc
-    pictures.check_normalisation(channels)
-    return pictures
+    images.check_normalisation(channels)
+    return images
 
 
 def _make_type(name: str, dtype: str, shape: Sequence[int]) -> TensorType:

@@ -2,7 +2,7 @@
 
 An output stays a plain tensor unless a setting, the graph or one of these assumptions applies:
 
-    a class   the only output is [1, C], and the data have labels, or classes are named, or it is called `logits`, or the input is a picture
+    a class   the only output is [1, C], and the data have labels, or classes are named, or it is called `logits`, or the input is an image
     binary    the only output is one number, and it comes from a sigmoid, or the data have labels, or two classes are named
     boxes     the outputs have the names of SSD, TensorFlow or torchvision; or --answer boxes is given, and only one layout has their shapes
     logits    scores that neither come from a softmax or sigmoid, nor have the sum 1
@@ -42,7 +42,7 @@ class TrialRun(NamedTuple):
     last_operators: Mapping[str, str]
     """Name of an output -> the last operator that changes its values.  For a PyTorch module, empty unless it returns a single number."""
     size: Size | None
-    """The size of the network's pictures; None if its input is something else."""
+    """The size of the network's images; None if its input is something else."""
     has_labels: bool
     """Whether the data have labels."""
 

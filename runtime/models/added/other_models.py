@@ -17,7 +17,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.variant_names import FORM_NAMES, GRAPH_NAMES, VARIANT_PATTERN
 from drlctl.runtime.models.spec.zoo import OtherModel
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import is_for_images
 
 
 def split_option(text: str) -> tuple[str, str]:
@@ -26,7 +26,7 @@ def split_option(text: str) -> tuple[str, str]:
     if not model or VARIANT_PATTERN.fullmatch(name) is None:
         raise InvalidConfig(f"--variant must be like small=small.onnx, with a name of letters, digits and . _ + -; got {text!r}")
     is_taken = re.split("[+-]", name.lower())[0] in (*FORM_NAMES, *GRAPH_NAMES, EXITS, ALL_TECHNIQUES)
-    if is_taken or name.endswith(CODEC_SUFFIX) or is_for_pictures(name):
+    if is_taken or name.endswith(CODEC_SUFFIX) or is_for_images(name):
         raise InvalidConfig(f"{name!r} is the name of one of drlctl's own techniques; give the variant another one, such as small")
     return name, model
 
@@ -36,7 +36,7 @@ def describe_file(target: str, options: ModelOptions) -> OtherModel:
     spec = add_spec(target, ModelOptions(data=options.data, unlabelled=options.unlabelled, settings=options.settings))
     if spec.graph is None:
         raise InvalidConfig(f"--variant takes an ONNX file or the name of an added model, got {target!r}; add that model first")
-    return OtherModel(spec.graph, VariantInput(spec.own_inputs, spec.pictures, spec.input), spec.reading, spec.classes)
+    return OtherModel(spec.graph, VariantInput(spec.own_inputs, spec.images, spec.input), spec.reading, spec.classes)
 
 
 def describe_built(directory: Path) -> OtherModel:
@@ -48,8 +48,8 @@ def describe_built(directory: Path) -> OtherModel:
     for tensor in model.graph.initializer:
         if tensor.data_location == onnx.TensorProto.EXTERNAL:
             tensor.CopyFrom(onnx.numpy_helper.from_array(weights[tensor.name], tensor.name))
-    pictures = manifest.pictures
-    if pictures is not None and not manifest.own_inputs:  # its graph takes pixels, and does the rest itself
-        pictures = replace(pictures, colours="rgb")
-    preprocessing = VariantInput(manifest.own_inputs or manifest.input_types, pictures, manifest.input)
+    images = manifest.images
+    if images is not None and not manifest.own_inputs:  # its graph takes pixels, and does the rest itself
+        images = replace(images, colours="rgb")
+    preprocessing = VariantInput(manifest.own_inputs or manifest.input_types, images, manifest.input)
     return OtherModel(import_file(model.SerializeToString(deterministic=True), ".onnx"), preprocessing, manifest.reading, manifest.classes)

@@ -200,7 +200,7 @@ def _read_preprocessor(path: Path, model_type: str) -> list[Source]:
 
 
 def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
-    """The settings for resizing and cropping, and whether they give exactly the processor's picture."""
+    """The settings for resizing and cropping, and whether they give exactly the processor's image."""
     if not processor.do_resize or processor.size is None:
         return Settings(), False
     # A single number is the shorter side if the processor's default is one too.  Those defaults are the dictionaries.
@@ -223,7 +223,7 @@ def _infer_geometry(processor: _Processor, kind: str) -> tuple[Settings, bool]:
     if kind == "convnext" and side < _CONVNEXT_STRETCHES:
         resize = int(side / processor.crop_pct)
         return Settings(size=(side, side), fit="crop", resize=resize, rounding="down"), plain and resize >= side
-    return Settings(size=(side, side), fit="stretch"), plain and kind == "convnext"  # the others keep each picture's proportions
+    return Settings(size=(side, side), fit="stretch"), plain and kind == "convnext"  # the others keep each image's proportions
 
 
 def _as_size(size: int | Pair | _Size, *, square: bool) -> _Size:

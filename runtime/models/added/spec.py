@@ -2,14 +2,14 @@
 
 `drlctl models add` calls `add_spec`, and builds the model from the result.  The steps are:
     1. Find the network, and the settings that its maker has published (published.py).
-    2. Find the user's examples: pictures, sounds, texts or arrays.
+    2. Find the user's examples: images, sounds, texts or arrays.
     3. Work out the network's inputs, and the shapes of a typical request (inputs.py).
     4. Run the network once, and work out what its outputs mean (meaning.py).
-    5. Complete the preprocessing of pictures, refuse options without an effect, and choose the variants.
+    5. Complete the preprocessing of images, refuse options without an effect, and choose the variants.
 
 Settings travel as lists of `Source`, in which the first source with a value wins.  An ONNX file needs no torch.
-A network's own inputs are the tensors that it takes itself.  A request may differ from them: its picture is still to be normalised.
-`Settings.fit` says how a picture gets the input's size, whereas `ModelSpec.fit` has the settings of training.
+A network's own inputs are the tensors that it takes itself.  A request may differ from them: its image is still to be normalised.
+`Settings.fit` says how an image gets the input's size, whereas `ModelSpec.fit` has the settings of training.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from drlctl.runtime.artifacts.text_input import are_token_inputs
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidInput, InvalidModel
 from drlctl.runtime.host.extras import needs_extra
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.media.images import PictureSpec, find_pictures
+from drlctl.runtime.media.images import ImageSpec, find_images
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.added import hub, texts
 from drlctl.runtime.models.added.imported_files import apply_options, import_file
 from drlctl.runtime.models.added.inputs import (
+    IMAGE_SETTINGS,
+    IMAGE_SIDE,
     OTHER_LENGTH,
-    PICTURE_SETTINGS,
-    PICTURE_SIDE,
     adapt_preprocessing,
     assume_preprocessing,
-    can_take_pictures,
+    can_take_images,
     can_take_sounds,
     has_three_channels,
     infer_module_inputs,
     infer_pixels_input,
     infer_typical_inputs,
-    make_picture_spec,
+    make_image_spec,
     mark_channel_axis,
 )
 from drlctl.runtime.models.added.meaning import GRAPH, TrialRun, find_meaning
@@ -57,7 +57,7 @@ from drlctl.runtime.models.added.sources import name_target
 from drlctl.runtime.models.datasets import check_exists, check_labelled
 from drlctl.runtime.models.datasets.arrays import Arrays, is_array_file, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
-from drlctl.runtime.models.datasets.folder import list_pictures
+from drlctl.runtime.models.datasets.folder import list_images
 from drlctl.runtime.models.datasets.sounds import find_sounds, read_rate_hz
 from drlctl.runtime.models.graph import onnx_file
 from drlctl.runtime.models.graph.pooling import EMBEDDING, STEPS, append_pooling
@@ -65,7 +65,7 @@ from drlctl.runtime.models.graph.untouched import read_map_keys, wrap_onnx_model
 from drlctl.runtime.models.spec.formats import IS_GENERATIVE
 from drlctl.runtime.models.spec.options import ModelOptions, name_option
 from drlctl.runtime.models.spec.settings import ASSUMED, OPTION, Settings, Source, merge
-from drlctl.runtime.models.spec.zoo import PICTURES, SMALL_BATCH, ZOO, ModelSpec
+from drlctl.runtime.models.spec.zoo import IMAGES, SMALL_BATCH, ZOO, ModelSpec
 from drlctl.runtime.transport.codecs.payload import check_fits
 from drlctl.runtime.transport.codecs.raw import format_specs, make_tensor_spec
 
@@ -95,12 +95,12 @@ class _Network(NamedTuple):
 
 
 class _Data(NamedTuple):
-    """A user's examples.  At most one of `arrays`, `sounds` and `has_pictures` is set."""
+    """A user's examples.  At most one of `arrays`, `sounds` and `has_images` is set."""
 
     source: str
     arrays: Arrays | None
     sounds: list[Path]
-    has_pictures: bool
+    has_images: bool
 
 
 class _Inputs(NamedTuple):
@@ -131,7 +131,7 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
     text_model = _find_text_model(spec, network)
     options = _tokenize_samples(options, text_model)
     data = _find_data(options, network)
-    if options.epochs and not (options.data and data.has_pictures):
+    if options.epochs and not (options.data and data.has_images):
         raise InvalidConfig("--epochs needs labelled images; give them with --data")
     spec = apply_options(spec, options, name_target(target, options))
     spec, sources, example = _add_inputs(spec, network, data, options)
@@ -139,11 +139,11 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
         spec = _add_tokenizer(spec, text_model)
     spec, sources = _add_meaning(spec, network, data, options, sources, example)
     settings, origins = merge(sources)
-    if spec.pictures is not None:
+    if spec.images is not None:
         channels = spec.input.shape[1]
         adapted = adapt_preprocessing(merge(network.published)[0], settings)
         settings, origins = merge([Source(OPTION, options.settings), adapted, *sources, *assume_preprocessing(settings, channels)])
-        spec = replace(spec, pictures=make_picture_spec(settings, spec.own_inputs[0], channels))
+        spec = replace(spec, images=make_image_spec(settings, spec.own_inputs[0], channels))
     spec = replace(spec, answer=settings.answer, classes=settings.classes or (), origins=origins)
     _check_all_used(spec, named or options)
     if options.variants:
@@ -153,13 +153,13 @@ def add_spec(target: str, options: ModelOptions, named: ModelOptions | None = No
 
 def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
     """Raise InvalidConfig for an option that has no effect on this model."""
-    pictures = spec.pictures or PictureSpec()
+    images = spec.images or ImageSpec()
     own = spec.own_inputs[0]
     # What a model needs, in words -> (the settings that need it, whether this model has it)
     needs = {
         "a sound as input": (("sampling_rate_hz", "standardise"), spec.sampling_rate_hz > 0),
-        "a crop to a smaller input": (("resize",), pictures.fit == "crop" and pictures.resize >= min(spec.input.shape[2:], default=0)),
-        "--fit letterbox or pad": (("padding",), pictures.fit in ("letterbox", "pad")),
+        "a crop to a smaller input": (("resize",), images.fit == "crop" and images.resize >= min(spec.input.shape[2:], default=0)),
+        "--fit letterbox or pad": (("padding",), images.fit in ("letterbox", "pad")),
         "colour images": (("colours",), spec.input.shape[1:2] == (3,)),
         "an input of floats": (("scale", "mean", "std"), own.dtype != "uint8"),
         "--answer class or labels": (("scores",), spec.answer in (CLASS, LABELS)),
@@ -172,8 +172,8 @@ def _check_all_used(spec: ModelSpec, options: ModelOptions) -> None:
                 raise InvalidConfig(f"{name_option(name)} has no effect, because it needs {need}; leave it out")
     typical = {name: each.shape for name, each in spec.inputs.items()}
     given = {name: each.shape for name, each in options.further_inputs.items()}
-    # The shape of a picture is not compared, because --input may have the channels last.
-    given |= {next(iter(typical)): options.shape} if options.shape and spec.pictures is None else {}
+    # The shape of an image is not compared, because --input may have the channels last.
+    given |= {next(iter(typical)): options.shape} if options.shape and spec.images is None else {}
     if any(typical.get(name) != shape for name, shape in given.items()):
         raise InvalidConfig(f"--input has {given}, but the network and its data have {typical}; leave it out")
     if options.dtype not in ("float32", own.dtype):
@@ -228,11 +228,11 @@ def _find_data(options: ModelOptions, network: _Network) -> _Data:
             names = []
         else:
             names = [value.name for value in onnx_file.list_inputs(network.model)]
-        return _Data(source, read_arrays(Path(source), names), [], has_pictures=False)
+        return _Data(source, read_arrays(Path(source), names), [], has_images=False)
     if source and source not in BUILT_IN:
         check_exists(Path(source))
     sounds = find_sounds(Path(source), "**/*") if source else []
-    return _Data(source, None, sounds, has_pictures=bool(source) and not sounds)
+    return _Data(source, None, sounds, has_images=bool(source) and not sounds)
 
 
 def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
@@ -248,7 +248,7 @@ def _make_plain_spec(network: _Network, options: ModelOptions) -> ModelSpec:
         source_hash=network.source_hash,
         metadata=network.metadata or {},
         has_exits=options.has_exits,
-        fit=replace(PICTURES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
+        fit=replace(IMAGES, epochs=options.epochs, batch_size=SMALL_BATCH, learning_rate=FINE_TUNING_RATE),
     )
 
 
@@ -308,23 +308,23 @@ def _add_tokenizer(spec: ModelSpec, model: texts.TextModel) -> ModelSpec:
 
 
 def _add_inputs(spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions) -> _Inputs:
-    """The specification with its inputs, which are arrays, pictures, sounds or other tensors."""
+    """The specification with its inputs, which are arrays, images, sounds or other tensors."""
     known, _ = merge([Source(OPTION, options.settings), *network.published])
-    # The user's data or options demand pictures.  Published settings only suggest them, and count if there are no data.
-    wants_pictures = data.has_pictures or _sets_any(options.settings, (*PICTURE_SETTINGS, "boxes"))
-    if wants_pictures and (data.arrays or data.sounds):
+    # The user's data or options demand images.  Published settings only suggest them, and count if there are no data.
+    wants_images = data.has_images or _sets_any(options.settings, (*IMAGE_SETTINGS, "boxes"))
+    if wants_images and (data.arrays or data.sounds):
         raise InvalidConfig(f"options for images have no effect on {data.source}; give images as data, or leave these options out")
-    may_take_pictures = wants_pictures or (not data.source and _sets_any(known, PICTURE_SETTINGS))
-    picture = (known.size or (PICTURE_SIDE, PICTURE_SIDE)) if may_take_pictures else None
-    spec = replace(spec, own_inputs=tuple(_find_own_inputs(spec, network, data, options, picture)))
+    may_take_images = wants_images or (not data.source and _sets_any(known, IMAGE_SETTINGS))
+    image = (known.size or (IMAGE_SIDE, IMAGE_SIDE)) if may_take_images else None
+    spec = replace(spec, own_inputs=tuple(_find_own_inputs(spec, network, data, options, image)))
     if data.arrays is not None:
         return _adapt_to_arrays(spec, data.arrays, Path(data.source), options)
     if any(own.name.startswith("past_key_values") for own in spec.own_inputs):
         raise InvalidModel(f"{spec.name} {IS_GENERATIVE}")
     if spec.graph and not data.source and options.shape[:1] in ((), (1,)):
-        may_take_pictures |= has_three_channels(spec.own_inputs[0])
-    if wants_pictures or (may_take_pictures and can_take_pictures(spec.own_inputs)):
-        return _adapt_to_pictures(spec, known, options)
+        may_take_images |= has_three_channels(spec.own_inputs[0])
+    if wants_images or (may_take_images and can_take_images(spec.own_inputs)):
+        return _adapt_to_images(spec, known, options)
     return _adapt_to_sounds_or_tensors(spec, known, data.sounds, options)
 
 
@@ -337,7 +337,7 @@ def _adapt_to_arrays(spec: ModelSpec, arrays: Arrays, file: Path, options: Model
     return _add_typical(spec, [make_tensor_spec(tensor) for tensor in example], [])._replace(example=example)
 
 
-def _adapt_to_pictures(spec: ModelSpec, known: Settings, options: ModelOptions) -> _Inputs:
+def _adapt_to_images(spec: ModelSpec, known: Settings, options: ModelOptions) -> _Inputs:
     types = tuple(mark_channel_axis(own, options.shape) for own in spec.own_inputs)
     pixels, is_fixed = infer_pixels_input(types, options, known.size)
     if options.shape:
@@ -348,7 +348,7 @@ def _adapt_to_pictures(spec: ModelSpec, known: Settings, options: ModelOptions) 
         sources = []
     else:
         sources = [Source(origin, Settings(size=(pixels.shape[2], pixels.shape[3])))]
-    return _add_typical(replace(spec, own_inputs=types, pictures=PictureSpec(), scale_pixels=True), [pixels], sources)
+    return _add_typical(replace(spec, own_inputs=types, images=ImageSpec(), scale_pixels=True), [pixels], sources)
 
 
 def _adapt_to_sounds_or_tensors(spec: ModelSpec, known: Settings, sounds: list[Path], options: ModelOptions) -> _Inputs:
@@ -380,9 +380,9 @@ def _add_typical(spec: ModelSpec, inputs: list[TensorSpec], sources: list[Source
 
 
 def _find_own_inputs(
-    spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, picture: tuple[int, int] | None
+    spec: ModelSpec, network: _Network, data: _Data, options: ModelOptions, image: tuple[int, int] | None
 ) -> list[TensorType]:
-    """The types of the network's own inputs.  `picture`: the height and width to assume if it may take pictures, else None."""
+    """The types of the network's own inputs.  `image`: the height and width to assume if it may take images, else None."""
     if network.model is not None:
         return [onnx_file.read_tensor_type(value) for value in onnx_file.list_inputs(network.model)]
     arrays = data.arrays.inputs if data.arrays is not None else {}
@@ -390,17 +390,17 @@ def _find_own_inputs(
         arguments = _import_torch().list_argument_names(spec)
         unknown = [name for name in arrays if name not in arguments]
         if len(arrays) == 1 and (unknown or arguments[0] in arrays):  # it is passed by position
-            return infer_module_inputs({"input": next(iter(arrays.values()))}, options, picture)
+            return infer_module_inputs({"input": next(iter(arrays.values()))}, options, image)
         if unknown:
             raise InvalidDataset(
                 f"{data.source} has the arrays {', '.join(unknown)}, but the arguments of the network are {', '.join(arguments)}"
             )
         arrays = {name: arrays[name] for name in arguments if name in arrays}
-    elif not (options.shape or picture):
+    elif not (options.shape or image):
         names = _import_torch().list_token_inputs(spec)
         if {"input_ids", "attention_mask"} <= set(names):
             arrays = dict.fromkeys(names, np.ones((1, OTHER_LENGTH), np.int64))
-    return infer_module_inputs(arrays, options, picture)
+    return infer_module_inputs(arrays, options, image)
 
 
 def _sets_any(settings: Settings, names: Sequence[str]) -> bool:
@@ -469,7 +469,7 @@ def _try_network(spec: ModelSpec, network: _Network, example: list[np.ndarray]) 
             shapes = ", ".join(f"{name} {list(tensor.shape)}" for name, tensor in outputs.items())
             raise InvalidModel(f"--exits needs several outputs of one shape, all with a softmax or all without; got {shapes}")
         outputs = dict([outputs.popitem()])  # only the last exit
-    size = (spec.input.shape[2], spec.input.shape[3]) if spec.pictures is not None else None
+    size = (spec.input.shape[2], spec.input.shape[3]) if spec.images is not None else None
     return types, TrialRun(outputs, last, size, spec.has_labels)
 
 
@@ -483,7 +483,7 @@ def _infer_folder_classes(spec: ModelSpec, data: _Data, sources: list[Source], t
         return []
     if not data.sounds:
         check_labelled(Path(data.source))
-    folders, _ = list_pictures(Path(data.source), find_sounds if data.sounds else find_pictures)
+    folders, _ = list_images(Path(data.source), find_sounds if data.sounds else find_images)
     known, origins = merge(sources)
     count = reading.expand_scores(list(trial_run.outputs.values())[reading.outputs[0]]).size
     if all(name.isdecimal() and int(name) < count for name in folders):
@@ -507,7 +507,7 @@ def _are_names(classes: Sequence[str] | None) -> bool:
 
 def _add_resolutions(spec: ModelSpec) -> ModelSpec:
     """The specification with lower resolutions of its last variant, if it has images to test them on."""
-    if spec.pictures is None or spec.dataset is None or not spec.is_untouched or spec.answer == TENSORS:
+    if spec.images is None or spec.dataset is None or not spec.is_untouched or spec.answer == TENSORS:
         return spec
     sides = dict.fromkeys(SIDE_STEP * round(share * max(spec.input.shape[2:]) / SIDE_STEP) for share in RESOLUTIONS)
     return replace(spec, variants=(*spec.variants, *(f"{spec.variants[-1]}-{side}" for side in sides if side > SIDE_STEP)))

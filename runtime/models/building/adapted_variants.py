@@ -34,15 +34,15 @@ RELATIVE_LAYOUTS = ("detr", "rt-detr", "ssd", "tensorflow")
 
 def lower_resolution(graph: StagedGraph, manifest: Manifest, side: int, examples: Examples) -> tuple[StagedGraph, VariantInput]:
     """The graph with the same weights, cuts and exits, for images whose longer side has this length."""
-    if manifest.pictures is None or not manifest.own_inputs:
+    if manifest.images is None or not manifest.own_inputs:
         raise InvalidModel("the model is not an added network for images")
     scale = side / max(manifest.frame[:2])
     height, width = (round(scale * length) for length in manifest.frame[:2])
     channels = manifest.input.shape[1]
     (own,) = manifest.own_inputs
     shape = (1, height, width, channels) if is_channels_last(own) else (1, channels, height, width)
-    pictures = replace(manifest.pictures, resize=round(scale * manifest.pictures.resize), interpolation="draft")
-    preprocessing = VariantInput((replace(own, shape=shape),), pictures, replace(manifest.input, shape=(1, channels, height, width)))
+    images = replace(manifest.images, resize=round(scale * manifest.images.resize), interpolation="draft")
+    preprocessing = VariantInput((replace(own, shape=shape),), images, replace(manifest.input, shape=(1, channels, height, width)))
     model = deepcopy(graph.model)
     for value in (*model.graph.input, *model.graph.output):
         value.type.tensor_type.ClearField("shape")
@@ -80,9 +80,9 @@ def adapt_other_model(other: OtherModel, manifest: Manifest, examples: Examples)
 
 def _choose_preprocessing(own: VariantInput, manifest: Manifest) -> VariantInput | None:
     """Another model's preprocessing of images; None if it takes the same tensors as the full model."""
-    if own.pictures is None or manifest.pictures is None:
+    if own.images is None or manifest.images is None:
         got, expected = (", ".join(map(str, types)) for types in (own.own_inputs, manifest.own_inputs))
-        if got != expected or own.pictures or manifest.pictures:
+        if got != expected or own.images or manifest.images:
             raise InvalidModel(f"its input {got} is not of the same kind as the full model's {expected}")
         return None
     height, width = own.input.shape[2:]
@@ -91,8 +91,8 @@ def _choose_preprocessing(own: VariantInput, manifest: Manifest) -> VariantInput
     # Positions are mapped back with the full model's frame, so both must show the same part of the image.
     if height * manifest.frame.width != width * manifest.frame.height:
         raise InvalidModel("its input has another aspect ratio")
-    resize = round(manifest.pictures.resize * width / manifest.frame.width)
-    return replace(own, pictures=replace(own.pictures, fit=manifest.pictures.fit, resize=resize))
+    resize = round(manifest.images.resize * width / manifest.frame.width)
+    return replace(own, images=replace(own.images, fit=manifest.images.fit, resize=resize))
 
 
 def _prepare_example(manifest: Manifest, preprocessing: VariantInput | None, examples: Examples) -> Sequence[np.ndarray]:

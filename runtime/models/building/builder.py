@@ -33,13 +33,13 @@ import onnx
 from msgspec.structs import asdict, replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples
-from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInput, write_manifest
+from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, VariantInput, write_manifest
 from drlctl.runtime.artifacts.reading import CLASS, LABELS, TENSORS
 from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidModel
 from drlctl.runtime.host.progress import Progress
 from drlctl.runtime.inference.deviation import TOLERANCE, Tensors, measure_deviation
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.media.images import PictureSpec, is_picture
+from drlctl.runtime.media.images import ImageSpec, is_image
 from drlctl.runtime.models.building.adapted_variants import lower_resolution
 from drlctl.runtime.models.building.checked_variants import EXACT, CheckedVariants, attach_variants
 from drlctl.runtime.models.building.comparison import HALF_TOLERANCE, Case
@@ -202,7 +202,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
     if spec.own_inputs and answer in (CLASS, LABELS):
         classes = classes or spec.classes or tuple(map(str, range(scores.size)))
         _check_classes(spec, classes, scores.size, splits)
-    takes_pictures = spec.pictures is not None or (not spec.own_inputs and is_picture(spec.input.shape, spec.input.dtype))
+    takes_images = spec.images is not None or (not spec.own_inputs and is_image(spec.input.shape, spec.input.dtype))
     return Manifest(
         model=spec.name,
         classes=classes or spec.classes,
@@ -215,7 +215,7 @@ def _describe(spec: ModelSpec, original: Original, classes: tuple[str, ...], spl
         standardises_sounds=spec.standardises_sounds,
         text=spec.text if spec.is_untouched else None,
         metadata=spec.metadata,
-        pictures=PictureInput(**asdict(spec.pictures or PictureSpec())) if takes_pictures else None,
+        images=ImageInput(**asdict(spec.images or ImageSpec())) if takes_images else None,
         own_inputs=spec.own_inputs if spec.is_untouched else (),
         own_outputs=spec.own_outputs if spec.is_untouched else (),
         source_hash=spec.source_hash if "fp32" in spec.variants else "",
@@ -369,7 +369,7 @@ def _make_cases(spec: ModelSpec, original: Original, examples: Examples) -> list
 
 def _make_doubled_cases(spec: ModelSpec, original: Original, request: Tensors) -> list[Case]:
     """A case whose variable axes have twice the length, if there are some and the untouched model takes it."""
-    inputs = request if spec.pictures is None else original.convert(request)
+    inputs = request if spec.images is None else original.convert(request)
     doubled = []
     for own, tensor in zip(spec.own_inputs, inputs, strict=True):
         repeats = [1 if extent is not None else 2 for extent in own.shape or ()]

@@ -46,7 +46,7 @@ def _diagnose_accuracy(manifest: Manifest, predictions: np.ndarray, labels: np.n
     if not is_near_chance and accuracy >= reordered / 2:
         return []
     causes = [f"the order of the classes (--classes): another one would give {reordered:.0%}"]
-    if manifest.pictures is not None:
+    if manifest.images is not None:
         causes += ["the normalisation (--scale, --mean, --std)", "the order of the colours (--bgr)", "the crop (--fit, --resize)"]
     else:
         causes.append("data that are prepared otherwise than in the training")

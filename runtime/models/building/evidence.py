@@ -19,7 +19,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, ExitResults, sample_indices
-from drlctl.runtime.artifacts.losses import MIN_EXAMPLES, PICTURE_CODECS, Evidence, find_techniques, name_choice, name_codec
+from drlctl.runtime.artifacts.losses import IMAGE_CODECS, MIN_EXAMPLES, Evidence, find_techniques, name_choice, name_codec
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import CLASS, TENSORS
 from drlctl.runtime.errors import InvalidInput
@@ -29,9 +29,9 @@ from drlctl.runtime.inference.deviation import Tensors, measure_deviation
 from drlctl.runtime.inference.early_exit import compute_normalised_entropy, take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import KINDS, make_answer_kind
-from drlctl.runtime.media.images import PictureFiles
+from drlctl.runtime.media.images import ImageFiles
 from drlctl.runtime.messages import Decision
-from drlctl.runtime.transport.codecs import is_for_pictures
+from drlctl.runtime.transport.codecs import is_for_images
 from drlctl.runtime.transport.codecs.payload import pack, unpack
 from drlctl.runtime.transport.frames import count_frame_bytes
 
@@ -39,7 +39,7 @@ BACKGROUND_SHARE = 2 / 3
 """A prediction that more of the examples share is background."""
 TENSOR_CODECS = ("fp16", "int8")
 """Lossy codecs of tensors.  They are tested at all cuts at once, although a request passes at most two."""
-PICTURE_SHARE, TENSOR_SHARE, MIN_FOR_CODECS = 0.5, 0.2, 16
+IMAGE_SHARE, TENSOR_SHARE, MIN_FOR_CODECS = 0.5, 0.2, 16
 """Each test of a codec runs the full model, so codecs get only these shares of the examples, but at least this number."""
 NUM_FOR_ESTIMATE = 100
 """Number of examples for testing a codec that the build has not tested."""
@@ -69,7 +69,7 @@ def grade_example(engine: Engine, examples: Examples, index: int) -> GradedExamp
     outputs = {}
     for variant in manifest.variants:
         inputs = examples.get_sent_inputs(index)
-        if isinstance(examples.images, PictureFiles):
+        if isinstance(examples.images, ImageFiles):
             inputs = [manifest.decode(inputs[0], variant)]
         outputs[variant] = [engine.run(variant, 0, end, exit, inputs) for exit, end in enumerate(manifest.exit_ends)]
     exact = outputs[manifest.full_variant][-1]
@@ -125,7 +125,7 @@ def collect_evidence(engine: Engine, manifest: Manifest, graded: Sequence[Graded
             agrees = np.array([each.agrees[choice.variant] for each in graded])[tested, exits]
             sent_shares = np.ones(1)
         else:
-            share = PICTURE_SHARE if is_for_pictures(choice.codec) else TENSOR_SHARE
+            share = IMAGE_SHARE if is_for_images(choice.codec) else TENSOR_SHARE
             tested = np.argsort(is_background, kind="stable")[: max(MIN_FOR_CODECS, round(share * len(graded)))]
             cases = [(graded[index].example, graded[index].summary) for index in tested.tolist()]
             agrees, sent_shares = np.transpose(map_in_threads(partial(_try_codec, engine, choice.variant, choice.codec), cases))
@@ -180,8 +180,8 @@ def _list_choices(manifest: Manifest) -> Iterator[Decision]:
             yield replace(whole, exit=exit)
             if manifest.variants[whole.variant].exit_thresholds:
                 yield replace(whole, exit=exit + 1, early_exit=True)
-        if manifest.pictures is not None:
-            yield from (replace(whole, codec=codec) for codec in PICTURE_CODECS)
+        if manifest.images is not None:
+            yield from (replace(whole, codec=codec) for codec in IMAGE_CODECS)
     if manifest.num_stages > 1:
         yield from (replace(exact, codec=codec) for codec in TENSOR_CODECS)
 
@@ -190,7 +190,7 @@ def _try_codec(engine: Engine, variant: str, codec: str, case: tuple[Examples, n
     """How far a variant keeps the exact prediction, and the share of the bytes that is sent.  `case`: one example and its exact summary."""
     manifest = engine.manifest
     example, summary = case
-    last_cut = 0 if is_for_pictures(codec) else manifest.num_stages - 1
+    last_cut = 0 if is_for_images(codec) else manifest.num_stages - 1
     plain = example.get_sent_inputs(0)
     try:
         payload = pack(example.inputs(0), codec)

@@ -28,7 +28,7 @@ from drlctl.runtime.host.threads import map_in_threads
 from drlctl.runtime.inference.calibration import calibrate, compute_checks
 from drlctl.runtime.inference.deviation import Tensors
 from drlctl.runtime.inference.own_inputs import OwnInputs
-from drlctl.runtime.media.images import Frame, PictureFiles
+from drlctl.runtime.media.images import Frame, ImageFiles
 from drlctl.runtime.models.graph.basics import append_node, find_channel_axis
 from drlctl.runtime.models.graph.cut_points import find_cuts
 from drlctl.runtime.models.graph.staged_graph import StagedGraph
@@ -150,9 +150,9 @@ class ExitFitter:
         if preprocessing is None:
             return lambda index: self._convert(examples.inputs(index))
         own = OwnInputs(preprocessing)
-        if isinstance(examples.images, PictureFiles) and preprocessing.pictures is not None:
+        if isinstance(examples.images, ImageFiles) and preprocessing.images is not None:
             _, channels, height, width = preprocessing.input.shape
-            files = PictureFiles(examples.images.files, channels, Frame(height, width, preprocessing.pictures))
+            files = ImageFiles(examples.images.files, channels, Frame(height, width, preprocessing.images))
             examples = replace(examples, images=files)
         return lambda index: own.convert([own.resize(examples.inputs(index)[0])])
 

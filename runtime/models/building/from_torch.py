@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from drlctl.runtime.models.spec.zoo import ModelSpec
 
 NUM_TRIAL_IMAGES = 4
-"""Number of pictures for the trial quantisation before the training."""
+"""Number of images for the trial quantisation before the training."""
 TRAINING_SHARE = 0.8
 """Training's share of the whole build, for the progress report."""
 

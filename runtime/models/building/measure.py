@@ -18,7 +18,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import SPLITS, Examples, ExitResults, sample_indices, save_examples
-from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
+from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, VariantInfo
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.artifacts.tensor_types import TEXT
 from drlctl.runtime.host.progress import Progress
@@ -27,7 +27,7 @@ from drlctl.runtime.inference.calibration import thin_checks
 from drlctl.runtime.inference.early_exit import calibrate_thresholds, take_exits
 from drlctl.runtime.inference.engine import Engine
 from drlctl.runtime.inference.quality import stack_summaries
-from drlctl.runtime.media.images import PictureFiles
+from drlctl.runtime.media.images import ImageFiles
 from drlctl.runtime.models.building.doubts import list_doubts
 from drlctl.runtime.models.building.evidence import collect_evidence, collect_results, grade_example
 from drlctl.runtime.transport.codecs.payload import pack
@@ -39,7 +39,7 @@ MAX_S = 1.0
 NUM_REPEATS = 4
 """Consecutive runs of a segment.  The first one is not measured, because it fills the caches."""
 NUM_DECODED = 40
-"""Number of pictures whose decoding is timed."""
+"""Number of images whose decoding is timed."""
 MAX_PARAMETERS = 16
 """Largest number of values in a tensor with sizes or settings.  Paddings have two for each of at most 8 axes."""
 MAX_EARLY_EXIT_LOSS = 0.005
@@ -97,8 +97,8 @@ def _add_measurements(
         if has_entropies and with_thresholds:
             measured = _calibrate_exits(measured, engine.manifest.exit_ends, found[SPLITS[0]][name])
         variants[name] = measured
-    pictures = _time_decoding(engine.manifest, examples[SPLITS[0]])
-    return replace(engine.manifest, variants=variants, pictures=pictures)
+    images = _time_decoding(engine.manifest, examples[SPLITS[0]])
+    return replace(engine.manifest, variants=variants, images=images)
 
 
 def _measure_reference_times(engine: Engine, given: Sequence[np.ndarray]) -> dict[str, tuple[tuple[float, ...], tuple[float, ...]]]:
@@ -149,22 +149,22 @@ def _find_parameters(engine: Engine, variant: str, inputs: Sequence[np.ndarray])
     return found
 
 
-def _time_decoding(manifest: Manifest, examples: Examples) -> PictureInput | None:
-    """The manifest's picture input with the time to decode a file: a line through the shortest times of some files.
+def _time_decoding(manifest: Manifest, examples: Examples) -> ImageInput | None:
+    """The manifest's image input with the time to decode a file: a line through the shortest times of some files.
 
-    Without files among the examples, it is measured on the same pictures as JPEG files.
+    Without files among the examples, it is measured on the same images as JPEG files.
     """
-    if manifest.pictures is None:
+    if manifest.images is None:
         return None
     chosen = sample_indices(len(examples.labels), NUM_DECODED)
-    if isinstance(examples.images, PictureFiles):
+    if isinstance(examples.images, ImageFiles):
         files = [examples.get_sent_inputs(index)[0] for index in chosen]
     else:
         files = [np.frombuffer(pack([examples.images[index]], "jpeg90").frames[0], np.uint8) for index in chosen]
     seconds = np.array([_time_fastest_s(partial(manifest.decode, file)) for file in files])
     sizes = np.array([file.size for file in files], dtype=np.float64)
     fixed_s, per_byte_s = fit_decoding_time(sizes, seconds)
-    return replace(manifest.pictures, decode_s=fixed_s, decode_s_per_byte=per_byte_s)
+    return replace(manifest.images, decode_s=fixed_s, decode_s_per_byte=per_byte_s)
 
 
 def fit_decoding_time(sizes_bytes: np.ndarray, times_s: np.ndarray) -> tuple[float, float]:

@@ -1,4 +1,4 @@
-"""Data sets of labelled pictures, built in or from a directory."""
+"""Data sets of labelled images, built in or from a directory."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def check_exists(path: Path) -> None:
 
 
 def check_labelled(path: Path) -> None:
-    """Raise InvalidDataset unless a directory has pictures in the subfolders of their classes."""
+    """Raise InvalidDataset unless a directory has images in the subfolders of their classes."""
     if not folder.matches(path):
         raise InvalidDataset(
             f"{path} has no data set. Images with labels need a subfolder for each class;"

@@ -1,4 +1,4 @@
-"""A data set of labelled pictures."""
+"""A data set of labelled images."""
 
 from __future__ import annotations
 

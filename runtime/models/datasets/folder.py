@@ -1,11 +1,11 @@
-"""Reader for folders of pictures with a subfolder for each class.
+"""Reader for folders of images with a subfolder for each class.
 
     flowers/rose/1.png  flowers/tulip/7.jpg ...            without splits
     flowers/train/rose/1.png ... flowers/test/rose/9.png   with splits; `validation` and `test` are optional; see `PART_NAMES`
 
-Classes may be nested.  Each folder that contains pictures is one, named by its path, such as `garden/rose`.  The splits may also lie in
+Classes may be nested.  Each folder that contains images is one, named by its path, such as `garden/rose`.  The splits may also lie in
 a subfolder, as in the repositories of some data sets.
-All pictures must have the same size.  They are read as greyscale if none has colour, else as RGB.
+All images must have the same size.  They are read as greyscale if none has colour, else as RGB.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.media.images import Mode, are_grey, find_pictures, read_pictures
+from drlctl.runtime.media.images import Mode, are_grey, find_images, read_images
 from drlctl.runtime.models.datasets.dataset import Dataset
 from drlctl.runtime.storage.files import list_visible
 
@@ -33,25 +33,25 @@ PART_NAMES = {
 }
 """Name of a folder in lower case -> its split."""
 
-Pictures = list[tuple[Path, int]]
+Images = list[tuple[Path, int]]
 """Files with their labels."""
 Finder = Callable[[Path], list[Path]]
 
 
 def matches(path: Path) -> bool:
-    """Whether at least two subfolders of the directory, or of its subfolder `train`, have pictures."""
+    """Whether at least two subfolders of the directory, or of its subfolder `train`, have images."""
     return len(_list_class_names(list_files(path)["train"])) > 1
 
 
 def load(path: Path) -> Dataset:
     """Read all splits.  Classes are the sorted names of the subfolders for training.  Raises InvalidDataset."""
-    classes, listed = list_pictures(path)
-    mode: Mode = "L" if are_grey([file for pictures in listed.values() for file, _ in pictures]) else "RGB"
-    return Dataset(classes=classes, splits={part: _read(pictures, mode) for part, pictures in listed.items()})
+    classes, listed = list_images(path)
+    mode: Mode = "L" if are_grey([file for images in listed.values() for file, _ in images]) else "RGB"
+    return Dataset(classes=classes, splits={part: _read(images, mode) for part, images in listed.items()})
 
 
-def list_pictures(path: Path, find: Finder = find_pictures) -> tuple[tuple[str, ...], dict[str, Pictures]]:
-    """Classes, and the pictures of each split, which are not read.  Errors as for `load`.  `find`: lists the files in a folder."""
+def list_images(path: Path, find: Finder = find_images) -> tuple[tuple[str, ...], dict[str, Images]]:
+    """Classes, and the images of each split, which are not read.  Errors as for `load`.  `find`: lists the files in a folder."""
     parts = list_files(path, find)
     classes = _list_class_names(parts["train"])
     if len(classes) < 2:
@@ -65,7 +65,7 @@ def list_pictures(path: Path, find: Finder = find_pictures) -> tuple[tuple[str, 
     return classes, {part: [(file, labels[name]) for file, name in files.items()] for part, files in parts.items()}
 
 
-def list_files(path: Path, find: Finder = find_pictures) -> dict[str, dict[Path, str]]:
+def list_files(path: Path, find: Finder = find_images) -> dict[str, dict[Path, str]]:
     """Split -> file -> name of its class.  The split "train" is always there.  `find`: lists the files in a folder."""
     parts: dict[str, dict[Path, str]] = {}
     for folder, part in _find_parts(path).items():
@@ -119,6 +119,6 @@ def _list_class_names(files: dict[Path, str]) -> tuple[str, ...]:
     return tuple(sorted(set(files.values())))
 
 
-def _read(pictures: Pictures, mode: Mode) -> Examples:
-    files, labels = zip(*pictures, strict=True)
-    return Examples(images=read_pictures(files, mode)[:, None], labels=np.array(labels, dtype=np.int64))
+def _read(images: Images, mode: Mode) -> Examples:
+    files, labels = zip(*images, strict=True)
+    return Examples(images=read_images(files, mode)[:, None], labels=np.array(labels, dtype=np.int64))

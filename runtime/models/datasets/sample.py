@@ -1,11 +1,11 @@
-"""The examples of a model: its whole data set, a sample of a user's pictures, sounds or arrays, or random inputs.
+"""The examples of a model: its whole data set, a sample of a user's images, sounds or arrays, or random inputs.
 
 Builds call `examples_of`, which divides the examples into the parts "train", "validation" and "test".  The first case that applies counts:
     no data set                                 the inputs in the user's example file, or else random ones
     a training without preprocessing            the whole data set
     a file of arrays                            a random sample of its rows
     a built-in data set with its labels         the first examples of each part
-    a folder of pictures or sounds              a random sample of its files
+    a folder of images or sounds              a random sample of its files
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.examples import Examples, draw_examples
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.media.images import Frame, PictureFiles, PictureSpec, find_all_pictures, find_pictures, read_pictures
+from drlctl.runtime.media.images import Frame, ImageFiles, ImageSpec, find_all_images, find_images, read_images
 from drlctl.runtime.models.datasets import folder, load_dataset
 from drlctl.runtime.models.datasets.arrays import LABELS, is_array_file, read_arrays, split_by_example
 from drlctl.runtime.models.datasets.built_in import BUILT_IN
@@ -30,7 +30,7 @@ from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.codecs.raw import count_raw_bytes
 
 if TYPE_CHECKING:
-    from drlctl.runtime.models.datasets.folder import Pictures
+    from drlctl.runtime.models.datasets.folder import Images
     from drlctl.runtime.models.spec.zoo import ModelSpec
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ T = TypeVar("T")
 SIZES = {"train": 100, "validation": 200, "test": 300}
 """Largest number of examples in each part, if no network is trained.  "train" is for the calibration."""
 SHARES = {"train": 7, "validation": 1, "test": 2}
-"""Proportions in which the pictures for a training are divided, if their folder has no parts."""
+"""Proportions in which the images for a training are divided, if their folder has no parts."""
 MAX_HELD = 2000
 """Largest number of a folder's files for the validation, and for the test.  The standard error of an accuracy is then about 1 point."""
 MAX_STORED_BYTES = 100 << 20
@@ -61,7 +61,7 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
         return (), _make_examples(spec)
     if spec.data_sha256 is not None and hash_data(Path(spec.dataset)) != spec.data_sha256:
         raise InvalidDataset(f"{spec.dataset} has changed since {spec.name!r} was built; run `drlctl models build` again")
-    if spec.is_trained_here and spec.pictures is None:
+    if spec.is_trained_here and spec.images is None:
         dataset = load_dataset(spec.dataset, spec.fit.seed)
         return dataset.classes, dataset.splits
     if is_array_file(spec.dataset):
@@ -72,24 +72,24 @@ def examples_of(spec: ModelSpec, most: dict[str, int] | None = None) -> tuple[tu
         sizes = (most or SIZES) | ({"train": None} if spec.is_trained_here else {})
         return dataset.classes, {part: _take_first(dataset.splits[part], size, spec) for part, size in sizes.items()}
     if spec.labels == "data":
-        classes, parts = folder.list_pictures(Path(spec.dataset), find_sounds if is_sound else find_pictures)
+        classes, parts = folder.list_images(Path(spec.dataset), find_sounds if is_sound else find_images)
         if spec.classes:
             outputs = map_folders_to_outputs(classes, spec.classes)
-            parts = {part: [(file, outputs[label]) for file, label in pictures] for part, pictures in parts.items()}
+            parts = {part: [(file, outputs[label]) for file, label in images] for part, images in parts.items()}
     else:
         if is_sound:
             files = find_sounds(Path(spec.dataset), "**/*")
         else:
-            files = find_all_pictures(Path(spec.dataset))
+            files = find_all_images(Path(spec.dataset))
         classes = ()
         parts = {"test": [(file, NO_LABEL) for file in files]}
     # For a training without `most`, the limits add up to more than all files, so they only set the proportions of the parts.
     total = sum(map(len, parts.values()))
     limits = most or {part: SHARES[part] * total if spec.is_trained_here else size for part, size in SIZES.items()}
     chosen = _choose(parts, limits, np.random.default_rng(spec.fit.seed))
-    chosen = {part: pictures if part == "train" else pictures[:MAX_HELD] for part, pictures in chosen.items()}
+    chosen = {part: images if part == "train" else images[:MAX_HELD] for part, images in chosen.items()}
     return spec.classes or classes, {
-        part: _read(pictures, spec, as_files=part != "train" or not spec.is_trained_here) for part, pictures in chosen.items()
+        part: _read(images, spec, as_files=part != "train" or not spec.is_trained_here) for part, images in chosen.items()
     }
 
 
@@ -103,10 +103,10 @@ def _make_examples(spec: ModelSpec) -> dict[str, Examples]:
     example_bytes = sum(map(count_raw_bytes, spec.inputs.values()))
     num = min(NUM_RANDOM_EXAMPLES, max(MIN_RANDOM_EXAMPLES, MAX_RANDOM_BYTES // max(1, example_bytes)))
     drawn = draw_examples(spec.inputs.values(), num, rng)
-    if spec.pictures is not None:
+    if spec.images is not None:
         _, channels, height, width = spec.input.shape
         files = [bytes(pack([image], "jpeg75").frames[0]) for image in drawn.array]
-        drawn = replace(drawn, images=PictureFiles(files, channels, Frame(height, width, spec.pictures)))
+        drawn = replace(drawn, images=ImageFiles(files, channels, Frame(height, width, spec.images)))
     return dict.fromkeys(PARTS, drawn)
 
 
@@ -135,7 +135,7 @@ def _choose(parts: dict[str, list[T]], sizes: dict[str, int], rng: np.random.Gen
     if len(parts) == 1:
         return _divide(next(iter(parts.values())), sizes, rng)
     # Two parts are left: "train", and one that is divided into validation and test.
-    (held,) = (pictures for part, pictures in parts.items() if part != "train")
+    (held,) = (images for part, images in parts.items() if part != "train")
     train = {"train": _shuffle(parts["train"], rng)[: sizes["train"]]}
     return train | _divide(held, {part: size for part, size in sizes.items() if part != "train"}, rng)
 
@@ -176,21 +176,21 @@ def map_folders_to_outputs(folders: Sequence[str], outputs: Sequence[str]) -> li
     return [outputs.index(name) for name in folders]
 
 
-def _read(pictures: Pictures, spec: ModelSpec, *, as_files: bool) -> Examples:
-    """Read pictures or sounds.  `as_files`: keep pictures as files, which requests send and which need less memory; else decode them."""
-    files, labels = zip(*pictures, strict=True)
+def _read(labelled_files: Images, spec: ModelSpec, *, as_files: bool) -> Examples:
+    """Read images or sounds.  `as_files`: keep images as files, which requests send and which need less memory; else decode them."""
+    files, labels = zip(*labelled_files, strict=True)
     if spec.sampling_rate_hz:
         samples = (read_samples(file, spec.sampling_rate_hz) for file in files)
         sounds = np.stack([fit_samples(each, spec.input.shape, standardise=spec.standardises_sounds) for each in samples])
         return Examples(images=sounds, labels=np.array(labels, dtype=np.int64))
     _, channels, height, width = spec.input.shape
-    frame = Frame(height, width, spec.pictures or PictureSpec())
+    frame = Frame(height, width, spec.images or ImageSpec())
     if not as_files:
-        images = read_pictures(files, "L" if channels == 1 else "RGB", frame)[:, None]
+        images = read_images(files, "L" if channels == 1 else "RGB", frame)[:, None]
         return Examples(images=images, labels=np.array(labels, dtype=np.int64))
     contents = [file.read_bytes() for file in files]
     num_kept = max(MIN_STORED, MAX_STORED_BYTES * len(contents) // sum(map(len, contents)))
-    return Examples(images=PictureFiles(contents[:num_kept], channels, frame), labels=np.array(labels[:num_kept], dtype=np.int64))
+    return Examples(images=ImageFiles(contents[:num_kept], channels, frame), labels=np.array(labels[:num_kept], dtype=np.int64))
 
 
 def _take_first(examples: Examples, size: int | None, spec: ModelSpec) -> Examples:

@@ -10,16 +10,16 @@ from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets.dataset import PARTS
 
 TEST_FRACTION = 0.2
-"""Share of all pictures that is used for testing, if a data set has no such part."""
+"""Share of all images that is used for testing, if a data set has no such part."""
 VALIDATION_FRACTION = 0.1
-"""Share of the remaining pictures that is used for validation, if a data set has no such part."""
+"""Share of the remaining images that is used for validation, if a data set has no such part."""
 
 
 def complete_splits(parts: dict[str, Examples], seed: int) -> dict[str, Examples]:
     """Take missing "validation" and "test" parts from "train".
 
     Parts that are sorted by class are shuffled, so that their first examples are of all classes.
-    Raises InvalidDataset if a class has too few pictures for every part.
+    Raises InvalidDataset if a class has too few images for every part.
     """
     parts = dict(parts)
     for name, fraction in (("test", TEST_FRACTION), ("validation", VALIDATION_FRACTION)):

@@ -30,7 +30,7 @@ BATCH = "batch"
 NUM_ROWS = 3
 """The size of the batch that is compared with its single rows."""
 ANY_INTEGER, ANY_INDEX = (-128, 255), (0, 1)
-"""Ranges of random integers: for quantised values and pictures, and for indices into tables of unknown size."""
+"""Ranges of random integers: for quantised values and images, and for indices into tables of unknown size."""
 _ACROSS_ROWS = frozenset({
     "Compress", "DynamicQuantizeLinear", "DynamicQuantizeLSTM", "DynamicQuantizeMatMul",
     "If", "Loop", "NonMaxSuppression", "NonZero", "Scan", "Unique",

@@ -63,9 +63,9 @@ def read_graph(path: Path) -> onnx.ModelProto:
 
 
 def fix_size_input(model: onnx.ModelProto) -> None:
-    """Replace a detector's SIZE_INPUT with the fixed size of its pictures, if it has both."""
-    pictures, *further = list_inputs(model)
-    sides = (read_tensor_type(pictures).shape or ())[2:]
+    """Replace a detector's SIZE_INPUT with the fixed size of its images, if it has both."""
+    images, *further = list_inputs(model)
+    sides = (read_tensor_type(images).shape or ())[2:]
     if [value.name for value in further] == [SIZE_INPUT] and len(sides) == 2 and all(sides):
         model.graph.initializer.append(numpy_helper.from_array(np.array([sides[::-1]], read_tensor_type(further[0]).dtype), SIZE_INPUT))
         model.graph.input.remove(further[0])

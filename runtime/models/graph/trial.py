@@ -43,7 +43,7 @@ def open_trial_session(model: onnx.ModelProto, weights: Weights = NO_WEIGHTS, *,
 
 
 # ----------------------------------------------------------------
-# Values of inner tensors.  Those of a detector for pictures of 640x640 need gigabytes, so they are computed in groups.
+# Values of inner tensors.  Those of a detector for images of 640x640 need gigabytes, so they are computed in groups.
 
 MAX_GROUP_BYTES = 2**27
 

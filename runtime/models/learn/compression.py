@@ -19,7 +19,7 @@ from torch import nn
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.media.images import is_picture
+from drlctl.runtime.media.images import is_image
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.narrowing import add_narrow_layer
 from drlctl.runtime.models.learn.pruning import prune
@@ -57,7 +57,7 @@ class TrainedNetwork(msgspec.Struct, frozen=True, kw_only=True):
 def lowres(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Module:
     """The network behind a layer that halves the resolution, fine-tuned.
 
-    Raises InvalidConfig for a network that accepts only one picture size.
+    Raises InvalidConfig for a network that accepts only one image size.
     """
     network = LowResolution(copy.deepcopy(trained.network))
     try:
@@ -76,11 +76,11 @@ def pruned(trained: TrainedNetwork, progress: Progress | None = None, *, flops_s
 
 
 def robust(trained: TrainedNetwork, progress: Progress | None = None) -> nn.Module:
-    """The network fine-tuned on pictures that went through lossy codecs.  Frozen layers stay frozen.
+    """The network fine-tuned on images that went through lossy codecs.  Frozen layers stay frozen.
 
-    Raises InvalidConfig if the input is no picture.
+    Raises InvalidConfig if the input is no image.
     """
-    if not is_picture(tuple(trained.example.shape), trained.train.images.dtype.name):
+    if not is_image(tuple(trained.example.shape), trained.train.images.dtype.name):
         raise InvalidConfig(f"a robust variant needs images, uint8 [1, C, H, W], and the input has the shape {list(trained.example.shape)}")
     network = copy.deepcopy(trained.network)
     with use_seed(trained.fit.seed):
@@ -111,7 +111,7 @@ CODECS = ("identity", "webp1", "webp1", "webp5", "webp30", "jpeg10", "jpeg20", "
 
 
 def recompress(generator: torch.Generator, images: torch.Tensor) -> torch.Tensor:
-    """Encode and decode each picture, uint8 [N, C, H, W], with a codec out of CODECS.
+    """Encode and decode each image, uint8 [N, C, H, W], with a codec out of CODECS.
 
     The generator chooses the codec.  It must not be torch's global one, because the training draws from that in another thread.
     """

@@ -1,4 +1,4 @@
-"""Insert a narrow (bottleneck) layer into a network, so that the input picture is hard to reconstruct from the features behind it.
+"""Insert a narrow (bottleneck) layer into a network, so that the input image is hard to reconstruct from the features behind it.
 
     first layers -- narrow (few channels, low resolution) -|- wide again -- first early exit and other layers
 

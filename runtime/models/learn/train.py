@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 Progress = Callable[[float], None]
 Distortion = Callable[[torch.Tensor], torch.Tensor]
-"""Pictures uint8 [N, C, H, W] -> the same pictures, changed."""
+"""Images uint8 [N, C, H, W] -> the same images, changed."""
 
 TRAINING_SIDE = 5 / 7
 """Side length of a photograph in training, relative to the network's input: 160 pixels of 224."""
@@ -58,7 +58,7 @@ def train_network(
     """Train a network in place, and leave it in evaluation mode: uint8 [N, C, H, W] -> list of logits [N, num_classes], one per exit.
 
     It draws from torch's random generator, so call it inside `use_seed`.  On CPUs, it is faster in the channels-last memory format.
-    `exit_weights`: weights of the exits' losses, by default 1.  `distort`: applied to the pictures of each batch after the augmentation.
+    `exit_weights`: weights of the exits' losses, by default 1.  `distort`: applied to the images of each batch after the augmentation.
     `teacher`: a network of the same kind, from whose last exit all exits learn.
     `progress`: called with the completed share after each batch.
     Raises InvalidConfig unless there is one weight per exit, and if the examples do not fill one batch.
@@ -84,7 +84,7 @@ def train_network(
         return changed, frozen(changed)
 
     set_training_mode(network)
-    # Both are lazy.  `order` gives the indices [batches, batch size] of each epoch, and `jobs` each batch's indices and pictures.
+    # Both are lazy.  `order` gives the indices [batches, batch size] of each epoch, and `jobs` each batch's indices and images.
     order = (torch.randperm(len(labels))[: num_batches * spec.batch_size].reshape(num_batches, -1) for _ in range(spec.epochs))
     jobs = ((index, _mirror(change(images[index])) if spec.flip else change(images[index])) for indices in order for index in indices)
     for step, (index, (batch, features)) in enumerate(_prefetch(prepare, jobs), start=1):
@@ -187,21 +187,21 @@ def _make_weights(exit_weights: Sequence[float], num_exits: int) -> torch.Tensor
 
 
 def _shift(images: torch.Tensor, limit: int) -> torch.Tensor:
-    """Shift each picture [N, C, H, W] by a random offset of up to `limit` pixels."""
+    """Shift each image [N, C, H, W] by a random offset of up to `limit` pixels."""
     height, width = images.shape[2:]
     padded = functional.pad(images, (limit, limit, limit, limit))
     offsets = torch.randint(0, 2 * limit + 1, (len(images), 2)).tolist()
-    return torch.stack([picture[:, y : y + height, x : x + width] for picture, (y, x) in zip(padded, offsets, strict=True)])
+    return torch.stack([image[:, y : y + height, x : x + width] for image, (y, x) in zip(padded, offsets, strict=True)])
 
 
 def _mirror(images: torch.Tensor) -> torch.Tensor:
-    """Mirror half of the pictures [N, C, H, W], chosen at random."""
+    """Mirror half of the images [N, C, H, W], chosen at random."""
     chosen = torch.rand(len(images)) < 0.5
     return torch.where(chosen[:, None, None, None], images.flip(3), images)
 
 
 def _crop_randomly(images: torch.Tensor, size: Sequence[int]) -> torch.Tensor:
-    """A random part of each picture uint8 [N, C, H, W], resized to `size`, with random brightness and contrast."""
+    """A random part of each image uint8 [N, C, H, W], resized to `size`, with random brightness and contrast."""
     parts = []
     for image, (share, top, left) in zip(images, torch.rand(len(images), 3).tolist(), strict=True):
         height, width = (round(side * (MIN_PART + share * (1 - MIN_PART))) for side in image.shape[1:])

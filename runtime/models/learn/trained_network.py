@@ -151,7 +151,7 @@ def _load_weights(spec: ModelSpec, network: nn.Module) -> nn.Module:
 def _attach_exits(spec: ModelSpec, network: nn.Module, example: Example) -> nn.Module:
     """Wrap the network in the scaling of pixels, and add early exits, as far as the specification asks for them."""
     if spec.scale_pixels:
-        network = PixelInput(network if spec.pictures is None else Normalised(network, spec.pictures))
+        network = PixelInput(network if spec.images is None else Normalised(network, spec.images))
     if not spec.num_exits:
         return network
     if not isinstance(example, torch.Tensor):

@@ -12,13 +12,13 @@ from drlctl.runtime.models.networks.pixels import PixelInput
 
 CHANNELS = 16
 GRID = 4
-"""Side of the grid to which feature maps are pooled.  After group normalisation, the mean over a whole picture has little information."""
+"""Side of the grid to which feature maps are pooled.  After group normalisation, the mean over a whole image has little information."""
 
 
 def compact_cnn(*, channels: int = 1, num_classes: int = 10, width: float = 1.0, pool: int = 1, pixels: bool = True) -> nn.Module:
     """Three strided convolutions with group normalisation, and a linear classifier on 4x4 cells.
 
-    `pixels`: whether inputs are uint8 pictures, else float32; [N, C, H, W] with sides of at least 8 * `pool`.
+    `pixels`: whether inputs are uint8 images, else float32; [N, C, H, W] with sides of at least 8 * `pool`.
     `pool`: squares of `pool` x `pool` pixels are averaged first, which makes training faster.
     """
     a, b, c = (max(1, round(CHANNELS * width * factor)) for factor in (1, 2, 4))
@@ -32,7 +32,7 @@ def _block(inputs: int, outputs: int) -> nn.Sequential:
 
 
 def compact_mlp(*, channels: int = 1, num_classes: int = 10, side: int = 8, hidden_size: int = 256, pixels: bool = True) -> nn.Module:
-    """One hidden layer on pictures pooled to `side` x `side`.  Its training is very fast, and an update of the default network has 77 kB.
+    """One hidden layer on images pooled to `side` x `side`.  Its training is very fast, and an update of the default network has 77 kB.
 
     Inputs as for `compact_cnn`, with sides of at least `side`.
     """

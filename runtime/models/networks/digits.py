@@ -68,5 +68,5 @@ class StagedCnn(nn.Module):
 def digits_cnn(
     *, num_classes: int = 10, stages: Sequence[Sequence[Sequence[int]]] = STAGES, exits: Sequence[Sequence[int]] = EXITS
 ) -> PixelInput:
-    """The network for uint8 pictures [N, 1, H, W].  `exits` must rise, and the last one must be after the last stage."""
+    """The network for uint8 images [N, 1, H, W].  `exits` must rise, and the last one must be after the last stage."""
     return PixelInput(StagedCnn(num_classes, stages, exits))

@@ -1,4 +1,4 @@
-"""Input layers that scale the values of pictures or reduce their resolution."""
+"""Input layers that scale the values of images or reduce their resolution."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from drlctl.runtime.media.images import PictureSpec
+from drlctl.runtime.media.images import ImageSpec
 
 WHITE = 255.0
 
 
 class PixelInput(nn.Module):
-    """A wrapper that scales uint8 pictures to floats in 0..1 before it calls the network."""
+    """A wrapper that scales uint8 images to floats in 0..1 before it calls the network."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
@@ -24,16 +24,16 @@ class PixelInput(nn.Module):
 
 
 class Normalised(nn.Module):
-    """A wrapper that takes RGB pictures in 0..1, and converts them to the channel order and value range that the network expects."""
+    """A wrapper that takes RGB images in 0..1, and converts them to the channel order and value range that the network expects."""
 
     gain: torch.Tensor
     offset: torch.Tensor
 
-    def __init__(self, network: nn.Module, pictures: PictureSpec) -> None:
+    def __init__(self, network: nn.Module, images: ImageSpec) -> None:
         super().__init__()
         self.network = network
-        self.is_blue_first = pictures.colours == "bgr"
-        gain, offset = pictures.compute_affine()
+        self.is_blue_first = images.colours == "bgr"
+        gain, offset = images.compute_affine()
         self.register_buffer("gain", torch.from_numpy(gain) * WHITE, persistent=False)
         self.register_buffer("offset", torch.from_numpy(offset), persistent=False)
 
@@ -51,5 +51,5 @@ class LowResolution(nn.Module):
         self.network = network
 
     def forward(self, image: torch.Tensor) -> torch.Tensor | list[torch.Tensor]:
-        """uint8 or float32 [N, C, H, W] -> output of the network for the smaller picture"""
+        """uint8 or float32 [N, C, H, W] -> output of the network for the smaller image"""
         return self.network(functional.avg_pool2d(image.to(torch.float32), 2))

@@ -19,12 +19,12 @@ from drlctl.runtime.models.networks.pixels import WHITE
 from drlctl.runtime.models.privacy.reconstruction import Attacker, AttackSpec, Method
 from drlctl.runtime.models.privacy.similarity import distance_correlation, nmse, ssim
 
-LEAKAGE_PICTURES = 200
-"""Largest number of pictures for the distance correlation.  Its bias depends on this number."""
+LEAKAGE_IMAGES = 200
+"""Largest number of images for the distance correlation.  Its bias depends on this number."""
 MAX_UNSEEN = 400
-"""Largest number of pictures to attack."""
+"""Largest number of images to attack."""
 THUMBNAIL = 64
-"""The attack reconstructs larger pictures as thumbnails with sides of about this many pixels, which show what is in them."""
+"""The attack reconstructs larger images as thumbnails with sides of about this many pixels, which show what is in them."""
 
 
 class CutPrivacy(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,7 +34,7 @@ class CutPrivacy(msgspec.Struct, frozen=True, kw_only=True):
     leakage: float
     """Distance correlation between the raw input and the sent tensors; 1 at cut 0."""
     nmse: float
-    """Normalised mean squared error of the reconstruction: 0 is perfect, 1 (0 dB) is no better than the mean picture."""
+    """Normalised mean squared error of the reconstruction: 0 is perfect, 1 (0 dB) is no better than the mean image."""
     ssim: float
     """Structural similarity of the reconstruction: 1 is perfect."""
     attack_s: float
@@ -42,24 +42,24 @@ class CutPrivacy(msgspec.Struct, frozen=True, kw_only=True):
     method: Method | None = None
     """Method of the best attack; None at cut 0."""
     guesses: np.ndarray
-    """Reconstructions of the unseen pictures, float32 [N, C, H, W] in 0..1."""
+    """Reconstructions of the unseen images, float32 [N, C, H, W] in 0..1."""
 
 
 def measure_privacy(
     engine: Engine, variant: str, own: np.ndarray, unseen: np.ndarray, spec: AttackSpec, progress: Progress = ignore_progress
 ) -> tuple[CutPrivacy, ...]:
-    """Train an attacker for every cut 0..S of a variant with its `own` pictures, and evaluate it on `unseen` ones.
+    """Train an attacker for every cut 0..S of a variant with its `own` images, and evaluate it on `unseen` ones.
 
-    Both are uint8 [N, 1, C, H, W] and disjoint.  At cut 0 the device sends the picture itself.
+    Both are uint8 [N, 1, C, H, W] and disjoint.  At cut 0 the device sends the image itself.
     For thumbnails, the values of large feature maps are averaged too, to maps of at most THUMBNAIL a side.
-    Raises InvalidInput if the inputs are not pictures.
+    Raises InvalidInput if the inputs are not images.
     """
     if own.ndim != 5 or own.dtype != np.uint8:
         raise InvalidInput(f"reconstruction needs a model of images, uint8 [N, 1, C, H, W], got {own.dtype}{list(own.shape)}")
-    own = own[: spec.max_pictures]
+    own = own[: spec.max_images]
     unseen = unseen[:MAX_UNSEEN]
-    targets, pictures = (downsample(some[:, 0] / np.float32(WHITE)) for some in (own, unseen))
-    cuts = [CutPrivacy(cut=0, leakage=1.0, nmse=0.0, ssim=1.0, attack_s=0.0, guesses=pictures)]
+    targets, images = (downsample(some[:, 0] / np.float32(WHITE)) for some in (own, unseen))
+    cuts = [CutPrivacy(cut=0, leakage=1.0, nmse=0.0, ssim=1.0, attack_s=0.0, guesses=images)]
     for cut in range(1, engine.manifest.num_stages + 1):
         progress(f"attacking cut {cut} of {variant}", (cut - 1) / engine.manifest.num_stages)
         seen, victims = (_compute_cut_tensors(engine, variant, cut, some) for some in (own, unseen))
@@ -70,9 +70,9 @@ def measure_privacy(
         cuts.append(
             CutPrivacy(
                 cut=cut,
-                leakage=_measure_leakage(pictures, victims),
-                nmse=nmse(pictures, guesses, targets.mean(axis=0)),
-                ssim=ssim(pictures, guesses),
+                leakage=_measure_leakage(images, victims),
+                nmse=nmse(images, guesses, targets.mean(axis=0)),
+                ssim=ssim(images, guesses),
                 attack_s=attack_s,
                 method=attacker.method,
                 guesses=guesses,
@@ -81,19 +81,19 @@ def measure_privacy(
     return tuple(cuts)
 
 
-def _compute_cut_tensors(engine: Engine, variant: str, cut: int, pictures: np.ndarray) -> list[np.ndarray]:
-    """The tensors at a cut for all pictures, [N, ...] each.
+def _compute_cut_tensors(engine: Engine, variant: str, cut: int, images: np.ndarray) -> list[np.ndarray]:
+    """The tensors at a cut for all images, [N, ...] each.
 
-    They are computed from the pictures for every cut, so that only the tensors of one cut are in memory.
+    They are computed from the images for every cut, so that only the tensors of one cut are in memory.
     """
 
-    def run_to_cut(picture: np.ndarray) -> list[np.ndarray]:
-        tensors = engine.run(variant, 0, cut, None, [picture])
+    def run_to_cut(image: np.ndarray) -> list[np.ndarray]:
+        tensors = engine.run(variant, 0, cut, None, [image])
         if [tensor.shape for tensor in tensors] != [spec.shape for spec in engine.manifest.variants[variant].cuts[cut]]:
             raise InvalidInput(f"reconstruction needs tensors of one size, but those at cut {cut} depend on the image")
         return [downsample(tensor) if tensor.ndim > 1 and len(tensor) == 1 else tensor.reshape(1, tensor.size) for tensor in tensors]
 
-    return [np.concatenate(parts) for parts in zip(*map_in_threads(run_to_cut, pictures), strict=True)]
+    return [np.concatenate(parts) for parts in zip(*map_in_threads(run_to_cut, images), strict=True)]
 
 
 def downsample(maps: np.ndarray) -> np.ndarray:
@@ -107,7 +107,7 @@ def downsample(maps: np.ndarray) -> np.ndarray:
     return cropped.reshape(*maps.shape[:2], height, rows, width, columns).mean(axis=(3, 5), dtype=np.float32)
 
 
-def _measure_leakage(pictures: np.ndarray, victims: list[np.ndarray]) -> float:
-    num = min(LEAKAGE_PICTURES, len(pictures))
+def _measure_leakage(images: np.ndarray, victims: list[np.ndarray]) -> float:
+    num = min(LEAKAGE_IMAGES, len(images))
     crossing = np.concatenate([tensor[:num].reshape(num, -1).astype(np.float64) for tensor in victims], axis=1)
-    return distance_correlation(pictures[:num], crossing)
+    return distance_correlation(images[:num], crossing)

@@ -1,14 +1,14 @@
 """Reconstruction attack on the tensors of a cut, by a decoder network or linear maps.  Needs the `train` extra.
 
-The attacker observes the tensors at the cut, can run the first layers of the network on their own pictures, and has pictures of the same
-distribution as the victims'.  They train a decoder on pairs of tensors and pictures, and apply it to the observed tensors.  They do not
+The attacker observes the tensors at the cut, can run the first layers of the network on their own images, and has images of the same
+distribution as the victims'.  They train a decoder on pairs of tensors and images, and apply it to the observed tensors.  They do not
 need the weights or gradients of the network.
 
-    own pictures    --first layers--> tensors --decoder--> guess        (loss: mean squared error)
-    unseen pictures --first layers--> tensors --decoder--> guess        (evaluated by NMSE and SSIM)
+    own images    --first layers--> tensors --decoder--> guess        (loss: mean squared error)
+    unseen images --first layers--> tensors --decoder--> guess        (evaluated by NMSE and SSIM)
 
 The attacker also tries ridge regression: from the feature maps around each place, which is best at early cuts of large networks, and from
-all tensors together, which is often best at deep cuts.  They use what has the smallest error on held-out pictures.  If everything fails,
+all tensors together, which is often best at deep cuts.  They use what has the smallest error on held-out images.  If everything fails,
 that does not prove privacy.
 
 Source: He, Zhang, Lee, "Model inversion attacks against collaborative inference", ACSAC 2019, section 5 (black-box
@@ -32,9 +32,9 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.train import use_seed
 
 # ----------------------------------------------------------------
-# The linear attack: ridge regression from the tensors to the picture.
+# The linear attack: ridge regression from the tensors to the image.
 #
-#     guess(z) = mean picture + k(z)^T (K + r I)^-1 (X - mean picture)        K = Z Z^T, k(z) = Z z, rows of Z the centred features
+#     guess(z) = mean image + k(z)^T (K + r I)^-1 (X - mean image)        K = Z Z^T, k(z) = Z z, rows of Z the centred features
 #
 # The dual form needs only a matrix [N, N] for any number of features.
 # Source: Saunders, Gammerman, Vovk, "Ridge regression learning algorithm in dual variables", ICML 1998, section 2.
@@ -44,22 +44,22 @@ RIDGES = (1e-4, 1e-3, 1e-2, 1e-1)
 
 
 class LinearInverse:
-    """Ridge regression from features [N, F] to pictures [N, ...]."""
+    """Ridge regression from features [N, F] to images [N, ...]."""
 
-    def __init__(self, features: np.ndarray, pictures: np.ndarray) -> None:
+    def __init__(self, features: np.ndarray, images: np.ndarray) -> None:
         self._mean = features.mean(axis=0)
         self._features = features - self._mean
-        self._shape = pictures.shape[1:]
-        self._pictures = pictures.reshape(len(pictures), -1)
-        self._mean_picture = self._pictures.mean(axis=0)
+        self._shape = images.shape[1:]
+        self._images = images.reshape(len(images), -1)
+        self._mean_image = self._images.mean(axis=0)
         self._kernel = (self._features @ self._features.T).astype(np.float64)
 
     def guess(self, features: np.ndarray, ridge: float) -> np.ndarray:
-        """Reconstruct pictures, float32 [M, ...] in 0..1, from features [M, F]."""
+        """Reconstruct images, float32 [M, ...] in 0..1, from features [M, F]."""
         num = len(self._kernel)
         regularised = self._kernel + max(ridge * np.trace(self._kernel) / num, 1e-9) * np.eye(num)
-        weights = np.linalg.solve(regularised, self._pictures - self._mean_picture)
-        flat = (features - self._mean) @ self._features.T @ weights + self._mean_picture
+        weights = np.linalg.solve(regularised, self._images - self._mean_image)
+        flat = (features - self._mean) @ self._features.T @ weights + self._mean_image
         return np.clip(flat, 0, 1).reshape(len(features), *self._shape).astype(np.float32)
 
 
@@ -70,11 +70,11 @@ class LinearInverse:
 
 
 class LocalInverse:
-    """Ridge regression from a list of feature maps [N, C, h, w] to pictures [N, C, H, W], for convolutional networks."""
+    """Ridge regression from a list of feature maps [N, C, h, w] to images [N, C, H, W], for convolutional networks."""
 
-    def __init__(self, maps: list[np.ndarray], pictures: np.ndarray) -> None:
-        self._height, self._width = pictures.shape[2:]
-        # The picture is a grid of cells of block x block pixels, about one for each place of the largest feature map.
+    def __init__(self, maps: list[np.ndarray], images: np.ndarray) -> None:
+        self._height, self._width = images.shape[2:]
+        # The image is a grid of cells of block x block pixels, about one for each place of the largest feature map.
         self._block = max(1, round(self._height / max(each.shape[2] for each in maps)))
         self._grid = (math.ceil(self._height / self._block), math.ceil(self._width / self._block))
         padding = (0, self._grid[1] * self._block - self._width, 0, self._grid[0] * self._block - self._height)
@@ -82,18 +82,18 @@ class LocalInverse:
         self._side = 3 if 9 * num_channels <= MAX_NEIGHBOURS else 1
         num_features = self._side**2 * num_channels + 1
         self._products = torch.zeros(num_features, num_features, dtype=torch.float64)  # A
-        self._targets = torch.zeros(num_features, pictures.shape[1] * self._block**2, dtype=torch.float64)  # B
-        for start in range(0, len(pictures), _AT_ONCE):
+        self._targets = torch.zeros(num_features, images.shape[1] * self._block**2, dtype=torch.float64)  # B
+        for start in range(0, len(images), _AT_ONCE):
             part = slice(start, start + _AT_ONCE)
-            # One row for each cell of each picture: `features` is X [rows, F], and `blocks` is Y [rows, C * block^2].
+            # One row for each cell of each image: `features` is X [rows, F], and `blocks` is Y [rows, C * block^2].
             features = self._gather_neighbourhoods([each[part] for each in maps]).flatten(0, 1)
-            padded = functional.pad(torch.from_numpy(pictures[part]), padding, mode="replicate")
+            padded = functional.pad(torch.from_numpy(images[part]), padding, mode="replicate")
             blocks = functional.pixel_unshuffle(padded, self._block).flatten(2).transpose(1, 2).flatten(0, 1)
             self._products += features.T @ features
             self._targets += features.T @ blocks
 
     def guess(self, maps: list[np.ndarray], ridge: float) -> np.ndarray:
-        """Reconstruct pictures, float32 [M, C, H, W] in 0..1."""
+        """Reconstruct images, float32 [M, C, H, W] in 0..1."""
         strength = ridge * self._products.trace() / len(self._products)
         regularised = self._products + strength * torch.eye(len(self._products), dtype=torch.float64)
         weights = torch.linalg.solve(regularised, self._targets).float()
@@ -115,7 +115,7 @@ class LocalInverse:
 
 
 _AT_ONCE = 32
-"""Number of pictures whose neighbourhoods are in memory at the same time."""
+"""Number of images whose neighbourhoods are in memory at the same time."""
 MAX_NEIGHBOURS = 4000
 """Largest number of values in a neighbourhood.  With more, only the values of the cell itself are used, as solving takes cubic time."""
 LOCAL_RIDGES = (1e-7, 1e-5, 1e-3)
@@ -123,7 +123,7 @@ LOCAL_RIDGES = (1e-7, 1e-5, 1e-3)
 BLOCK = 4
 """Each cell of the decoder's feature maps gives a block of BLOCK x BLOCK pixels."""
 HELD_OUT_EVERY = 5
-"""Every n-th of the attacker's own pictures is held out, to choose the best attack."""
+"""Every n-th of the attacker's own images is held out, to choose the best attack."""
 
 Guess = Callable[[list[np.ndarray]], np.ndarray]
 Method = Literal["linear", "local", "decoder"]
@@ -138,17 +138,17 @@ class AttackSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Peak of a one-cycle schedule.  Source: Smith & Topin, arXiv:1708.07120."""
     width: int = 32
     """Number of channels in the decoder."""
-    max_pictures: int = 1100
-    """Largest number of the attacker's own pictures."""
+    max_images: int = msgspec.field(name="max_pictures", default=1100)
+    """Largest number of the attacker's own images."""
     seed: int = 0
 
 
 class Decoder(nn.Module):
-    """A network from the tensors of a cut, float32 [N, ...] each, to pictures [N, C, H, W] with values of about 0..1."""
+    """A network from the tensors of a cut, float32 [N, ...] each, to images [N, C, H, W] with values of about 0..1."""
 
-    def __init__(self, shapes: list[tuple[int, ...]], picture: tuple[int, int, int], width: int) -> None:
+    def __init__(self, shapes: list[tuple[int, ...]], image: tuple[int, int, int], width: int) -> None:
         super().__init__()
-        channels, self.height, self.width = picture
+        channels, self.height, self.width = image
         self.grid = (math.ceil(self.height / BLOCK), math.ceil(self.width / BLOCK))
         self.input_layers = nn.ModuleList([_input_layer(shape, self.grid, width) for shape in shapes])
         self.body = nn.Sequential(
@@ -158,11 +158,11 @@ class Decoder(nn.Module):
         )  # fmt: skip
 
     def forward(self, tensors: list[torch.Tensor]) -> torch.Tensor:
-        """Tensors of a cut, float32 [N, ...] each -> pictures [N, C, H, W]"""
+        """Tensors of a cut, float32 [N, ...] each -> images [N, C, H, W]"""
         maps = [layer(tensor) for layer, tensor in zip(self.input_layers, tensors, strict=True)]
         cells = sum(functional.interpolate(cells, self.grid, mode="bilinear") for cells in maps)
-        pictures: torch.Tensor = self.body(cells)
-        return pictures[:, :, : self.height, : self.width]
+        images: torch.Tensor = self.body(cells)
+        return images[:, :, : self.height, : self.width]
 
 
 def _input_layer(shape: tuple[int, ...], grid: tuple[int, int], width: int) -> nn.Module:
@@ -177,19 +177,19 @@ def _input_layer(shape: tuple[int, ...], grid: tuple[int, int], width: int) -> n
 class Attacker:
     """The reconstruction attack on one cut.  It tries two kinds of ridge regression and a decoder, and `method` names the best."""
 
-    def __init__(self, tensors: list[np.ndarray], pictures: np.ndarray, spec: AttackSpec) -> None:
-        """Train on the attacker's own pictures, float32 [N, C, H, W] in 0..1, and their tensors at the cut, [N, ...] each.
+    def __init__(self, tensors: list[np.ndarray], images: np.ndarray, spec: AttackSpec) -> None:
+        """Train on the attacker's own images, float32 [N, C, H, W] in 0..1, and their tensors at the cut, [N, ...] each.
 
-        The same arguments give the same result.  Raises InvalidConfig if there are fewer training pictures than one batch.
+        The same arguments give the same result.  Raises InvalidConfig if there are fewer training images than one batch.
         """
-        held = np.arange(len(pictures)) % HELD_OUT_EVERY == HELD_OUT_EVERY - 1
+        held = np.arange(len(images)) % HELD_OUT_EVERY == HELD_OUT_EVERY - 1
         if np.count_nonzero(~held) < spec.batch_size:
             raise InvalidConfig(
                 f"{np.count_nonzero(~held)} images to train on do not fill one batch of {spec.batch_size}; add the model with more"
             )
         self._scales = [_measure_scale(tensor) for tensor in tensors]
         scaled = self._standardise(tensors)
-        targets = pictures.astype(np.float32, copy=False)
+        targets = images.astype(np.float32, copy=False)
         seen, others = ([tensor[part] for tensor in scaled] for part in (~held, held))
         linear = LinearInverse(_flatten(seen), targets[~held])
         attacks: list[tuple[Method, Guess]] = [("linear", partial(_guess_linearly, linear, ridge)) for ridge in RIDGES]
@@ -201,7 +201,7 @@ class Attacker:
         self.method, self._guess = attacks[int(np.argmin(errors))]
 
     def guess(self, tensors: list[np.ndarray]) -> np.ndarray:
-        """Reconstruct pictures, float32 [N, C, H, W] in 0..1, from their tensors."""
+        """Reconstruct images, float32 [N, C, H, W] in 0..1, from their tensors."""
         return self._guess(self._standardise(tensors))
 
     def _standardise(self, tensors: list[np.ndarray]) -> list[np.ndarray]:
@@ -217,12 +217,12 @@ def _guess_linearly(inverse: LinearInverse, ridge: float, tensors: list[np.ndarr
     return inverse.guess(_flatten(tensors), ridge)
 
 
-def _fit_decoder(tensors: list[np.ndarray], pictures: np.ndarray, spec: AttackSpec) -> Guess:
-    """Train a decoder.  Returns the function from tensors to pictures."""
-    channels, height, width = pictures.shape[1:]
+def _fit_decoder(tensors: list[np.ndarray], images: np.ndarray, spec: AttackSpec) -> Guess:
+    """Train a decoder.  Returns the function from tensors to images."""
+    channels, height, width = images.shape[1:]
     with use_seed(spec.seed):
         decoder = Decoder([tensor.shape[1:] for tensor in tensors], (channels, height, width), spec.width)
-        _train(decoder, [torch.from_numpy(tensor) for tensor in tensors], torch.from_numpy(pictures), spec)
+        _train(decoder, [torch.from_numpy(tensor) for tensor in tensors], torch.from_numpy(images), spec)
 
     def guess(seen: list[np.ndarray]) -> np.ndarray:
         with use_seed(spec.seed), torch.inference_mode():
@@ -240,14 +240,14 @@ def _measure_scale(tensor: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return mean, np.where(spread > 0, spread, 1.0)
 
 
-def _train(decoder: Decoder, tensors: list[torch.Tensor], pictures: torch.Tensor, spec: AttackSpec) -> None:
-    num_batches = len(pictures) // spec.batch_size
+def _train(decoder: Decoder, tensors: list[torch.Tensor], images: torch.Tensor, spec: AttackSpec) -> None:
+    num_batches = len(images) // spec.batch_size
     optimiser = torch.optim.AdamW(decoder.parameters(), lr=spec.learning_rate)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, max_lr=spec.learning_rate, total_steps=spec.epochs * num_batches)
     for _ in range(spec.epochs):
-        order = torch.randperm(len(pictures))[: num_batches * spec.batch_size]
+        order = torch.randperm(len(images))[: num_batches * spec.batch_size]
         for index in torch.split(order, spec.batch_size):
-            loss = functional.mse_loss(decoder([tensor[index] for tensor in tensors]), pictures[index])
+            loss = functional.mse_loss(decoder([tensor[index] for tensor in tensors]), images[index])
             optimiser.zero_grad()
             torch.autograd.backward(loss)
             optimiser.step()

@@ -31,11 +31,11 @@ def nmse(originals: np.ndarray, guesses: np.ndarray, mean: np.ndarray) -> float:
 
 
 def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
-    """Mean structural similarity of pictures [N, C, H, W] with values in [0, 1]; 1 for equal pictures.
+    """Mean structural similarity of images [N, C, H, W] with values in [0, 1]; 1 for equal images.
 
         SSIM = (2 mx my + c1) (2 cov + c2) / ((mx^2 + my^2 + c1) (vx + vy + c2)),   c = K^2
 
-    Means m, variances v and the covariance are weighted by a Gaussian window, at every position where it is inside the picture.
+    Means m, variances v and the covariance are weighted by a Gaussian window, at every position where it is inside the image.
     Raises InvalidInput if the shapes differ, or if a side is shorter than the window.
     """
     _check_shapes(originals, guesses)
@@ -52,12 +52,12 @@ def ssim(originals: np.ndarray, guesses: np.ndarray) -> float:
     return float(np.mean(alike / ((mean_x**2 + mean_y**2 + K1**2) * (var_x + var_y + K2**2))))
 
 
-def _blur(pictures: np.ndarray) -> np.ndarray:
+def _blur(images: np.ndarray) -> np.ndarray:
     """[N, C, H, W] -> [N, C, H - WINDOW + 1, W - WINDOW + 1]"""
     from scipy.ndimage import gaussian_filter  # slow to import, and profiles need only the distance correlation
 
     radius = WINDOW // 2
-    return gaussian_filter(pictures, SIGMA, radius=radius, axes=(2, 3))[..., radius:-radius, radius:-radius]
+    return gaussian_filter(images, SIGMA, radius=radius, axes=(2, 3))[..., radius:-radius, radius:-radius]
 
 
 def _check_shapes(originals: np.ndarray, guesses: np.ndarray) -> None:

@@ -21,7 +21,7 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     name: str = ""
     """Name of the model.  Default: the name of the factory or file for an already trained network, else `ARCHITECTURE@FOLDER`."""
     data: str = ""
-    """Folder of pictures with labels, a file of arrays, or a built-in data set."""
+    """Folder of images with labels, a file of arrays, or a built-in data set."""
     weights: str = ""
     """File with the parameters of the factory's network."""
     shape: tuple[int, ...] = ()
@@ -33,7 +33,7 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
 
     # Only for a trained network (runtime/models/added/spec.py)
     unlabelled: str = ""
-    """Folder of pictures, or a file of arrays, whose labels are not used."""
+    """Folder of images, or a file of arrays, whose labels are not used."""
     example: str = ""
     """File of arrays with example inputs."""
     other_models: tuple[str, ...] = ()
@@ -43,7 +43,7 @@ class ModelOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     further_inputs: dict[str, TensorSpec] = {}
     """Name -> shape and dtype of the other inputs."""
     dtype: str = "float32"
-    """Dtype of the first input, if it is not a picture."""
+    """Dtype of the first input, if it is not an image."""
 
     # Only for a network that is trained here (runtime/models/added/training_spec.py)
     num_exits: int = 0

@@ -14,11 +14,11 @@ ASSUMED = "assumed"
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a model that one source provides, such as the options or a file.  None means that the source gives no value.
 
-    `PictureSpec` (runtime/media/images.py) and `Reading` (runtime/artifacts/reading.py) explain the values.
+    `ImageSpec` (runtime/media/images.py) and `Reading` (runtime/artifacts/reading.py) explain the values.
     """
 
     size: tuple[int, int] | None = None
-    """Height and width of the pictures that the network gets; for sounds 1 and their length."""
+    """Height and width of the images that the network gets; for sounds 1 and their length."""
     fit: str | None = None
     resize: int | None = None
     rounding: str | None = None

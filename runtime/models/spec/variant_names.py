@@ -15,9 +15,9 @@ from drlctl.runtime.errors import InvalidConfig, describe_unknown_name
 
 FORM_NAMES = (
     "dense",  # the network as it is
-    "robust",  # fine-tuned on pictures that went through lossy codecs
-    "narrow",  # with a narrow layer, behind which the picture can hardly be rebuilt
-    "lowres",  # on pictures of half the resolution
+    "robust",  # fine-tuned on images that went through lossy codecs
+    "narrow",  # with a narrow layer, behind which the image can hardly be rebuilt
+    "lowres",  # on images of half the resolution
     "pruned",  # with fewer channels
     "slim",  # narrower, and trained by distillation; needs a factory with a parameter `width`
 )

@@ -18,7 +18,7 @@ from drlctl.runtime.artifacts.reading import Reading
 from drlctl.runtime.artifacts.tensor_types import TensorType
 from drlctl.runtime.artifacts.text_input import TextInput
 from drlctl.runtime.errors import InvalidConfig
-from drlctl.runtime.media.images import PictureSpec
+from drlctl.runtime.media.images import ImageSpec
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.spec.variant_names import DENSE, GRAPH_NAMES, SHARED_FORMS, parse_variant
 
@@ -42,12 +42,12 @@ class FitSpec(msgspec.Struct, frozen=True, kw_only=True):
     new_layers_factor: float = 1.0
     """Factor on the learning rate of layers that are added to a pretrained network."""
     max_shift_pixels: int = 4
-    """Augmentation: largest random shift of a picture in each direction."""
+    """Augmentation: largest random shift of an image in each direction."""
     flip: bool = False
-    """Augmentation: pictures are mirrored left to right at random.  Useful for photographs, but not for digits or letters."""
+    """Augmentation: images are mirrored left to right at random.  Useful for photographs, but not for digits or letters."""
     photographs: bool = False
     """Augmentation for photographs in place of shifts: random parts, resized, with other brightness and contrast.  They are smaller than
-    the whole pictures if the network allows that.  This saves work, and the accuracy on whole pictures is as high.
+    the whole images if the network allows that.  This saves work, and the accuracy on whole images is as high.
     Source: Touvron et al., "Fixing the train-test resolution discrepancy", NeurIPS 2019."""
     label_smoothing: float = 0.0
     """Share of each label that is spread over all classes.  Source: Szegedy et al., arXiv:1512.00567, section 7."""
@@ -109,8 +109,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How the network's outputs are turned into an answer."""
     classes: tuple[str, ...] = ()
     """Names of the network's outputs, among which the data set has its classes.  Empty: they are the data set's classes."""
-    pictures: PictureSpec | None = None
-    """Preparation of pictures.  None: they have the size of the input, and need no normalisation."""
+    images: ImageSpec | None = msgspec.field(name="pictures", default=None)
+    """Preparation of images.  None: they have the size of the input, and need no normalisation."""
     text: TextInput | None = None
     """The tokenizer of a network that takes plain text."""
     sampling_rate_hz: int = 0
@@ -134,7 +134,7 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     num_exits: int = 0
     """Number of early exits that are added to a network without any."""
     scale_pixels: bool = False
-    """Whether the network needs floats in 0..1, so that uint8 pictures are scaled."""
+    """Whether the network needs floats in 0..1, so that uint8 images are scaled."""
     flops_shares: dict[str, float] = {}
     """Form -> share of the network's FLOPs that it keeps, if not the default."""
     cuts: tuple[str, ...] = ()
@@ -209,8 +209,8 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 SMALL_BATCH = 32
 """Largest batch for a small data set, and for a network that is trained already."""
-PICTURES = FitSpec(epochs=10, batch_size=128, learning_rate=8e-3, max_shift_pixels=1)
-"""Training settings for small pictures and data sets of about ten thousand of them."""
+IMAGES = FitSpec(epochs=10, batch_size=128, learning_rate=8e-3, max_shift_pixels=1)
+"""Training settings for small images and data sets of about ten thousand of them."""
 TRANSFER = FitSpec(epochs=8, learning_rate=2e-3, new_layers_factor=5.0, flip=True, photographs=True, label_smoothing=0.1, frozen_share=0.5)
 """Training settings for a pretrained network and photographs."""
 
@@ -222,7 +222,7 @@ def _specify_untrained(name: str, factory: str, shape: tuple[int, ...], **argume
         arguments=arguments,
         variants=("fp32",),
         input=TensorSpec(shape=shape, dtype="float32"),
-        fit=PICTURES,
+        fit=IMAGES,
     )
 
 

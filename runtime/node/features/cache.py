@@ -4,7 +4,7 @@ An entry's key has two parts. The question is all that determines an answer besi
 The fingerprint is a digest of the input, and perhaps a sketch: a few bits that are alike for similar inputs.
 
 Raw inputs may be answered with results of similar inputs, within the configured distance. The tensors of a cut are answered only with
-results of equal tensors, because that distance is calibrated on pictures.
+results of equal tensors, because that distance is calibrated on images.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ class RequestCache(Extension, RequestHook[Request]):
             return inspection
         manifest = request.hosted.manifest
         by_similarity = self._max_distance is not None and self._max_distance <= self._node.limits.max_distances.get(self._tier, math.inf)
-        # Sketches ignore scale and offset, so a user's own network gets them only for pictures.
-        has_sketch = by_similarity and request.has_typical_input and (manifest.pictures is not None or not manifest.own_inputs)
+        # Sketches ignore scale and offset, so a user's own network gets them only for images.
+        has_sketch = by_similarity and request.has_typical_input and (manifest.images is not None or not manifest.own_inputs)
         return replace(inspection, digest=True, sketcher=Sketcher(manifest.inputs) if has_sketch else None)
 
     def answer(self, request: Request, decision: Decision | None, at_s: float) -> Response | None:

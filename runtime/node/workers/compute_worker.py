@@ -105,7 +105,7 @@ class ComputeWorker:
             self._meter.make_way()  # a speed measurement in the background would slow these stages down
         started_at_s = time.perf_counter()
         unpacked = [unpack(row.payload) for row in rows]
-        # For each row: its input tensors, and the Timing of decoding its picture file.
+        # For each row: its input tensors, and the Timing of decoding its image file.
         is_parallel = len(rows) > 1 and not is_on_cpu  # the cores of an accelerator's host are idle
         tensors = [each.tensors for each in unpacked]
         read = self._decoders.map(self._read, rows, tensors) if is_parallel else map(self._read, rows, tensors)
@@ -159,7 +159,7 @@ class ComputeWorker:
         ]
 
     def _pack_answer(self, job: Run, exit: int, outputs: Sequence[np.ndarray]) -> Payload:
-        """The outputs of an exit, or the objects in them. Broken outputs must not pass for a picture without objects."""
+        """The outputs of an exit, or the objects in them. Broken outputs must not pass for an image without objects."""
         if not job.wants_objects:
             return pack(omit_outputs(outputs, job.omitted))
         manifest = self._engines[job.model].manifest
@@ -184,16 +184,16 @@ class ComputeWorker:
         return result
 
     def _read(self, job: Run, tensors: Sequence[np.ndarray]) -> tuple[Sequence[np.ndarray], Timing]:
-        """The tensors of the job's first cut, decoded if they are a picture file. Raises InvalidPicture."""
+        """The tensors of the job's first cut, decoded if they are an image file. Raises InvalidImage."""
         if len(tensors) != 1 or tensors[0].ndim != 1:
             return tensors, NOT_DECODED
         manifest = self._engines[job.model].manifest
         (file,) = tensors
-        if manifest.pictures is None or job.start > 0 or not manifest.is_file((make_tensor_spec(file),)):
+        if manifest.images is None or job.start > 0 or not manifest.is_file((make_tensor_spec(file),)):
             return tensors, NOT_DECODED
         started_at_s = time.perf_counter()
-        picture = manifest.decode(file, job.variant if job.stop else "")  # without stages, the picture goes on as cut 0
-        return [picture], Timing(time.perf_counter() - started_at_s, manifest.pictures.estimate_reference_s(file.size))
+        image = manifest.decode(file, job.variant if job.stop else "")  # without stages, the image goes on as cut 0
+        return [image], Timing(time.perf_counter() - started_at_s, manifest.images.estimate_reference_s(file.size))
 
     def _find_least_codec_s(self, job: Run, tensors: Sequence[np.ndarray], payload: Payload, took_s: float) -> float:
         """The shortest time that this host has needed for the codecs of such a job. `took_s`: the time of this job."""

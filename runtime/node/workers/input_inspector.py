@@ -15,7 +15,7 @@ from drlctl.runtime.host.durations import ShortestDurations
 from drlctl.runtime.inference.cache import Fingerprint
 from drlctl.runtime.inference.fingerprint import hash_payload
 from drlctl.runtime.inference.thumbnails import make_thumbnail
-from drlctl.runtime.media.images import decode_picture, read_header
+from drlctl.runtime.media.images import decode_image, read_header
 from drlctl.runtime.node.workers.compute_worker import classify_error
 from drlctl.runtime.transport.codecs.payload import unpack
 
@@ -65,20 +65,20 @@ class Inspection(NamedTuple):
 
 
 def inspect_input(job: Inspect) -> Inspection:
-    """Inspect an input as requested. Raises InvalidInput if it should be a picture and is none; MalformedMessage."""
+    """Inspect an input as requested. Raises InvalidInput if it should be an image and is none; MalformedMessage."""
     if not (job.digest or job.thumbnail_side):
         read_header(job.payload.frames[0])
     needs_tensors = job.thumbnail_side or (job.digest and job.sketcher is not None)
     tensors = unpack(job.payload).tensors if needs_tensors else []
     if tensors and job.framing is not None:
-        tensors = [decode_picture(tensors[0].data, *job.framing)]
+        tensors = [decode_image(tensors[0].data, *job.framing)]
     fingerprint = None
     if job.digest:
         sketch = job.sketcher.sketch(tensors) if job.sketcher is not None else None
         fingerprint = Fingerprint(digest=hash_payload(job.payload), sketch=sketch)
     if not job.thumbnail_side:
         return Inspection(fingerprint)
-    picture, *others = tensors
+    image, *others = tensors
     if others:
         raise InvalidTensor(f"the frame filter needs inputs of one image, got {1 + len(others)} tensors")
-    return Inspection(fingerprint, make_thumbnail(picture, job.thumbnail_side))
+    return Inspection(fingerprint, make_thumbnail(image, job.thumbnail_side))

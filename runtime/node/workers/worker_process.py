@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from drlctl.runtime.artifacts.store import StoredModel
 from drlctl.runtime.core.events import DropModel, Inspect, Run
 from drlctl.runtime.energy.meter import measure_power
-from drlctl.runtime.errors import InvalidPicture, MissingFile, UnknownModel, describe_error
+from drlctl.runtime.errors import InvalidImage, MissingFile, UnknownModel, describe_error
 from drlctl.runtime.host.job_thread import lower_priority
 from drlctl.runtime.host.limits import count_usable_cores, read_peak_memory_bytes, return_free_memory
 from drlctl.runtime.inference.engine import Engine, make_random_inputs
@@ -60,7 +60,7 @@ DEVICE_NICENESS = 5
 """A device computes with a lower priority than its event loop. Else it reads acknowledgements late, and takes a fast link for slow."""
 CHECK_PERIOD_S, CHECK_PAUSE_FACTOR = 2.0, 20
 """The shortest pause between two checks of backends and failed accelerators, in seconds and as a multiple of a check's CPU time."""
-CLEAR_ERRORS = (MemoryError, RunCancelled, UnknownModel, InvalidPicture)
+CLEAR_ERRORS = (MemoryError, RunCancelled, UnknownModel, InvalidImage)
 """The errors of a job that say nothing about whether the machine can compute."""
 
 
@@ -147,7 +147,7 @@ class _Worker:
             engine.variants = call.plan.variants
         if engine.manifest.version != manifest.version:
             raise UnknownModel(f"{call.folder} no longer has version {manifest.version}; restart the node")
-        if manifest.pictures is not None:
+        if manifest.images is not None:
             load_formats()
         if call.is_recovery:
             self._engines[call.key] = engine  # even without its files, which may come back

@@ -38,14 +38,14 @@ def read_table(config: TableConfig) -> list[BlockMeasurement]:
 # ---------------------------------------------------------------- Scission
 
 _SCISSION_SIDES = {"inception_v3": 299, "xception": 299}
-"""Sides of the input pictures in pixels, of the models in Keras that do not take 224."""
+"""Sides of the input images in pixels, of the models in Keras that do not take 224."""
 
 
 def _read_scission(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:
     columns = {"tier": "{tier}", "block": "{block_index}", "seconds": "{latency_s}", "bytes": "{output_bytes}", "model": "{model}"}
     if config.tiers:
         columns["tier"] = "{machine}"
-    # By default, the input is a square picture with three channels of float32.
+    # By default, the input is a square image with three channels of float32.
     input_bytes = config.input_bytes or 3 * 4 * _SCISSION_SIDES.get(config.model or rows[0].fill("{model}"), 224) ** 2
     return read_own_form(rows, replace(config, columns=columns, first_block=0, input_bytes=input_bytes))
 
@@ -88,7 +88,7 @@ def _read_dynasplit(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasur
 _SPLITRL_BYTES_PER_S = 1e8
 """The table has times of transfers, and no sizes.  A cut gets the size that takes its time at this rate, about that of the testbed."""
 _SPLITRL_INPUT_BYTES = 8 * 3 * 224 * 224 * 4
-"""A batch of eight pictures.  No row sends it."""
+"""A batch of eight images.  No row sends it."""
 
 
 def _read_splitrl(rows: list[CsvRow], config: TableConfig) -> list[BlockMeasurement]:

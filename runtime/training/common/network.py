@@ -21,7 +21,7 @@ from torch.nn import functional
 
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidModel, InvalidTensor
-from drlctl.runtime.media.images import PictureSpec
+from drlctl.runtime.media.images import ImageSpec
 from drlctl.runtime.messages import FitJob, ModelFacts
 from drlctl.runtime.models.learn.export import name_tensors
 from drlctl.runtime.models.learn.transfer import make_resized_layer
@@ -34,7 +34,7 @@ from drlctl.runtime.training.data.job import load_job_data
 
 EVALUATION_BATCH = 256
 EVALUATION_VALUES = 1 << 21
-"""Most input values of a batch in an evaluation: 13 photographs, or 256 small pictures."""
+"""Most input values of a batch in an evaluation: 13 photographs, or 256 small images."""
 LEAST_PROBABILITY = 1e-30
 
 
@@ -95,7 +95,7 @@ def hash_layout(network: nn.Module) -> str:
 
 
 def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
-    """Add a hook so that the network takes pictures as uint8 [N, C, H, W], and return the network."""
+    """Add a hook so that the network takes images as uint8 [N, C, H, W], and return the network."""
     preprocess = _make_preprocessing(facts)
     keyword = facts.input_name
 
@@ -111,14 +111,14 @@ def take_examples(network: nn.Module, facts: ModelFacts) -> nn.Module:
 
 
 def _make_preprocessing(facts: ModelFacts) -> Callable[[torch.Tensor], torch.Tensor]:
-    """A function that preprocesses pictures as runtime/inference/own_inputs.py does for a request."""
-    if facts.pictures is None:
+    """A function that preprocesses images as runtime/inference/own_inputs.py does for a request."""
+    if facts.images is None:
         return lambda values: values
-    pictures = msgspec.convert(facts.pictures, PictureSpec)
-    gain, offset = map(torch.from_numpy, pictures.compute_affine())
+    images = msgspec.convert(facts.images, ImageSpec)
+    gain, offset = map(torch.from_numpy, images.compute_affine())
 
     def preprocess(pixels: torch.Tensor) -> torch.Tensor:
-        values = pixels.flip(1) if pictures.colours == "bgr" else pixels
+        values = pixels.flip(1) if images.colours == "bgr" else pixels
         if facts.scales_pixels:
             values = values * gain.to(pixels.device) + offset.to(pixels.device)
         if facts.is_channels_last:

@@ -22,7 +22,7 @@ from PIL import Image
 from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.config.factories import import_factory
 from drlctl.runtime.errors import InvalidDataset
-from drlctl.runtime.media.images import Frame, Mode, PictureSpec, convert_picture, find_pictures, put_channels_first, read_pictures
+from drlctl.runtime.media.images import Frame, ImageSpec, Mode, convert_image, find_images, put_channels_first, read_images
 from drlctl.runtime.messages import DataSpec, ModelFacts
 from drlctl.runtime.models.datasets import check_exists, load_dataset
 from drlctl.runtime.models.datasets.arrays import is_array_file, read_arrays
@@ -67,7 +67,7 @@ def describe_left_out(spec: DataSpec, facts: ModelFacts) -> list[str]:
 def _choose_finder(facts: ModelFacts) -> Finder:
     if facts.sampling_rate_hz:
         return find_sounds
-    return find_pictures
+    return find_images
 
 
 def map_job_labels(names: Iterable[str], classes: Sequence[str], source: object) -> np.ndarray:
@@ -102,8 +102,8 @@ def _split_held_back(examples: Examples, is_held_back: Iterable[bool]) -> Labell
 
 
 def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
-    """Raise InvalidDataset unless the examples fit the model's input. A picture model also accepts its network's float input."""
-    inputs = examples.array  # [N, 1, *sides]; the sides of a picture are C, H, W
+    """Raise InvalidDataset unless the examples fit the model's input. An image model also accepts its network's float input."""
+    inputs = examples.array  # [N, 1, *sides]; the sides of an image are C, H, W
     _, *sides = facts.input.shape
     fitting = {(tuple(sides), facts.input.dtype)}
     if facts.scales_pixels:
@@ -117,13 +117,13 @@ def _check_input(examples: Examples, facts: ModelFacts, source: str) -> None:
 
 
 def _make_framing(facts: ModelFacts) -> tuple[Mode, Frame]:
-    if facts.pictures is None:
+    if facts.images is None:
         raise InvalidDataset(
             f"the model takes {facts.input.dtype}{list(facts.input.shape[1:])} and no images; give arrays in a .npz file, or, if it is"
             " for images, add it again with --unlabelled IMAGES"
         )
     _, channels, height, width = facts.input.shape
-    return "L" if channels == 1 else "RGB", Frame(height, width, msgspec.convert(facts.pictures, PictureSpec))
+    return "L" if channels == 1 else "RGB", Frame(height, width, msgspec.convert(facts.images, ImageSpec))
 
 
 # ----------------------------------------------------------------
@@ -145,7 +145,7 @@ def _read_folder(folder: Path, spec: DataSpec, facts: ModelFacts) -> Labelled:
         sounds = (read_samples(file, facts.sampling_rate_hz) for file in files)
         inputs = np.stack([fit_samples(sound, facts.input.shape, standardise=facts.standardises_sounds) for sound in sounds])
     else:
-        inputs = read_pictures(list(files), *_make_framing(facts))[:, None]
+        inputs = read_images(list(files), *_make_framing(facts))[:, None]
     examples = Examples(images=inputs, labels=labels)
     return Labelled(examples.select_rows(slice(len(train))), examples.select_rows(slice(len(train), None)))
 
@@ -187,8 +187,8 @@ def _as_array(value: Any, facts: ModelFacts) -> np.ndarray:
     if not isinstance(value, Image.Image):
         return np.asarray(value)
     mode, frame = _make_framing(facts)
-    picture = convert_picture(value, mode)
-    return put_channels_first(frame.fit(picture))
+    image = convert_image(value, mode)
+    return put_channels_first(frame.fit(image))
 
 
 def _number_labels(labels: Sequence[int | str], own_classes: Sequence[str], spec: DataSpec, source: object) -> np.ndarray:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from drlctl.runtime.errors import InvalidDecision, describe_unknown_name
 from drlctl.runtime.transport.codecs.fp16 import Half
 from drlctl.runtime.transport.codecs.identity import IdentityCodec
+from drlctl.runtime.transport.codecs.image import find_image_codec
 from drlctl.runtime.transport.codecs.int8 import AffineInt8
 from drlctl.runtime.transport.codecs.interface import Codec
 from drlctl.runtime.transport.codecs.lossless import CompressedCodec, Lz4, Zstd
 from drlctl.runtime.transport.codecs.palette import Palette
-from drlctl.runtime.transport.codecs.picture import find_picture_codec
 from drlctl.runtime.transport.codecs.topk import TopKCodec
 
-__all__ = ["CODECS", "PACKED", "find_codec", "is_for_pictures", "is_lossless"]
+__all__ = ["CODECS", "PACKED", "find_codec", "is_for_images", "is_lossless"]
 
 PACKED = "identity+zstd"
 """The codec in which a client may send its tensors.  They stay packed until a worker needs them."""
@@ -33,7 +33,7 @@ CODECS: dict[str, Codec] = {
     "topk5+lz4": CompressedCodec(TopKCodec(5), Lz4()),
     "topk5+zstd": CompressedCodec(TopKCodec(5), Zstd()),
 }
-"""Tensor codecs by name. Picture codecs are created on demand (picture.py). The number after topk is the density in percent.
+"""Tensor codecs by name. Image codecs are created on demand (image.py). The number after topk is the density in percent.
 
 Densities of 22 % and more are not offered: their float32 values and indices take more bytes than int8, which is more accurate.
 """
@@ -44,14 +44,14 @@ def is_lossless(name: str) -> bool:
     return name.partition("+")[0] == "identity"
 
 
-def is_for_pictures(name: str) -> bool:
-    """Whether the codec encodes pictures and leaves other tensors unchanged."""
-    return find_picture_codec(name) is not None
+def is_for_images(name: str) -> bool:
+    """Whether the codec encodes images and leaves other tensors unchanged."""
+    return find_image_codec(name) is not None
 
 
 def find_codec(name: str) -> Codec:
     """Return the codec with this name. Raises InvalidDecision for an unknown name."""
-    codec = CODECS.get(name) or find_picture_codec(name)
+    codec = CODECS.get(name) or find_image_codec(name)
     if codec is None:
         known = describe_unknown_name("codec", name, CODECS)
         raise InvalidDecision(f"{known}; images also have avif, jpeg and webp with a quality of 1 to 100, such as webp30 or jpeg75/2")

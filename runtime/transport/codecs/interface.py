@@ -41,7 +41,7 @@ class Codec(Protocol):
         ...
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
-        """Upper bound of the frame's size, without encoding. A picture codec gives only a typical size."""
+        """Upper bound of the frame's size, without encoding. An image codec gives only a typical size."""
         ...
 
 

@@ -164,8 +164,8 @@ def test_decisions_are_plain_values() -> None:
 
 
 @pytest.mark.usefixtures("_as_published")
-def test_pictures_are_sent_in_the_fastest_format_that_is_accurate() -> None:
-    """Heuristics without codecs of their own send a picture in the fastest format that costs at most one point of accuracy."""
+def test_images_are_sent_in_the_fastest_format_that_is_accurate() -> None:
+    """Heuristics without codecs of their own send an image in the fastest format that costs at most one point of accuracy."""
     profile = with_files(make_profile())
     info = profile.variants["fp32"]
     bits = info.correct["validation"]
@@ -174,7 +174,7 @@ def test_pictures_are_sent_in_the_fastest_format_that_is_accurate() -> None:
         info.codecs["webp30"], cut_bytes=(500, *info.cut_bytes[1:]), correct={"validation": (blurred, *(bits,) * 7)}
     )
     variants = profile.variants | {"fp32": msgspec.structs.replace(info, codecs=info.codecs | {"webp1": tiny})}
-    scenario = with_techniques(make_fixed_scenario(), Techniques(picture_codecs=("webp1", "webp30")))
+    scenario = with_techniques(make_fixed_scenario(), Techniques(image_codecs=("webp1", "webp30")))
     model = build_cost_model(msgspec.structs.replace(profile, variants=variants), scenario)
     observation = make_observation(file_bytes=20_000, uplink__rate_bytes_per_s=1e5, device__backlog_s=1.0)
     for name in ("edge-only", "neurosurgeon", "edgent"):

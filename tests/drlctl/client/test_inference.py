@@ -1,4 +1,4 @@
-"""The device that `drlctl infer` sends a picture to."""
+"""The device that `drlctl infer` sends an image to."""
 
 from __future__ import annotations
 

@@ -12,9 +12,9 @@ import pytest
 from PIL import Image
 
 from drlctl.client.request_inputs import Data, to_input
-from drlctl.runtime.artifacts.manifest import Manifest, PictureInput, VariantInfo
+from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, VariantInfo
 from drlctl.runtime.artifacts.tensor_types import TensorType
-from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidInput, InvalidPicture, InvalidTensor
+from drlctl.runtime.errors import DrlctlError, InvalidDataset, InvalidImage, InvalidInput, InvalidTensor
 from drlctl.runtime.messages import TensorSpec
 from tests.runtime.models.datasets.test_sounds import RATE_HZ, save_sound
 
@@ -35,7 +35,7 @@ def manifest(inputs: dict[str, TensorSpec], dataset: str = "") -> Manifest:
         num_stages=1,
         exit_ends=(1,),
         input_names=tuple(inputs),
-        pictures=PictureInput() if next(iter(inputs.values())).dtype == "uint8" else None,
+        images=ImageInput() if next(iter(inputs.values())).dtype == "uint8" else None,
         variants={"fp32": variant},
         dataset=dataset,
         built_on="here",
@@ -61,12 +61,12 @@ def test_arrays_are_matched_by_name(tmp_path: Path) -> None:
 
 
 def test_a_photograph_is_sent_as_it_is(tmp_path: Path) -> None:
-    """Nodes decode it.  A file that is no picture is refused before."""
+    """Nodes decode it.  A file that is no image is refused before."""
     Image.new("RGB", (40, 20), (250, 200, 30)).save(tmp_path / "photo.jpg")
     (file,) = to_tensors(tmp_path / "photo.jpg", PHOTOS)
     assert (file.dtype, file.tobytes()) == (np.uint8, (tmp_path / "photo.jpg").read_bytes())
-    (tmp_path / "notes.jpg").write_text("no picture")
-    with pytest.raises(InvalidPicture, match=r"notes\.jpg is not a readable image"):
+    (tmp_path / "notes.jpg").write_text("no image")
+    with pytest.raises(InvalidImage, match=r"notes\.jpg is not a readable image"):
         to_tensors(tmp_path / "notes.jpg", PHOTOS)
 
 
@@ -81,11 +81,11 @@ def test_a_sound_is_read_at_the_rate_of_the_model(tmp_path: Path) -> None:
 
 
 def test_what_the_model_does_not_get_is_noted(tmp_path: Path) -> None:
-    """The sides of a cropped picture, further frames, and the end of a long sound."""
+    """The sides of a cropped image, further frames, and the end of a long sound."""
     Image.new("RGB", (40, 20)).save(tmp_path / "wide.png")
     Image.new("RGB", (9, 9)).save(tmp_path / "film.gif", save_all=True, append_images=[Image.new("RGB", (9, 9), "red")])
     assert to_input(tmp_path / "wide.png", PHOTOS).notes == ("the model saw only the centre, 50% of the image",)
-    assert to_input(tmp_path / "wide.png", msgspec.structs.replace(PHOTOS, pictures=PictureInput(fit="letterbox"))).notes == ()
+    assert to_input(tmp_path / "wide.png", msgspec.structs.replace(PHOTOS, images=ImageInput(fit="letterbox"))).notes == ()
     assert to_input(tmp_path / "film.gif", PHOTOS).notes == ("the model saw only the first of the file's frames",)
     sounds = msgspec.structs.replace(manifest({"x": TensorSpec(shape=(1, RATE_HZ), dtype="float32")}), sampling_rate_hz=RATE_HZ)
     path = save_sound(tmp_path / "long.wav", np.ones((3 * RATE_HZ, 1)))
@@ -132,19 +132,17 @@ def as_png(image: Image.Image, **options: Any) -> bytes:
     return file.getvalue()
 
 
-@pytest.mark.parametrize(
-    "spec", [PictureInput(resize=10), PictureInput(fit="letterbox", interpolation="opencv"), PictureInput(fit="stretch")]
-)
+@pytest.mark.parametrize("spec", [ImageInput(resize=10), ImageInput(fit="letterbox", interpolation="opencv"), ImageInput(fit="stretch")])
 @pytest.mark.parametrize("shape", [(30, 50, 3), (8, 8, 3), (3, 2, 3), (20, 9, 4), (20, 9, 1)])
-def test_a_picture_in_memory_gives_the_pixels_that_nodes_decode_from_its_file(spec: PictureInput, shape: tuple[int, int, int]) -> None:
-    model = msgspec.structs.replace(PHOTOS, pictures=spec)
+def test_a_image_in_memory_gives_the_pixels_that_nodes_decode_from_its_file(spec: ImageInput, shape: tuple[int, int, int]) -> None:
+    model = msgspec.structs.replace(PHOTOS, images=spec)
     frame = photograph(*shape)
     image = Image.fromarray(frame[..., 0] if shape[2] == 1 else frame)
     file = to_input(as_png(image), model)
     opencv = frame[..., [2, 1, 0, 3][: shape[2]]] if shape[2] > 1 else frame
     for sent in (to_input(image, model), to_input(frame, model), to_input(np.asarray(image), model), to_input(opencv, model, bgr=True)):
         np.testing.assert_array_equal(sent.tensors[0], model.decode(file.tensors[0]))
-        assert (sent.picture_size, sent.notes) == ((shape[1], shape[0]), file.notes)
+        assert (sent.image_size, sent.notes) == ((shape[1], shape[0]), file.notes)
 
 
 def test_an_image_is_turned_upright_and_stays_as_it_was() -> None:
@@ -154,7 +152,7 @@ def test_an_image_is_turned_upright_and_stays_as_it_was() -> None:
     image = Image.open(io.BytesIO(content))
     sent = to_input(image, PHOTOS)
     np.testing.assert_array_equal(sent.tensors[0], PHOTOS.decode(np.frombuffer(content, np.uint8)))
-    assert (sent.picture_size, image.size) == ((10, 30), (30, 10))
+    assert (sent.image_size, image.size) == ((10, 30), (30, 10))
 
 
 def test_drawings_and_sounds_in_memory_are_read_as_their_files(tmp_path: Path) -> None:

@@ -64,7 +64,7 @@ def write_detector(folder: Path) -> None:
     write(folder, f"(float[1,3,64,64] x) => (float[1,6,1] y) {{ {body} }}", metadata, **weights)
 
 
-def test_boxes_have_names_and_the_coordinates_of_the_picture(tmp_path: Path, run_here: RunHere) -> None:
+def test_boxes_have_names_and_the_coordinates_of_the_image(tmp_path: Path, run_here: RunHere) -> None:
     """The object is at the side of a wide frame, which the camera has stored on its side."""
     write_detector(tmp_path)
     frame = Image.new("RGB", (640, 360))

@@ -19,13 +19,13 @@ from msgspec.structs import replace
 
 from drlctl.client.client import Client
 from drlctl.fronts.frigate.detector import FrigateConfig
-from drlctl.fronts.frigate.protocol import to_picture
+from drlctl.fronts.frigate.protocol import to_image
 from drlctl.fronts.frigate.server import FrigateServer
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.node.launch import launch_node
 from tests.drlctl.fronts.conftest import device_config
-from tests.drlctl.fronts.pictures import LIMIT_S, tomato
+from tests.drlctl.fronts.images import LIMIT_S, tomato
 from tests.drlctl.operate.test_own_models import node
 from tests.drlctl.processes import ENVIRONMENT, until
 from tests.runtime.node.test_process import serving
@@ -111,9 +111,9 @@ def test_only_a_response_that_is_not_exact_has_a_header(device: str, monkeypatch
 def test_floats_become_the_bytes_that_they_were_made_of(models: dict[str, Path]) -> None:
     manifest = load_manifest(models["tomatoes"])
     pixels = np.random.default_rng(0).integers(0, 256, (32, 48, 3), np.uint8)
-    np.testing.assert_array_equal(to_picture(pixels.transpose(2, 0, 1)[None].astype(np.float32) / 255, manifest), pixels)
-    takes_levels = replace(manifest, pictures=replace(manifest.pictures, scale=1.0))
-    np.testing.assert_array_equal(to_picture((pixels % 2).astype(np.float32), takes_levels), pixels % 2)
+    np.testing.assert_array_equal(to_image(pixels.transpose(2, 0, 1)[None].astype(np.float32) / 255, manifest), pixels)
+    takes_levels = replace(manifest, images=replace(manifest.images, scale=1.0))
+    np.testing.assert_array_equal(to_image((pixels % 2).astype(np.float32), takes_levels), pixels % 2)
 
 
 def test_broken_requests_get_no_objects(device: str, caplog: pytest.LogCaptureFixture) -> None:

@@ -30,13 +30,13 @@ from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.keys.keyring import read_token
 from tests.drlctl.controller.test_page import browser  # noqa: F401  # a fixture
 from tests.drlctl.fronts.conftest import device_config, serving_http
-from tests.drlctl.fronts.pictures import CORNERS, LIMIT_S, as_png, tomato
+from tests.drlctl.fronts.images import CORNERS, LIMIT_S, as_png, tomato
 from tests.drlctl.monitoring.test_http_status import Healthy, certificate  # noqa: F401  # a fixture
 from tests.drlctl.processes import daemon, run_joined, until, up
 
 pytestmark = pytest.mark.timed
 
-PICTURES = "/v2/models/tomatoes/infer"
+IMAGES = "/v2/models/tomatoes/infer"
 NUMBERS = "/v2/models/net/infer"
 SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 X = {"name": "x", "shape": [1, 3], "datatype": "FP32"}
@@ -103,7 +103,7 @@ def test_tritons_client_sends_files_and_gets_classes_and_errors(front: str, trit
 
 def test_curl_gets_boxes_and_a_stream_repeats_them(front: str, tmp_path: Path) -> None:
     (tmp_path / "a.png").write_bytes(as_png(tomato()))
-    first, second = (curl("--data-binary", f"@{tmp_path}/a.png", f"{front}{PICTURES}?stream=door&deadline_s=30") for _ in range(2))
+    first, second = (curl("--data-binary", f"@{tmp_path}/a.png", f"{front}{IMAGES}?stream=door&deadline_s=30") for _ in range(2))
     assert [(one["name"], one["corners"]) for one in first["objects"]] == [("tomato", list(CORNERS))]
     assert second["objects"] == first["objects"]
     assert [one["parameters"]["reused"] for one in (first, second)] == ["no", "filter-unchanged"]
@@ -113,7 +113,7 @@ def test_json_may_be_nested_and_may_have_a_file(front: str) -> None:
     status, answer = ask(front, NUMBERS, {"inputs": [X | {"data": [[1, 0.5, 2]]}], "parameters": {"for_another_server": 1}})
     assert (status, answer["outputs"]) == (200, [{"name": "y", "datatype": "FP32", "shape": [1, 3], "data": [5, 2.5, 10]}])
     file = {"name": "x", "shape": [1], "datatype": "BYTES", "data": [base64.b64encode(as_png(tomato())).decode()]}
-    assert ask(front, PICTURES, {"inputs": [file]})[1]["outputs"][0]["data"][:4] == [24, 24, 16, 32]
+    assert ask(front, IMAGES, {"inputs": [file]})[1]["outputs"][0]["data"][:4] == [24, 24, 16, 32]
 
 
 GOOD = {"inputs": [X | {"data": [1, 2, 3]}]}
@@ -122,8 +122,8 @@ REFUSED = {
     "unknown model": (404, "did you mean 'net'", "/v2/models/nett/infer", GOOD, {}),
     "unknown version": (404, "only version", "/v2/models/net/versions/7/infer", GOOD, {}),
     "method": (405, "expected POST", NUMBERS, None, {}),
-    "no image": (400, "not a readable image", PICTURES, b"text", {}),
-    "half an image": (400, "not a readable image", PICTURES, as_png(tomato())[:-60], {}),
+    "no image": (400, "not a readable image", IMAGES, b"text", {}),
+    "half an image": (400, "not a readable image", IMAGES, as_png(tomato())[:-60], {}),
     "too few values": (400, "it has 2 values", NUMBERS, {"inputs": [X | {"data": [1, 2]}]}, {}),
     "empty but huge": (400, "too large", NUMBERS, {"inputs": [X | {"shape": [0, 1 << 20, 1 << 20], "data": []}]}, {}),
     "texts as numbers": (400, "value '1'", NUMBERS, {"inputs": [X | {"data": ["1", "2", "3"]}]}, {}),
@@ -161,10 +161,10 @@ def test_outputs_that_are_not_finite_come_with_a_warning(front: str) -> None:
 
 def test_bodies_and_headers_of_unknown_length_are_limited(front: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api, "MAX_BODY_BYTES", 1000)
-    assert ask(front, PICTURES, iter([bytes(600), bytes(600)]))[0] == 413
+    assert ask(front, IMAGES, iter([bytes(600), bytes(600)]))[0] == 413
     monkeypatch.setattr(api, "MAX_HELD_BYTES", 500)
     monkeypatch.setattr(api, "SMALL_BODY_BYTES", 0)
-    assert ask(front, PICTURES, bytes(600))[0] == 503
+    assert ask(front, IMAGES, bytes(600))[0] == 503
     assert ask(front, NUMBERS, GOOD)[0] == 200, "refused bodies count no longer"
     host, port = front.split(":")
     with socket.create_connection((host, int(port)), LIMIT_S) as endless:
@@ -235,7 +235,7 @@ REQUESTS = st.fixed_dictionaries(
 
 @pytest.mark.long
 @settings(max_examples=250, deadline=None)
-@given(st.sampled_from([NUMBERS, PICTURES]), REQUESTS, st.just(b"") | st.binary(min_size=12, max_size=12))
+@given(st.sampled_from([NUMBERS, IMAGES]), REQUESTS, st.just(b"") | st.binary(min_size=12, max_size=12))
 def test_no_request_gives_status_500(front: str, path: str, request: dict[str, Any], binary: bytes) -> None:
     text = json.dumps(request).encode()
     status, answer = ask(front, path, text + binary, {api.JSON_LENGTH: str(len(text))})
@@ -245,9 +245,9 @@ def test_no_request_gives_status_500(front: str, path: str, request: dict[str, A
 
 @settings(max_examples=100, deadline=None)
 @given(st.integers(0, 200), st.binary(min_size=1, max_size=4))
-def test_no_damaged_picture_gives_status_500(front: str, at: int, damage: bytes) -> None:
+def test_no_damaged_image_gives_status_500(front: str, at: int, damage: bytes) -> None:
     file = as_png(tomato())
-    assert ask(front, f"{PICTURES}?deadline_s=30", file[:at] + damage + file[at + len(damage) :])[0] in (200, 400)
+    assert ask(front, f"{IMAGES}?deadline_s=30", file[:at] + damage + file[at + len(damage) :])[0] in (200, 400)
 
 
 @pytest.mark.long
@@ -260,7 +260,7 @@ def test_a_node_with_keys_needs_its_token(models: dict[str, Path], tmp_path: Pat
     with daemon(tmp_path / "site") as controller, run_joined(controller, "device", *options) as device:
         address = device.ready["http"].replace("0.0.0.0", "localhost")
         trust = ("--cacert", tmp_path / "keys" / "http.crt")
-        request = (*trust, "--data-binary", f"@{tmp_path}/a.png", f"{address}{PICTURES}?deadline_s=30")
+        request = (*trust, "--data-binary", f"@{tmp_path}/a.png", f"{address}{IMAGES}?deadline_s=30")
         assert "token" in curl(*request)["error"]
         assert curl("--oauth2-bearer", read_token(tmp_path / "keys"), *request)["objects"][0]["corners"] == list(CORNERS)
         assert curl(*trust, f"{address}/v2/health/live") == {"live": True}
@@ -274,7 +274,7 @@ def running(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 
 @pytest.mark.long
-def test_the_live_page_answers_a_picture_and_another_page_cannot(running: Any, front: str, browser: Any) -> None:  # noqa: F811
+def test_the_live_page_answers_a_image_and_another_page_cannot(running: Any, front: str, browser: Any) -> None:  # noqa: F811
     page = browser.new_page()
     page.goto(running.ready["page"])
     page.set_input_files("#try input", SEVEN)

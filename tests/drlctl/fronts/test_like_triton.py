@@ -21,7 +21,7 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
 from tests.drlctl.fronts.conftest import serving_http
-from tests.drlctl.fronts.pictures import LIMIT_S
+from tests.drlctl.fronts.images import LIMIT_S
 from tests.drlctl.fronts.test_http import ask
 from tests.drlctl.operate.test_own_models import node
 from tests.runtime.models import onnx_files

@@ -33,8 +33,8 @@ from drlctl.runtime.media.images import read_header
 from drlctl.runtime.messages import Cancel, Submit
 from drlctl.runtime.node.process import NodeLoop
 from tests.drlctl.fronts.conftest import device_config, serving_http
-from tests.drlctl.fronts.pictures import LIMIT_S, as_png, tomato
-from tests.drlctl.fronts.test_http import GOOD, NUMBERS, PICTURES, ask
+from tests.drlctl.fronts.images import LIMIT_S, as_png, tomato
+from tests.drlctl.fronts.test_http import GOOD, IMAGES, NUMBERS, ask
 from tests.drlctl.monitoring.test_http_status import Healthy
 from tests.drlctl.processes import until
 from tests.runtime.node.test_process import serving
@@ -137,7 +137,7 @@ def test_probes_follow_a_device_that_starts_and_hangs(models: dict[str, Path]) -
 
 @pytest.mark.parametrize(
     ("step", "path", "body"),
-    [("read_request", NUMBERS, json.dumps(GOOD) + " " * api.QUICK_JSON_BYTES), ("prepare_request", PICTURES, as_png(tomato()))],
+    [("read_request", NUMBERS, json.dumps(GOOD) + " " * api.QUICK_JSON_BYTES), ("prepare_request", IMAGES, as_png(tomato()))],
     ids=["large JSON", "PNG"],
 )
 def test_only_quick_inputs_are_converted_in_the_loop(
@@ -169,7 +169,7 @@ def test_health_counts_each_refusal_that_a_client_sees_once(models: dict[str, Pa
 
 
 @pytest.mark.parametrize(
-    ("path", "datatype", "is_in_loop"), [(PICTURES, b"BYTES", True), (NUMBERS, b"BYTES", False), (NUMBERS, rb"BYT\u0045S", False)]
+    ("path", "datatype", "is_in_loop"), [(IMAGES, b"BYTES", True), (NUMBERS, b"BYTES", False), (NUMBERS, rb"BYT\u0045S", False)]
 )
 def test_a_binary_file_is_read_in_the_loop_but_binary_texts_are_not(
     models: dict[str, Path], monkeypatch: pytest.MonkeyPatch, path: str, datatype: bytes, is_in_loop: bool
@@ -227,7 +227,7 @@ def test_drawings_are_decoded_one_at_a_time(models: dict[str, Path], monkeypatch
     monkeypatch.setattr("drlctl.client.request_inputs.load_drawing", name_thread)
     with serving_http(device_config(models)) as (place, node):
         monkeypatch.setattr("drlctl.client.request_inputs.DRAWINGS", node.machine.node.models.find("tomatoes").manifest.dataset)
-        assert ask(place, PICTURES, as_png(tomato()))[1] == {"error": "json_0"}
+        assert ask(place, IMAGES, as_png(tomato()))[1] == {"error": "json_0"}
 
 
 def test_a_png_with_megabytes_of_compressed_text_is_refused(models: dict[str, Path]) -> None:
@@ -236,7 +236,7 @@ def test_a_png_with_megabytes_of_compressed_text_is_refused(models: dict[str, Pa
         texts.add_text(key, key * 1_000_000, zip=True)
     Image.fromarray(tomato()).save(file := io.BytesIO(), "PNG", pnginfo=texts)
     with serving_http(device_config(models)) as (place, _):
-        assert ask(place, PICTURES, file.getvalue())[0] == 400
+        assert ask(place, IMAGES, file.getvalue())[0] == 400
 
 
 @pytest.mark.parametrize("as_tensor", [False, True])
@@ -248,4 +248,4 @@ def test_the_worker_reads_a_webp_file_before_the_device_does(
     with serving_http(device_config(models)) as (place, _):
         for content, expected in ((file.getvalue()[:20], (400, 0)), (file.getvalue(), (200, 1))):
             tensor = {"name": "x", "datatype": "UINT8", "shape": [len(content)], "data": list(content)}
-            assert (ask(place, PICTURES, {"inputs": [tensor]} if as_tensor else content)[0], reader.call_count) == expected
+            assert (ask(place, IMAGES, {"inputs": [tensor]} if as_tensor else content)[0], reader.call_count) == expected

@@ -27,7 +27,7 @@ from drlctl.runtime.media import video
 from drlctl.runtime.media.video import follow_frames, hide_password, read_frames
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.fronts.conftest import device_config
-from tests.drlctl.fronts.pictures import LIMIT_S, tomato
+from tests.drlctl.fronts.images import LIMIT_S, tomato
 from tests.runtime.node.test_process import serving
 from tests.runtime.protocol_helpers import tiny_manifest
 

@@ -55,7 +55,7 @@ from drlctl.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, o
 from tests.drlctl.bundles import generalist_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, until
-from tests.drlctl.site.test_site import NO_PICTURE_CODECS
+from tests.drlctl.site.test_site import NO_IMAGE_CODECS
 from tests.keys import allow
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, paint, write
 from tests.runtime.node.test_process import serving
@@ -71,7 +71,7 @@ class Built(NamedTuple):
 
 @pytest.fixture(scope="module")
 def versions(tmp_path_factory: pytest.TempPathFactory) -> tuple[Built, Built]:
-    """Two classifiers of colours with one name, for pictures of different sizes.  Red is `c` for the first, and `x` for the second."""
+    """Two classifiers of colours with one name, for images of different sizes.  Red is `c` for the first, and `x` for the second."""
     built = []
     for side, colours, head in (
         (16, {"a": "blue", "b": "lime", "c": "red"}, EYE[:, ::-1]),
@@ -107,7 +107,7 @@ def joined(
     return serving(config, PolicyLoader(config), front)
 
 
-def red_picture() -> bytes:
+def red_image() -> bytes:
     Image.new("RGB", (40, 40), "red").save(file := io.BytesIO(), "png")
     return file.getvalue()
 
@@ -130,8 +130,8 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
         answers: list[tuple[str, str | None]] = []
 
         def ask() -> None:
-            answer = busy.infer(red_picture(), deadline_s=30.0)
-            with urllib.request.urlopen(f"{front.address}/v2/models/net/infer?deadline_s=30", red_picture()) as response:
+            answer = busy.infer(red_image(), deadline_s=30.0)
+            with urllib.request.urlopen(f"{front.address}/v2/models/net/infer?deadline_s=30", red_image()) as response:
                 over_http = json.load(response)
             answers.extend([(answer.version, answer.answer), (over_http["model_version"], over_http["answer"])])
 
@@ -144,9 +144,9 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
         publish(site, [new.folder], [ModelPolicy(new.bundle)], "direct")
         until(lambda: has_asked_and_runs(2), 60.0)
         assert (answers[0], answers[-1], set(answers)) == ((old.version, "c"), (new.version, "x"), right)
-        assert idle.infer(red_picture(), deadline_s=30.0, decision=f"fp32 x0 d0-e{load_manifest(new.folder).num_stages}").answer == "x"
+        assert idle.infer(red_image(), deadline_s=30.0, decision=f"fp32 x0 d0-e{load_manifest(new.folder).num_stages}").answer == "x"
         with pytest.raises(InvalidInput):
-            busy.infer(red_picture(), version=old.version)
+            busy.infer(red_image(), version=old.version)
 
         done = run_here("rollback", "--site", str(site), cwd=site)
         assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "release 1 runs on 2 of 2 connected nodes")
@@ -155,13 +155,13 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
         assert answers[-2:] == [(old.version, "c")] * 2
         assert run_here("rollback", "--site", str(site), cwd=site).returncode == 65
     with joined(site, "device", controller.address) as device, Client(device.address, keys=keys) as client:
-        assert client.infer(red_picture(), deadline_s=30.0).answer == "c"
+        assert client.infer(red_image(), deadline_s=30.0).answer == "c"
 
 
 @pytest.mark.long
 @pytest.mark.live
 def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp_path: Path) -> None:
-    """It passes its build, but reads beyond a table if a picture is red."""
+    """It passes its build, but reads beyond a table if an image is red."""
     steps = "shade = MatMul(rgb, redness)  place = Cast<to = 7>(shade)  bias = Gather(table, place)  y = Add(rgb, bias)"
     weights = {"redness": np.array([[1.5], [-0.5], [-0.5]], np.float32), "table": np.ones(1, np.float32)}
     file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  {steps} }}", None, **weights)
@@ -176,7 +176,7 @@ def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp
 
         def ask() -> RolloutEnd | None:
             with contextlib.suppress(DrlctlError):
-                client.infer(red_picture(), deadline_s=30.0)
+                client.infer(red_image(), deadline_s=30.0)
             return find_rollout_end(order, ReleaseFolder(site).state(), is_patient=False)
 
         until(lambda: ask() is not None, 60.0)
@@ -255,7 +255,7 @@ def test_a_device_decides_and_reports_with_the_power_that_it_has_measured(site: 
         joined(site, "device", controller.address, measures_power=True) as device,
         Client(device.address, keys=site / "keys") as client,
     ):
-        outcome = client.infer(red_picture(), deadline_s=30.0).outcome
+        outcome = client.infer(red_image(), deadline_s=30.0).outcome
         assert outcome.energy_joules >= 0.99e9 * outcome.breakdown.compute_s[0] > 0
         assert device.machine.node.get_feature(Releases).present.policies["net"].fallback.cost_model.compute_power == hungry
 
@@ -305,7 +305,7 @@ def test_a_release_removes_a_model(site: Path, digits_model: Path, run_here: Run
         made = folder.read(folder.find_present()).release
         return f"{' '.join(made.versions)}: {' '.join(made.policies)}"
 
-    assert release(str(digits_model), "--set", NO_PICTURE_CODECS) == "net digits-cnn: net digits-cnn"
+    assert release(str(digits_model), "--set", NO_IMAGE_CODECS) == "net digits-cnn: net digits-cnn"
     assert release("--remove", "digits-cnn") == "net: net"
     assert "unknown model of the site 'digits-cnn'" in release("--remove", "digits-cnn")
     assert "a release needs a model" in release("--remove", "net")
@@ -342,7 +342,7 @@ def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Pa
     (site.parent / "own.py").write_text("from drlctl.agents.heuristics import HEURISTICS\nmake = HEURISTICS['edge-only']")
     own = f"{site.parent}/own.py:make"
     choosers = {"net": "device-only", "digits-cnn": identify_code(own)}
-    publish(site, [digits_model], choosers=choosers, settings=["topology.decision_budget_s=10", NO_PICTURE_CODECS])
+    publish(site, [digits_model], choosers=choosers, settings=["topology.decision_budget_s=10", NO_IMAGE_CODECS])
     with (
         daemon(site) as controller,
         run_joined(controller, "edge"),
@@ -351,7 +351,7 @@ def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Pa
     ):
 
         def ask(model: str) -> tuple[str, bool]:
-            outcome = client.infer(red_picture(), model=model, deadline_s=30.0).outcome
+            outcome = client.infer(red_image(), model=model, deadline_s=30.0).outcome
             return outcome.decided_by, outcome.link_bytes[0] > 0
 
         until(lambda: ask("digits-cnn") == ("policy", True), 60.0)
@@ -369,7 +369,7 @@ def test_a_custom_policy_that_no_longer_starts_gives_way_to_the_pretrained_one(s
         joined(site, "device", controller.address, allowed_policies=(own,)) as device,
         Client(device.address, keys=site / "keys") as client,
     ):
-        assert client.infer(red_picture(), deadline_s=30.0).outcome.decided_by == "policy"
+        assert client.infer(red_image(), deadline_s=30.0).outcome.decided_by == "policy"
         assert "does not start" in device.machine.node.get_feature(Releases).view.error
 
 
@@ -391,7 +391,7 @@ def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(si
 
     def check_start(number: int, answer: str) -> None:
         with joined(site, "device", controller.address) as device, Client(device.address, keys=site / "keys") as client:
-            assert client.infer(red_picture(), deadline_s=30.0).answer == answer
+            assert client.infer(red_image(), deadline_s=30.0).answer == answer
             assert (device.machine.node.get_feature(Releases).view.present, device.machine.node.limits.max_similarity) == (number, 0)
 
     with daemon(site) as controller:
@@ -451,7 +451,7 @@ def test_a_device_without_memory_serves_through_its_edge_and_loads_the_model_onc
 
         def ask() -> tuple[str | None, str]:
             try:
-                answer = client.infer(red_picture(), deadline_s=30.0)
+                answer = client.infer(red_image(), deadline_s=30.0)
             except PeerLost as exc:
                 return None, str(exc).rpartition(", and ")[2]
             return answer.answer, answer.computed_on

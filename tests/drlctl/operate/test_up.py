@@ -17,7 +17,7 @@ from drlctl.operate.local_site import find_free_port
 from drlctl.site.folder import RELEASES_NAME, find_site_dir, get_temporary_site_dir, occupy
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import START_LIMIT_S, run_cli, until, up, use_home
-from tests.drlctl.site.test_site import NO_PICTURE_CODECS
+from tests.drlctl.site.test_site import NO_IMAGE_CODECS
 
 SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 
@@ -70,7 +70,7 @@ def test_a_rule_decides_and_a_killed_launcher_leaves_no_process(tmp_path: Path, 
 def test_a_policy_that_does_not_start_ends_the_command(tmp_path: Path) -> None:
     (tmp_path / "broken.py").write_text("raise RuntimeError('out of order')")
     with use_home(tmp_path):
-        done = run_cli("up", "--policy", "broken.py:Rule", "--set", NO_PICTURE_CODECS, "--logs", "logs", cwd=tmp_path, timeout_s=200)
+        done = run_cli("up", "--policy", "broken.py:Rule", "--set", NO_IMAGE_CODECS, "--logs", "logs", cwd=tmp_path, timeout_s=200)
     assert (done.returncode != 0, "out of order" in done.stderr) == (True, True), done.stderr
 
 

@@ -36,7 +36,7 @@ TIGHT_S = 0.02
 
 
 class Camera:
-    """Its pictures show the three classes in turn."""
+    """Its images show the three classes in turn."""
 
     def __init__(self, *settings: str, **options: Any) -> None:
         scenario = scenario_of(list(settings))

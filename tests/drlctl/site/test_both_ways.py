@@ -18,7 +18,7 @@ from drlctl.client.client import Client
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.errors import DrlctlError
 from tests.drlctl.processes import until, up, use_home
-from tests.drlctl.site.test_site import LIMIT_S, NO_PICTURE_CODECS, SEVEN, computes, free_address, running
+from tests.drlctl.site.test_site import LIMIT_S, NO_IMAGE_CODECS, SEVEN, computes, free_address, running
 
 pytestmark = [pytest.mark.timed, pytest.mark.long]
 
@@ -33,7 +33,7 @@ def http(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     """HOST:PORT of the device of a site with three machines.  Clients and commands find that site without an address."""
     home = tmp_path_factory.mktemp(request.param)
     http = f"127.0.0.1:{find_free_port()}"
-    settings = [f"--set={setting}" for setting in (*SETTINGS, NO_PICTURE_CODECS)]
+    settings = [f"--set={setting}" for setting in (*SETTINGS, NO_IMAGE_CODECS)]
     with contextlib.ExitStack() as stack:
         if request.param == "up":
             stack.enter_context(up(home, *(f"--model={model}" for model in MODELS), *settings, "--http", http))

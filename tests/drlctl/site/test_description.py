@@ -65,16 +65,16 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Path]]:
     """The folders of two versions of the model `net`, which tells colours apart."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("DRLCTL_MODELS", str(tmp_path_factory.mktemp("models")))
-        pictures = tmp_path_factory.mktemp("pictures")
+        images = tmp_path_factory.mktemp("images")
         noise = np.random.default_rng(0).integers(0, 100, (3, 45, 16, 16, 3))
         for colour, number in np.ndindex(3, 45):
-            (pictures / str(colour)).mkdir(exist_ok=True)
-            Image.fromarray((noise[colour, number] + 150 * EYE[colour]).astype(np.uint8)).save(pictures / str(colour) / f"{number}.png")
+            (images / str(colour)).mkdir(exist_ok=True)
+            Image.fromarray((noise[colour, number] + 150 * EYE[colour]).astype(np.uint8)).save(images / str(colour) / f"{number}.png")
         folders = []
         for gain in (1, 2):
             folder = tmp_path_factory.mktemp("version")
             file = write(folder, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head) }}", head=gain * EYE)
-            options = ModelOptions(data=str(pictures), variants=("fp32",), settings=Settings(**PLAIN))
+            options = ModelOptions(data=str(images), variants=("fp32",), settings=Settings(**PLAIN))
             folders.append(shutil.copytree(build_own(add_spec(str(file), options)), folder / "built"))
         yield folders
 

@@ -18,7 +18,7 @@ from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.transport.session import Session
 from drlctl.runtime.transport.sockets import Context, from_this_host
 from tests.drlctl.processes import daemon, run_joined, until, use_home
-from tests.drlctl.site.test_site import NO_PICTURE_CODECS
+from tests.drlctl.site.test_site import NO_IMAGE_CODECS
 
 
 def run(*arguments: object) -> Result:
@@ -39,7 +39,7 @@ def test_a_client_joins_asks_and_is_removed(digits_model: Path, tmp_path: Path, 
     monkeypatch.setattr("drlctl.runtime.host.logs.configure", lambda: None)
     site = tmp_path / "site"
     prepare_site(site)
-    publish(site, [digits_model], settings=[NO_PICTURE_CODECS])
+    publish(site, [digits_model], settings=[NO_IMAGE_CODECS])
 
     def make_token(kind: str) -> str:
         return str(json.loads(run("token", "new", kind, "--site", site, "--json").stdout)["token"])

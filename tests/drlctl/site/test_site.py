@@ -27,7 +27,7 @@ from tests.drlctl.processes import ENVIRONMENT, run_cli, until
 
 SEVEN = Path(__file__).parents[3] / "examples" / "seven.png"
 LIMIT_S = 60.0
-NO_PICTURE_CODECS = "codecs=[]"
+NO_IMAGE_CODECS = "codecs=[]"
 """A setting that saves seconds, because a release measures each codec on each model."""
 
 
@@ -92,7 +92,7 @@ def test_machines_join_serve_without_the_controller_and_are_removed(tmp_path: Pa
     address = free_address()
     own = ("--listen", free_address(), "--node-listen", free_address(), "--http", "127.0.0.1:0")
     with contextlib.ExitStack() as stack:
-        init = stack.enter_context(running(edge, "init", "digits-cnn", "--set", NO_PICTURE_CODECS, "--name", "box", *own))
+        init = stack.enter_context(running(edge, "init", "digits-cnn", "--set", NO_IMAGE_CODECS, "--name", "box", *own))
         assert init.stdout is not None
         lines = (line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
         for_device, for_cloud = next(lines), next(lines)
@@ -148,7 +148,7 @@ def test_a_device_of_a_site_takes_the_direct_route_to_the_cloud(tmp_path: Path) 
         "topology.cloud_uplink.emulated=false",
     )
     with contextlib.ExitStack() as stack:
-        init = stack.enter_context(running(edge, "init", "digits-cnn", "--set", NO_PICTURE_CODECS, "--name", "box", *own))
+        init = stack.enter_context(running(edge, "init", "digits-cnn", "--set", NO_IMAGE_CODECS, "--name", "box", *own))
         assert init.stdout is not None
         lines = (line.split()[2] for line in init.stdout if line.startswith("drlctl join "))
         stack.enter_context(running(device, "join", next(lines), "--name", "pi", "--listen", address, "--http", ""))
@@ -181,7 +181,7 @@ def test_a_copied_image_joins_and_outlasts_a_cloud_and_the_controllers_address(t
             assert process.stdout.readline(), (tmp_path / name / "log").read_text()
             return process
 
-        init = start("first", "init", "digits-cnn", "--set", NO_PICTURE_CODECS, *own)
+        init = start("first", "init", "digits-cnn", "--set", NO_IMAGE_CODECS, *own)
         tokens = {tier: issue_token(first / "site", tier, 600, 2)[0] for tier in ("device", "cloud")}
         image = ("join", tokens["device"], "--image", "--name", "pi", "--listen", address, "--http", "")
         assert run_cli(*image, env=environment(tmp_path / "card")).returncode == 0

@@ -14,7 +14,7 @@ from drlctl.client.answers import DeadlineMissed, Overloaded
 from drlctl.client.client import Client
 from drlctl.operate.local_site import find_free_port
 from tests.drlctl.processes import until, up
-from tests.drlctl.site.test_site import NO_PICTURE_CODECS, SEVEN
+from tests.drlctl.site.test_site import NO_IMAGE_CODECS, SEVEN
 
 SLO_S = 0.000001
 
@@ -38,7 +38,7 @@ def times_out(client: Client, deadline_s: float | None = None) -> bool:
 @pytest.mark.usefixtures("digits_model")
 def test_late_responses_are_delivered_until_the_timeout(tmp_path: Path) -> None:
     http = f"127.0.0.1:{find_free_port()}"
-    with up(tmp_path, "--model=digits-cnn", f"--set={NO_PICTURE_CODECS}", "--http", http), Client() as client:
+    with up(tmp_path, "--model=digits-cnn", f"--set={NO_IMAGE_CODECS}", "--http", http), Client() as client:
         said = run("release", f"--set=workload.deadline_s={SLO_S}", "--set=goals.in_time=0.99")
         assert "warning: SLO infeasible on device" in said
         until(lambda: client.infer(SEVEN).outcome.deadline_s == SLO_S)

@@ -177,7 +177,7 @@ def with_reconstructions(profile: Profile) -> Profile:
 
 
 def test_decisions_that_show_too_much_are_not_in_the_action_set() -> None:
-    """With a limit, decisions are excluded whose cut was not measured, or from which the picture can be rebuilt better."""
+    """With a limit, decisions are excluded whose cut was not measured, or from which the image can be rebuilt better."""
     scenario = make_fixed_scenario()
     limited = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, max_similarity=0.6))
     model = build_cost_model(with_reconstructions(make_profile()), limited)

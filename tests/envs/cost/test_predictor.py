@@ -76,15 +76,15 @@ def test_a_copy_of_a_used_predictor_sees_new_observations() -> None:
     np.testing.assert_array_equal(copy.deepcopy(PREDICTOR).predict_one(slow).cost, PREDICTOR.predict_one(slow).cost)
 
 
-# ---------------------------------------------------------------- picture files
+# ---------------------------------------------------------------- image files
 
 
 FILES = with_files(make_rich_profile())
-FILE_TECHNIQUES = Techniques(codecs=("identity", "int8+zstd"), picture_codecs=("webp30",))
+FILE_TECHNIQUES = Techniques(codecs=("identity", "int8+zstd"), image_codecs=("webp30",))
 
 
 def file_model(profile: Profile) -> CostModel:
-    """The cost model of a profile with picture files."""
+    """The cost model of a profile with image files."""
     return build_cost_model(profile, with_techniques(make_fixed_scenario(), FILE_TECHNIQUES))
 
 
@@ -150,7 +150,7 @@ def test_several_cores_by_hand() -> None:
 
 
 def test_codecs_are_offered_where_they_have_an_effect() -> None:
-    """Codecs for pictures need a decision that sends the input, and codecs for tensors one that sends tensors."""
+    """Codecs for images need a decision that sends the input, and codecs for tensors one that sends tensors."""
     cuts = {
         codec: {decision.cuts for decision in file_model(FILES).decisions if decision.codec == codec} for codec in ("int8+zstd", "webp30")
     }
@@ -490,7 +490,7 @@ def test_it_equals_the_time_of_a_route() -> None:
 
 
 @pytest.mark.parametrize("size", [{"file_bytes": 100}, {"file_bytes": 1_000_000}, {"tensor_bytes": 600_000}], ids=str)
-def test_the_parts_follow_the_size_of_the_picture_and_add_up_to_the_latency(size: dict[str, int]) -> None:
+def test_the_parts_follow_the_size_of_the_image_and_add_up_to_the_latency(size: dict[str, int]) -> None:
     model = build_cost_model(with_files(make_profile()), make_fixed_scenario())
     idle = msgspec.structs.replace(make_observation(), **size)
     parts = Predictor(model).predict_one(idle)

@@ -24,7 +24,7 @@ from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.settings import Settings
 from drlctl.runtime.node.launch import launch_nodes
 from drlctl.runtime.profiling.reference import build_reference_profile
-from tests.runtime.models.answering_networks import unlabelled_pictures
+from tests.runtime.models.answering_networks import unlabelled_images
 
 pytestmark = [pytest.mark.live, pytest.mark.long]
 SEED = 5
@@ -44,7 +44,7 @@ def play(system: System, decision: Decision) -> list[Outcome]:
 
 def test_segmentation_maps_are_right_or_wrong_everywhere(tmp_path: Path) -> None:
     """Live systems and simulators find the same answers right that the profile has, with and without a lossy codec."""
-    options = msgspec.structs.replace(unlabelled_pictures(tmp_path / "pictures"), settings=Settings(answer="map"))
+    options = msgspec.structs.replace(unlabelled_images(tmp_path / "images"), settings=Settings(answer="map"))
     directory = build_spec(add_spec("tests.runtime.models.answering_networks:Segmenter", options), tmp_path / "cache")
     manifest, examples = load_manifest(directory), load_sample(directory, "test")
     scenario = load_scenario("calm").replace_model(manifest.model)

@@ -18,7 +18,7 @@ import pytest
 from gymnasium.utils.env_checker import check_env
 
 import drlctl  # noqa: F401  # registers the environments
-from drlctl.envs.inputs import InputsConfig, perturb_picture
+from drlctl.envs.inputs import InputsConfig, perturb_image
 from drlctl.envs.live.system import LiveSystem, launch_live
 from drlctl.envs.make import load_shipped_profile
 from drlctl.envs.offload import OffloadEnv
@@ -109,14 +109,14 @@ def test_deciding_without_a_request_is_an_error(live: LiveSystem) -> None:
 
 
 @pytest.mark.long
-def test_live_play_brings_repeated_and_varied_pictures(digits_model: Path) -> None:
+def test_live_play_brings_repeated_and_varied_images(digits_model: Path) -> None:
     """Repeated images hit the device's cache, and varied ones do not."""
     scenario = short(20)
     device = msgspec.structs.replace(scenario.topology.device, cache=CacheConfig())
     topology = msgspec.structs.replace(scenario.topology, device=device)
     shares = []
     for perturbation in ("none", "noise"):
-        inputs = InputsConfig(frames_per_picture=1e9, perturbation=perturbation)
+        inputs = InputsConfig(frames_per_image=1e9, perturbation=perturbation)
         workload = msgspec.structs.replace(scenario.workload, inputs=inputs, rate_per_s=5.0, burst_rate_per_s=5.0, num_requests=8)
         varied = msgspec.structs.replace(scenario, topology=topology, workload=workload)
         with launch_live(varied, profile=load_shipped_profile("digits-cnn")) as live:
@@ -196,10 +196,10 @@ def test_each_device_has_an_environment_of_its_own(digits_model: Path) -> None:
 
 @pytest.mark.long
 def test_two_devices_get_the_noise_that_they_get_in_the_simulator(digits_model: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The simulator numbers the requests of an episode device by device, and that number seeds a picture's noise."""
+    """The simulator numbers the requests of an episode device by device, and that number seeds an image's noise."""
     scenario = override_settings(short(3), ["topology.num_devices=2", "workload.inputs.perturbation=noise"])
-    spy = Mock(wraps=perturb_picture)
-    monkeypatch.setattr("drlctl.envs.live.system.perturb_picture", spy)
+    spy = Mock(wraps=perturb_image)
+    monkeypatch.setattr("drlctl.envs.live.system.perturb_image", spy)
     with launch_live(scenario, profile=load_shipped_profile("digits-cnn")) as first:
         for device in (first, *first.other_devices):
             step = device.reset(3)

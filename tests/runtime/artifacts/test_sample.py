@@ -29,7 +29,7 @@ def test_they_are_spread_over_the_split(count: int) -> None:
     assert not len(steps) or (steps.min() >= 1 and steps.max() - steps.min() <= 1)
 
 
-def test_pictures_and_results_belong_together(tmp_path: Path) -> None:
+def test_images_and_results_belong_together(tmp_path: Path) -> None:
     """Images, labels and recorded answers belong to the same examples."""
     count = 2 * MAX_SAMPLE + 7
     numbers = np.arange(count)

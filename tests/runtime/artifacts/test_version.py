@@ -9,12 +9,12 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.artifacts.losses import Evidence
-from drlctl.runtime.artifacts.manifest import FORMAT, Manifest, PictureInput, SegmentFile, VariantInfo, parse_manifest
+from drlctl.runtime.artifacts.manifest import FORMAT, ImageInput, Manifest, SegmentFile, VariantInfo, parse_manifest
 from drlctl.runtime.artifacts.version import NOT_IN_VERSION
 from drlctl.runtime.errors import UnknownModel
 from tests.runtime.protocol_helpers import tiny_manifest
 
-TINY = replace(tiny_manifest(), pictures=PictureInput())
+TINY = replace(tiny_manifest(), images=ImageInput())
 
 
 def with_variant(**changes: Any) -> Manifest:
@@ -28,7 +28,7 @@ def test_everything_that_decides_the_answer_counts() -> None:
         with_variant(segments={"0-1": SegmentFile(path="0-1.onnx", sha256="1" * 64, num_bytes=1)}),
         with_variant(exit_thresholds=(0.5,)),
         replace(TINY, classes=("c", "b", "a")),
-        replace(TINY, pictures=PictureInput(resize=4)),
+        replace(TINY, images=ImageInput(resize=4)),
         replace(TINY, answer="embedding"),
     ]
     assert len({manifest.version for manifest in [TINY, *changed]}) == 1 + len(changed)
@@ -37,9 +37,9 @@ def test_everything_that_decides_the_answer_counts() -> None:
 def test_measurements_and_hosts_do_not_count() -> None:
     """The list of such fields has no name that is not a field."""
     measured = with_variant(stage_reference_s=(1.0, 2.0, 3.0), accuracy={"test": (0.5, 0.6)}, reconstruction_ssim=(1.0, 0.5, 0.2, 0.1))
-    elsewhere = replace(measured, built_on="another", dataset="/another/folder", pictures=PictureInput(decode_s=0.1))
+    elsewhere = replace(measured, built_on="another", dataset="/another/folder", images=ImageInput(decode_s=0.1))
     assert elsewhere.version == TINY.version
-    assert {name for kind in (Manifest, VariantInfo, PictureInput, Evidence) for name in kind.__struct_fields__} >= NOT_IN_VERSION
+    assert {name for kind in (Manifest, VariantInfo, ImageInput, Evidence) for name in kind.__struct_fields__} >= NOT_IN_VERSION
 
 
 def test_a_new_field_counts_only_without_its_default() -> None:

@@ -87,7 +87,7 @@ def test_f1_by_hand() -> None:
     assert match_objects(np.vstack([OBJECTS, OBJECTS[:1]]), OBJECTS) == pytest.approx(4 / 5)
 
 
-def test_pictures_without_objects() -> None:
+def test_images_without_objects() -> None:
     """Nothing is right where nothing is expected."""
     nothing = np.zeros((5, 6), dtype=np.float32)
     assert match_objects(nothing, nothing) == 1

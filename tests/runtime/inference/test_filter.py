@@ -17,9 +17,9 @@ def frame(level: int) -> np.ndarray:
     return np.full((16, 16), level, dtype=np.float32)
 
 
-def run(filter_: StreamFilter[str], picture: np.ndarray, at_s: float, answer: str) -> FilterResult:
+def run(filter_: StreamFilter[str], image: np.ndarray, at_s: float, answer: str) -> FilterResult:
     """Check a frame, and process it if it is not skipped."""
-    result = filter_.check(picture, at_s)
+    result = filter_.check(image, at_s)
     if not result.skip:
         filter_.record_answer(result, answer)
     return result

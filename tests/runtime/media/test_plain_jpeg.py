@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
 
-from drlctl.runtime.errors import InvalidPicture
-from drlctl.runtime.media.images import Frame, read_header, read_picture
+from drlctl.runtime.errors import InvalidImage
+from drlctl.runtime.media.images import Frame, read_header, read_image
 from drlctl.runtime.media.plain_jpeg import read_plain_size
 
 FRAME = Frame(16, 16)
@@ -47,7 +47,7 @@ def test_the_pixels_are_those_of_pillow(content: bytes, size: tuple[int, int] | 
     (file := tmp_path / "a.jpg").write_bytes(content)
     assert read_plain_size(content) == size
     assert read_header(content) == read_header(file)
-    assert read_picture(memoryview(content), "RGB", FRAME).tobytes() == read_picture(file, "RGB", FRAME).tobytes()
+    assert read_image(memoryview(content), "RGB", FRAME).tobytes() == read_image(file, "RGB", FRAME).tobytes()
 
 
 @pytest.mark.slow
@@ -55,14 +55,14 @@ def test_the_pixels_are_those_of_pillow(content: bytes, size: tuple[int, int] | 
 def test_a_damaged_file_is_refused_or_has_the_size_that_pillow_reads(changes: dict[int, int], length: int) -> None:
     content = bytes(changes.get(index, byte) for index, byte in enumerate(jpeg()))[:length]
     try:
-        picture = read_picture(content, "RGB", FRAME, max_pixels=100_000)
-    except InvalidPicture:
+        image = read_image(content, "RGB", FRAME, max_pixels=100_000)
+    except InvalidImage:
         return
-    assert picture.size == (16, 16)
+    assert image.size == (16, 16)
     if (size := read_plain_size(content)) is not None:
         assert Image.open(io.BytesIO(content)).size == size
 
 
 def test_the_limit_of_pixels_holds() -> None:
-    with pytest.raises(InvalidPicture, match="40x24 pixels"):
-        read_picture(jpeg(), "RGB", FRAME, max_pixels=959)
+    with pytest.raises(InvalidImage, match="40x24 pixels"):
+        read_image(jpeg(), "RGB", FRAME, max_pixels=959)

@@ -1,4 +1,4 @@
-"""Small networks whose answers are no classes, with random weights, and pictures for them."""
+"""Small networks whose answers are no classes, with random weights, and images for them."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Detector(Backbone):
 
 
 class Embedder(Backbone):
-    """A network whose answer is a vector for each picture."""
+    """A network whose answer is a vector for each image."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,11 +65,11 @@ class Embedder(Backbone):
         return self.last(self.features(image)).mean((2, 3))
 
 
-def unlabelled_pictures(folder: Path, num_pictures: int = 24) -> ModelOptions:
-    """Write pictures of coloured squares to a new folder.  Returns options to add a network with them, in fp32 and int8."""
+def unlabelled_images(folder: Path, num_images: int = 24) -> ModelOptions:
+    """Write images of coloured squares to a new folder.  Returns options to add a network with them, in fp32 and int8."""
     rng = np.random.default_rng(0)
     folder.mkdir()
-    for number in range(num_pictures):
+    for number in range(num_images):
         pixels = np.uint8(rng.integers(0, 256, (4, 4, 3))).repeat(16, axis=0).repeat(16, axis=1)
         Image.fromarray(pixels).save(folder / f"{number}.png")
     return ModelOptions(unlabelled=str(folder), shape=(1, 3, 64, 64), variants=("fp32", "int8"))

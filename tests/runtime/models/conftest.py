@@ -57,12 +57,12 @@ def _small_layers_gain_time() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _times_are_measured_briefly(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A build takes the fewest rounds, and decodes few pictures."""
+    """A build takes the fewest rounds, and decodes few images."""
     monkeypatch.setattr(measure, "NUM_ROUNDS", 0)
     monkeypatch.setattr(measure, "NUM_DECODED", 4)
 
 
 @pytest.fixture
-def _no_picture_codecs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A build collects no evidence for JPEG and WebP, which takes most of its time with many pictures."""
-    monkeypatch.setattr(evidence, "PICTURE_CODECS", ())
+def _no_image_codecs(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A build collects no evidence for JPEG and WebP, which takes most of its time with many images."""
+    monkeypatch.setattr(evidence, "IMAGE_CODECS", ())

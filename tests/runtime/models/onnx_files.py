@@ -1,4 +1,4 @@
-"""Small ONNX files in ONNX's text form, pictures of one colour, and a short way to add them."""
+"""Small ONNX files in ONNX's text form, images of one colour, and a short way to add them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from drlctl.runtime.models.spec.settings import Settings
 
 EYE = np.eye(3, dtype=np.float32)
 COLOURS = "kept = Conv(x, keep)  active = Identity(kept)  pooled = GlobalAveragePool(active)  rgb = Flatten(pooled)"
-"""The mean of each channel of the picture `x`, as `rgb` [N, 3]."""
+"""The mean of each channel of the image `x`, as `rgb` [N, 3]."""
 PLAIN = {"mean": (0.0,), "std": (1.0,)}
 """Settings for values in 0..1."""
 
@@ -35,12 +35,12 @@ def write(folder: Path, text: str, metadata: dict[str, str] | None = None, **wei
 
 
 def paint(folder: Path, **colours: Any) -> str:
-    """Write a folder `pictures`, with four pictures of each colour in a subfolder with its name."""
+    """Write a folder `images`, with four images of each colour in a subfolder with its name."""
     for name, colour in colours.items():
-        (folder / "pictures" / name).mkdir(parents=True)
+        (folder / "images" / name).mkdir(parents=True)
         for number in range(4):
-            Image.new("RGB", (16, 16), colour).save(folder / "pictures" / name / f"{number}.png")
-    return str(folder / "pictures")
+            Image.new("RGB", (16, 16), colour).save(folder / "images" / name / f"{number}.png")
+    return str(folder / "images")
 
 
 def arrays(folder: Path, **content: Any) -> str:

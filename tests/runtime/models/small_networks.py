@@ -57,7 +57,7 @@ def stripes(num: int, seed: int) -> Examples:
     return Examples(images=images[:, None, None], labels=labels)
 
 
-def picture() -> torch.Tensor:
+def image() -> torch.Tensor:
     """An image as input."""
     return torch.from_numpy(stripes(1, 0).images[0])
 

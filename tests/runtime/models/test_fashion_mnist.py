@@ -19,8 +19,8 @@ def test_forms_and_variants_keep_their_accuracy(tmp_path: Path) -> None:
     """Accuracy is 91 % in fp32, and falls by at most 0.5 points in int8 and fp16, 1.5 with half the FLOPs and 2.5 with a quarter."""
     from benchmarks.models.compression import run
 
-    run_example("convert_data", "idx", f"{os.environ['DRLCTL_DATA']}/images/fashion_mnist", str(tmp_path / "pictures"))
-    found = run(str(tmp_path / "pictures"), tmp_path)
+    run_example("convert_data", "idx", f"{os.environ['DRLCTL_DATA']}/images/fashion_mnist", str(tmp_path / "images"))
+    found = run(str(tmp_path / "images"), tmp_path)
     full = found["dense"]["fp32"][-1]
     assert full >= 0.91
     assert found["dense"]["int8"][-1] >= full - 0.005

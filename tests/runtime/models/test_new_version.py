@@ -61,33 +61,33 @@ def reading(channels: list[list[float]], path: Path) -> Colours:
 
 
 @pytest.fixture
-def pictures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Noisy pictures in one folder per colour.  Models are added to an empty registry."""
+def images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Noisy images in one folder per colour.  Models are added to an empty registry."""
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path / "cache"))
     monkeypatch.setenv("DRLCTL_MODELS", str(tmp_path / "models"))
     rng = np.random.default_rng(0)
     for name, colour in COLOURS.items():
-        folder = tmp_path / "pictures" / name
+        folder = tmp_path / "images" / name
         folder.mkdir(parents=True)
         for number in range(30):
             Image.fromarray(np.uint8(np.clip(colour + rng.normal(0, 20, (8, 8, 3)), 0, 255))).save(folder / f"{number}.png")
-    return tmp_path / "pictures"
+    return tmp_path / "images"
 
 
 def assert_answers_like(network: nn.Module, folder: Path) -> None:
     """The last exit of the built model gives the logits of plain PyTorch."""
     manifest = load_manifest(folder)
-    picture = load_examples(folder, "test").inputs(0)[0]
-    (served,) = Engine(folder).run("fp32", 0, manifest.num_stages, len(manifest.exit_ends) - 1, [picture])
+    image = load_examples(folder, "test").inputs(0)[0]
+    (served,) = Engine(folder).run("fp32", 0, manifest.num_stages, len(manifest.exit_ends) - 1, [image])
     with torch.no_grad():
-        np.testing.assert_allclose(served, network(torch.tensor(picture) / 255).numpy(), atol=1e-5)
+        np.testing.assert_allclose(served, network(torch.tensor(image) / 255).numpy(), atol=1e-5)
 
 
 @pytest.mark.long
-def test_an_added_model_gets_other_classes(pictures: Path, tmp_path: Path) -> None:
+def test_an_added_model_gets_other_classes(images: Path, tmp_path: Path) -> None:
     """The version has the job's classes and answers like its network.  The name points to it only once it is registered."""
     reading([[0, 0, 1], [0, 1, 0], [1, 0, 0.0]], tmp_path / "old.safetensors")
-    options = ModelOptions(data=str(pictures), weights=str(tmp_path / "old.safetensors"), shape=SHAPE, settings=PLAIN, variants=("fp32",))
+    options = ModelOptions(data=str(images), weights=str(tmp_path / "old.safetensors"), shape=SHAPE, settings=PLAIN, variants=("fp32",))
     old = build_own(add_spec(FACTORY, options))
     network = reading([[0, 1, 1], [1, 0, 0.0]], tmp_path / "new.safetensors")
     version = build_version("Colours", tmp_path / "new.safetensors", ("cold", "warm"))
@@ -101,11 +101,11 @@ def test_an_added_model_gets_other_classes(pictures: Path, tmp_path: Path) -> No
 
 
 @pytest.mark.long
-def test_a_built_model_keeps_its_exits_and_variants(pictures: Path, tmp_path: Path) -> None:
+def test_a_built_model_keeps_its_exits_and_variants(images: Path, tmp_path: Path) -> None:
     """The job's weights are served unchanged.  The added exit and the robust variant learn the job's numbers of the classes."""
     reading([[0, 0, 1], [0, 1, 0], [1, 0, 0.0]], tmp_path / "old.safetensors")
     options = ModelOptions(
-        name="built", data=str(pictures), weights=str(tmp_path / "old.safetensors"), shape=SHAPE, settings=PLAIN,
+        name="built", data=str(images), weights=str(tmp_path / "old.safetensors"), shape=SHAPE, settings=PLAIN,
         variants=("fp32", "robust"), num_exits=1, epochs=30,
     )  # fmt: skip
     spec = make_spec(FACTORY, options)

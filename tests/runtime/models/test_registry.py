@@ -14,7 +14,7 @@ from drlctl.runtime.models.spec.zoo import ZOO, ModelSpec
 
 pytestmark = pytest.mark.usefixtures("_own_cache")
 
-OWN = msgspec.structs.replace(ZOO["resnet"], name="own@pictures")
+OWN = msgspec.structs.replace(ZOO["resnet"], name="own@images")
 
 
 def test_registered_is_found() -> None:

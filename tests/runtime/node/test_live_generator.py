@@ -49,9 +49,9 @@ def session(generator: Path) -> Iterator[Session]:
 def painted(generator: Path) -> np.ndarray:
     """The whole network's output for the latent vector, computed in this process."""
     engine = Engine(generator)
-    (picture,) = engine.run("fp32", 0, engine.manifest.num_stages, 0, [LATENT])
-    assert picture.shape == (1, 1, 16, 16)
-    return picture
+    (image,) = engine.run("fp32", 0, engine.manifest.num_stages, 0, [LATENT])
+    assert image.shape == (1, 1, 16, 16)
+    return image
 
 
 @pytest.fixture(scope="module")
@@ -75,25 +75,25 @@ def test_it_is_built_without_data(generator: Path, painted: np.ndarray) -> None:
     assert np.abs(painted).max() <= 1
 
 
-def test_the_picture_comes_back_whole(session: Session, painted: np.ndarray, end: int) -> None:
+def test_the_image_comes_back_whole(session: Session, painted: np.ndarray, end: int) -> None:
     """At any cut, the client gets the image of the whole network."""
     assert end > 1
     for cuts in itertools.combinations_with_replacement(range(end + 1), 2):
-        outcome, (picture,) = session.infer_tensors("painter", [LATENT], 5.0, whole(cuts), fresh=True)
+        outcome, (image,) = session.infer_tensors("painter", [LATENT], 5.0, whole(cuts), fresh=True)
         assert (outcome.status, outcome.prediction, outcome.decision) == ("ok", None, whole(cuts)), outcome.message
-        assert picture.dtype == painted.dtype
-        np.testing.assert_allclose(picture, painted, rtol=0, atol=1e-5)
+        assert image.dtype == painted.dtype
+        np.testing.assert_allclose(image, painted, rtol=0, atol=1e-5)
 
 
-def test_a_remembered_picture_comes_back_too(session: Session, painted: np.ndarray, end: int) -> None:
+def test_a_remembered_image_comes_back_too(session: Session, painted: np.ndarray, end: int) -> None:
     """The edge's cache returns the image, too."""
     for _ in range(2):
-        outcome, (picture,) = session.infer_tensors("painter", [LATENT], 5.0, whole((0, end)))
+        outcome, (image,) = session.infer_tensors("painter", [LATENT], 5.0, whole((0, end)))
     assert outcome.reused == "cache-exact"
-    np.testing.assert_allclose(picture, painted, rtol=0, atol=1e-5)
+    np.testing.assert_allclose(image, painted, rtol=0, atol=1e-5)
 
 
-def test_only_whoever_asks_is_sent_the_picture(session: Session, end: int) -> None:
+def test_only_whoever_asks_is_sent_the_image(session: Session, end: int) -> None:
     """The image is sent only if the client asks for it, and failed requests have none."""
     outcome, outputs = session.infer_tensors("painter", [LATENT[:, :4]], 5.0, whole((end, end)))
     assert (outcome.status, outputs) == ("bad_input", [])

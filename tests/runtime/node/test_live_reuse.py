@@ -99,7 +99,7 @@ def work(edge: Session, request_id: int, given: Decision, stage: int, *tensors: 
 
 
 @pytest.mark.parametrize("cuts", [(7, 7), (0, 7), (2, 5), (0, 0)])
-def test_the_same_picture_twice_is_a_hit_on_the_device(session: Session, image: np.ndarray, cuts: tuple[int, int]) -> None:
+def test_the_same_image_twice_is_a_hit_on_the_device(session: Session, image: np.ndarray, cuts: tuple[int, int]) -> None:
     """The second request with an image gets the first one's answer from the device's cache."""
     first, second = (answer_of(session, image, decision(cuts)) for _ in range(2))
     assert (first.reused, second.reused, second.reused_at) == ("no", "cache-exact", "device")
@@ -112,7 +112,7 @@ def test_the_same_picture_twice_is_a_hit_on_the_device(session: Session, image: 
 
 @pytest.mark.parametrize("cuts", [(3, 7), (2, 5), (0, 7)])
 @pytest.mark.parametrize("codec", ["identity", "int8+zstd"])
-def test_the_same_picture_from_another_device_is_a_hit_at_the_edge(
+def test_the_same_image_from_another_device_is_a_hit_at_the_edge(
     session: Session, edge: Session, image: np.ndarray, digits_model: Path, cuts: tuple[int, int], codec: str
 ) -> None:
     """The edge's cache also answers requests from other clients."""
@@ -148,12 +148,12 @@ def test_tenants_variants_and_exits_do_not_share(session: Session, image: np.nda
         assert [answer_of(session, image, given, tenant=tenant).reused for given, tenant in cases] == [expected] * 4
 
 
-def test_a_similar_picture_is_a_hit_within_the_bound_only(session: Session, image: np.ndarray, digits_model: Path) -> None:
+def test_a_similar_image_is_a_hit_within_the_bound_only(session: Session, image: np.ndarray, digits_model: Path) -> None:
     """A slightly changed image gets the cached answer, and another digit does not."""
     near = image.copy()
     near[..., 10, 10] ^= 1
     sketcher = Sketcher([Engine(digits_model).manifest.input])
-    bits = [int.from_bytes(sketcher.sketch([picture]) or b"") for picture in (image, near)]
+    bits = [int.from_bytes(sketcher.sketch([each]) or b"") for each in (image, near)]
     assert (bits[0] ^ bits[1]).bit_count() <= MAX_DISTANCE
     first = answer_of(session, image, decision((7, 7)))
     second = answer_of(session, near, decision((7, 7)))

@@ -15,7 +15,7 @@ def test_looking_at_an_input_takes_time() -> None:
     assert 0 < measure_thumbnail_s(images, 32) < 0.1
 
 
-def test_what_is_no_picture_has_no_thumbnail() -> None:
+def test_what_is_no_image_has_no_thumbnail() -> None:
     """Inputs that are no images need no time for a thumbnail."""
     assert measure_thumbnail_s(np.zeros((3, 7), dtype=np.float32), 32) == 0
 

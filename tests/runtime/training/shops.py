@@ -33,7 +33,7 @@ def in_sequence() -> nn.Sequential:
 
 
 def paint_shops(folder: Path) -> dict[str, Path]:
-    """Device -> its folder, with 12 pictures of each class to train on and 3 to hold back."""
+    """Device -> its folder, with 12 images of each class to train on and 3 to hold back."""
     rng = np.random.default_rng(0)
     for shop, classes in STOCK.items():
         for name in classes:
@@ -45,18 +45,18 @@ def paint_shops(folder: Path) -> dict[str, Path]:
 
 
 def plain_answers(state: dict[str, torch.Tensor], folder: Path) -> tuple[int, float]:
-    """Right answers and mean loss of a state dict on a shop's held-back pictures, by plain PyTorch."""
+    """Right answers and mean loss of a state dict on a shop's held-back images, by plain PyTorch."""
     network = Shades()
     network.last = nn.Linear(8, len(COLOURS))
     network.load_state_dict(state)
-    pictures, labels = plain_examples(folder / "test")
-    logits = network.eval()(pictures)["logits"]
+    images, labels = plain_examples(folder / "test")
+    logits = network.eval()(images)["logits"]
     return int((logits.argmax(1) == labels).sum()), nn.functional.cross_entropy(logits, labels).item()
 
 
 def plain_examples(folder: Path) -> tuple[torch.Tensor, torch.Tensor]:
-    """The pictures [N, 3, 8, 8] as the networks take them, and their labels."""
+    """The images [N, 3, 8, 8] as the networks take them, and their labels."""
     files = sorted(folder.glob("*/*.png"))
-    pictures = torch.tensor((np.stack([np.asarray(Image.open(file)) for file in files]) / 255 - MEAN) / STD, dtype=torch.float32)
+    images = torch.tensor((np.stack([np.asarray(Image.open(file)) for file in files]) / 255 - MEAN) / STD, dtype=torch.float32)
     labels = torch.tensor([list(COLOURS).index(file.parent.name) for file in files])
-    return pictures.permute(0, 3, 1, 2).contiguous(), labels
+    return images.permute(0, 3, 1, 2).contiguous(), labels

@@ -111,7 +111,7 @@ def test_rounds_are_fedavg_in_plain_pytorch(shops: dict[str, Path], tmp_path: Pa
     parts = [plain_examples(folder / "train") for folder in shops.values()]
     for number in range(job.rounds):
         total = dict.fromkeys(state, torch.zeros(()))
-        for client, (pictures, labels) in enumerate(parts):
+        for client, (images, labels) in enumerate(parts):
             network = in_sequence()
             network.load_state_dict(state)
             steps = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[optimiser](network.parameters(), lr=0.01, weight_decay=0.1)
@@ -119,7 +119,7 @@ def test_rounds_are_fedavg_in_plain_pytorch(shops: dict[str, Path], tmp_path: Pa
                 batch = torch.from_numpy(draw_minibatch(len(labels), 8, client, step))
                 torch.manual_seed(derive_step_seed(client, step))
                 steps.zero_grad()
-                torch.autograd.backward(torch.nn.functional.cross_entropy(network(pictures[batch]), labels[batch]))
+                torch.autograd.backward(torch.nn.functional.cross_entropy(network(images[batch]), labels[batch]))
                 steps.step()
             total = {name: total[name] + value * len(labels) / 84 for name, value in network.state_dict().items()}
         state = total

@@ -72,9 +72,9 @@ def test_weights_in_a_subfolder_are_never_stale(tmp_path: Path) -> None:
 def test_the_options_of_an_added_file_are_used_and_never_lost(tmp_path: Path, run_here: RunHere) -> None:
     write(tmp_path, IMAGES, order=EYE)
     run_here("models", "add", "net.onnx", "--bgr", cwd=tmp_path)
-    assert load_manifest(prepare()).pictures.colours == "bgr"
+    assert load_manifest(prepare()).images.colours == "bgr"
     write(tmp_path, IMAGES, order=EYE[::-1])
-    assert load_manifest(prepare()).pictures.colours == "bgr"
+    assert load_manifest(prepare()).images.colours == "bgr"
 
 
 @pytest.mark.parametrize("is_from_0_3", [False, True])
@@ -94,13 +94,13 @@ def test_adding_a_model_again_changes_only_what_is_named(tmp_path: Path, run_her
     manifest = add("--std", "0.5", "--fit", "stretch", cwd=images)
     assert (manifest.dataset, manifest.is_unlabelled) == (str(images), False)
     manifest = add("--unlabelled", images)
-    pictures = manifest.pictures
-    assert (pictures.colours, pictures.mean, pictures.std, pictures.fit) == ("bgr", (0.5,), (0.5,), "stretch")
+    preprocessing = manifest.images
+    assert (preprocessing.colours, preprocessing.mean, preprocessing.std, preprocessing.fit) == ("bgr", (0.5,), (0.5,), "stretch")
     assert (manifest.classes, manifest.is_unlabelled) == (("a", "b", "c"), True)
-    assert add("--rgb").pictures.colours == "rgb"
+    assert add("--rgb").images.colours == "rgb"
 
     run_here("models", "remove", "net", cwd=tmp_path)
-    assert add().pictures.fit == "crop"
+    assert add().images.fit == "crop"
 
 
 def test_two_files_of_one_name_never_replace_each_other(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import draw_requests
 from drlctl.policy.generalist import restrict_to_profile
-from drlctl.runtime.artifacts.manifest import PictureInput
+from drlctl.runtime.artifacts.manifest import ImageInput
 from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier
 from drlctl.runtime.node.features.reports import summarise_outcome
@@ -31,7 +31,7 @@ from drlctl.workflows.profiles.site_profile import fit_to_requests, trace_speeds
 from tests.envs.profiles import make_observation
 from tests.runtime.protocol_helpers import tiny_manifest
 
-MANIFEST = replace(tiny_manifest(), pictures=PictureInput(decode_s=0.002))
+MANIFEST = replace(tiny_manifest(), images=ImageInput(decode_s=0.002))
 """It takes 31 ms on the host that built it."""
 REFERENCE = build_manifest_profile(MANIFEST)
 STEADY_S = np.arange(200) / 5

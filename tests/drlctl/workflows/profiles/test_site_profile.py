@@ -15,7 +15,7 @@ from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.scenario import load_scenario
 from drlctl.policy.generalist import measure_reference, restrict_to_profile
 from drlctl.runtime.artifacts.losses import Evidence
-from drlctl.runtime.artifacts.manifest import PictureInput, load_manifest, write_manifest
+from drlctl.runtime.artifacts.manifest import ImageInput, load_manifest, write_manifest
 from drlctl.runtime.messages import Breakdown, Outcome, Speed
 from drlctl.runtime.node.features.reports import summarise_outcome
 from drlctl.runtime.profiling.profile import LinkProfile, Profile
@@ -71,10 +71,10 @@ def test_absurd_times_give_a_profile_that_can_be_read(compute_s: float) -> None:
     assert msgspec.json.decode(msgspec.json.encode(profile), type=Profile) == profile
 
 
-def test_pictures_have_the_recorded_size_and_their_decoding_gains_nothing_from_threads() -> None:
+def test_images_have_the_recorded_size_and_their_decoding_gains_nothing_from_threads() -> None:
     request = record_on_edge(file_bytes=300_000)
     request.speeds["edge"] = TierSpeed(Speed((("fp32", 0.5),), speedup=2.0), num_cores=4)
-    profile = fit_to_requests(build_manifest_profile(replace(tiny_manifest(), pictures=PictureInput(decode_s=0.002))), LOCAL, [request])
+    profile = fit_to_requests(build_manifest_profile(replace(tiny_manifest(), images=ImageInput(decode_s=0.002))), LOCAL, [request])
     assert profile.input_bytes == 300_000
     assert profile.machines["edge"].cores.speedup == pytest.approx((2 + 31) / (2 + 15.5))
 

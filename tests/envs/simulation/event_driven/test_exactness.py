@@ -128,9 +128,9 @@ def test_it_is_exact_with_codecs_and_early_exits(deadline_s: float) -> None:
 
 
 @pytest.mark.parametrize("deadline_s", [0.3, PATIENT_S])
-def test_it_is_exact_with_picture_files(deadline_s: float) -> None:
-    """Both simulators give the same results if inputs are picture files of different sizes, which may be encoded anew."""
-    techniques = Techniques(codecs=("identity", "int8+zstd"), picture_codecs=("webp30",))
+def test_it_is_exact_with_image_files(deadline_s: float) -> None:
+    """Both simulators give the same results if inputs are image files of different sizes, which may be encoded anew."""
+    techniques = Techniques(codecs=("identity", "int8+zstd"), image_codecs=("webp30",))
     scenario = with_techniques(changed(workload__deadline_s=deadline_s), techniques)
     profile = with_files(make_rich_profile(scenario))
     check(scenario, profile, list_valid_decisions(profile, techniques))

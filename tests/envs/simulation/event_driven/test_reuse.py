@@ -18,7 +18,7 @@ from tests.envs.simulation.reusing import EDGE_LOOKUP_S, EDGE_LOOKUP_S_PER_BYTE,
 
 pytestmark = pytest.mark.slow
 
-CAMERA = InputsConfig(frames_per_picture=6.0, perturbation="noise", perturbed_fraction=0.7, stream="camera")
+CAMERA = InputsConfig(frames_per_image=6.0, perturbation="noise", perturbed_fraction=0.7, stream="camera")
 STILL = FilterConfig(threshold=12.0, max_age_s=2.0)
 BLIND = FilterConfig(threshold=100.0, max_age_s=0.6, measure="mean", side=8)
 """A bound on the distance at which most images count as similar."""
@@ -92,7 +92,7 @@ def test_without_a_stream_or_a_threshold_nothing_is_skipped() -> None:
         assert {round(outcome.breakdown.reuse_s[0], 9) for outcome in outcomes if outcome.status == "ok"} == {look_s}
 
 
-def test_other_pictures_than_the_profile_s_are_refused() -> None:
+def test_other_images_than_the_profile_s_are_refused() -> None:
     """Images that the profile was not measured with are refused."""
     scenario, profile = reusing(CAMERA, {"filter": STILL}, {})
     examples = make_examples()

@@ -27,7 +27,7 @@ def flawless(profile: Profile) -> Profile:
 
 
 @pytest.mark.slow
-def test_noisy_versions_of_a_picture_share_its_answer() -> None:
+def test_noisy_versions_of_a_image_share_its_answer() -> None:
     """With a distance bound, noisy versions of an image reuse its answer."""
     scenario = steady(10.0, num_requests=NUM, **NOISY)
     for distance, similar in ((24, True), (None, False)):
@@ -51,8 +51,8 @@ def test_errors_of_sharing_are_counted() -> None:
 
 
 @pytest.mark.slow
-def test_without_classes_an_answer_fits_only_its_own_picture() -> None:
-    """Answers such as segmentation maps are right only for the picture that they were computed for."""
+def test_without_classes_an_answer_fits_only_its_own_image() -> None:
+    """Answers such as segmentation maps are right only for the image that they were computed for."""
     profile = msgspec.structs.replace(flawless(make_profile()), classes=())
     noisy = with_tier(steady(10.0, num_requests=NUM, **NOISY), "edge", cache=CacheConfig(max_distance=24))
     others = with_tier(steady(10.0, num_requests=NUM, zipf_exponent=0.1), "edge", cache=CacheConfig(max_distance=160))

@@ -90,7 +90,7 @@ class Page(HTMLParser):
 
 @pytest.mark.long
 def test_the_page_fetches_and_runs_nothing(reported: RunFolder) -> None:
-    """One file: no script, no link out, every picture inline; and its tags nest."""
+    """One file: no script, no link out, every image inline; and its tags nest."""
     text = reported.report.read_text()
     page = Page(text)
     assert page.links
@@ -184,7 +184,7 @@ def test_names_are_never_markup(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_plots_leave_out_what_is_not_known(tmp_path: Path) -> None:
-    """Nothing answered, nobody decided, one policy, no replay: fewer pictures, no crash."""
+    """Nothing answered, nobody decided, one policy, no replay: fewer images, no crash."""
     records = [make_record(request_id=index, status="overload", decision=None, correct=None, cost=3.0) for index in range(5)]
     data = make_data(records)
     drawn = {plot.name for plot in make_plots(data) if write_figure(tmp_path / plot.name, plot.draw)}

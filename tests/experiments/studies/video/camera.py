@@ -15,7 +15,7 @@ SPOT = 4
 
 
 def write_detector(folder: Path) -> Path:
-    """Write a detector with the layout `rows`, for values in 0..1.  Each quarter of the picture is as likely as its brightest pixel."""
+    """Write a detector with the layout `rows`, for values in 0..1.  Each quarter of the image is as likely as its brightest pixel."""
     half = SIDE // 2
     corners = [[x, y, x + half, y + half] for y in (0, half) for x in (0, half)]
     text = f"""(float[1,3,{SIDE},{SIDE}] x) => (float[1,4,6] y) {{
@@ -34,7 +34,7 @@ def draw_frames(folder: Path, count: int = 16) -> Path:
     folder.mkdir(exist_ok=True)
     for number in range(count):
         left = (16, 48)[number // 2 % 2]
-        picture = Image.new("RGB", (SIDE, SIDE))
-        picture.paste("white", (left, 16, left + SPOT, 16 + SPOT))
-        picture.save(folder / f"{number}.png")
+        image = Image.new("RGB", (SIDE, SIDE))
+        image.paste("white", (left, 16, left + SPOT, 16 + SPOT))
+        image.save(folder / f"{number}.png")
     return folder

@@ -85,7 +85,7 @@ def test_a_run_of_an_earlier_drlctl_is_shown(tmp_path: Path) -> None:
     assert "1/2 busy" in RunFolder(tmp_path).report.read_text(encoding="utf-8")
 
 
-def test_pictures_are_in_the_order_of_their_numbers(tmp_path: Path) -> None:
+def test_images_are_in_the_order_of_their_numbers(tmp_path: Path) -> None:
     frames = encode_frames(str(draw_frames(tmp_path, 20)), 16)
     assert list(frames) == [(64, 64), (32, 32), (16, 16), (8, 8)]
     assert [Image.open(io.BytesIO(file)).getpixel((8, 8))[0] > 128 for file in frames[32, 32]] == [True, True, False, False] * 4

@@ -9,11 +9,11 @@ from drlctl.runtime.errors import InvalidTensor
 from drlctl.runtime.inference.fingerprint import SKETCH_BITS, Sketcher
 from drlctl.runtime.messages import TensorSpec
 
-PICTURE = TensorSpec(shape=(1, 1, 64, 64), dtype="uint8")
+IMAGE = TensorSpec(shape=(1, 1, 64, 64), dtype="uint8")
 
 
-def picture(seed: int) -> np.ndarray:
-    return np.random.default_rng(seed).integers(0, 256, PICTURE.shape).astype(np.uint8)
+def image(seed: int) -> np.ndarray:
+    return np.random.default_rng(seed).integers(0, 256, IMAGE.shape).astype(np.uint8)
 
 
 def differing_bits(left: bytes | None, right: bytes | None) -> int:
@@ -45,18 +45,18 @@ def test_differing_bits_measure_the_angle(degrees: int) -> None:
 def test_brightness_and_contrast_do_not_change_a_sketch() -> None:
     """Brightness and contrast change a sketch by at most one bit."""
     sketcher = Sketcher([TensorSpec(shape=(1, 1, 64, 64), dtype="float32")])
-    base = picture(3).astype(np.float32)
+    base = image(3).astype(np.float32)
     assert differing_bits(sketcher.sketch([base]), sketcher.sketch([base * 0.5 + 40])) <= 1
 
 
-def test_noise_moves_a_sketch_less_than_another_picture_does() -> None:
+def test_noise_moves_a_sketch_less_than_another_image_does() -> None:
     """Noise changes a sketch much less than another image does."""
-    sketcher = Sketcher([PICTURE])
-    base = picture(4)
+    sketcher = Sketcher([IMAGE])
+    base = image(4)
     noisy = np.clip(base + np.random.default_rng(0).normal(0, 12, base.shape), 0, 255).astype(np.uint8)
     near, far = (
         differing_bits(sketcher.sketch([base]), sketcher.sketch([noisy])),
-        differing_bits(sketcher.sketch([base]), sketcher.sketch([picture(5)])),
+        differing_bits(sketcher.sketch([base]), sketcher.sketch([image(5)])),
     )
     assert near < 30 < far
 
@@ -71,4 +71,4 @@ def test_inputs_without_a_direction_have_no_sketch(value: float) -> None:
 def test_foreign_shapes_are_refused() -> None:
     """Inputs of another shape are refused."""
     with pytest.raises(InvalidTensor, match="expected tensors of shapes"):
-        Sketcher([PICTURE]).sketch([picture(1)[0]])
+        Sketcher([IMAGE]).sketch([image(1)[0]])

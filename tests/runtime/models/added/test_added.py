@@ -28,7 +28,7 @@ COLOURS = {"blue": (20, 30, 200), "green": (20, 190, 40), "red": (210, 30, 30)}
 FACTORY = f"{__name__}:Colours"
 MEAN, STD = (0.5, 0.4, 0.3), (0.2, 0.25, 0.3)
 FILTERS = np.float32([[0, 0, 1], [0, 1, 0], [1, 0, 0]]).reshape(3, 3, 1, 1)
-"""Blue, green and red of a picture."""
+"""Blue, green and red of an image."""
 
 
 class Colours(nn.Module):
@@ -59,16 +59,16 @@ def trained() -> Colours:
 
 
 @pytest.fixture
-def pictures(tmp_path: Path) -> Path:
-    """Noisy pictures of different sizes, in one folder per class."""
+def images(tmp_path: Path) -> Path:
+    """Noisy images of different sizes, in one folder per class."""
     rng = np.random.default_rng(0)
     for name, colour in COLOURS.items():
-        folder = tmp_path / "pictures" / name
+        folder = tmp_path / "images" / name
         folder.mkdir(parents=True)
         for number in range(20):
             shape = (20 + number % 3, 24 + number % 5, 3)
             Image.fromarray(np.uint8(np.clip(colour + rng.normal(0, 20, shape), 0, 255))).save(folder / f"{number}.png")
-    return tmp_path / "pictures"
+    return tmp_path / "images"
 
 
 @pytest.fixture
@@ -79,16 +79,16 @@ def weights(tmp_path: Path) -> str:
     return str(path)
 
 
-def options(pictures: Path, **changes: object) -> ModelOptions:
-    """Options for the labelled pictures."""
+def options(images: Path, **changes: object) -> ModelOptions:
+    """Options for the labelled images."""
     settings = {"mean": MEAN, "std": STD} | {name: changes.pop(name) for name in Settings.__struct_fields__ if name in changes}
-    return ModelOptions(**({"data": str(pictures), "shape": (1, 3, 16, 16), "settings": Settings(**settings)} | changes))
+    return ModelOptions(**({"data": str(images), "shape": (1, 3, 16, 16), "settings": Settings(**settings)} | changes))
 
 
 @pytest.mark.usefixtures("_small_layers_gain_time")
-def test_trained_factory_is_evaluated_and_quantised(pictures: Path, weights: str, tmp_path: Path) -> None:
-    """Nothing is trained, pictures are prepared as specified, and both variants are right."""
-    spec = add_spec(FACTORY, options(pictures, weights=weights))
+def test_trained_factory_is_evaluated_and_quantised(images: Path, weights: str, tmp_path: Path) -> None:
+    """Nothing is trained, images are prepared as specified, and both variants are right."""
+    spec = add_spec(FACTORY, options(images, weights=weights))
     directory = build_spec(spec, tmp_path)
     manifest = load_manifest(directory)
     assert manifest.classes == tuple(COLOURS)
@@ -130,10 +130,10 @@ def colours_graph(*, batch: int | str = "N", opset: int = 11, channels_last: boo
 
 @pytest.mark.parametrize("changes", [{}, {"batch": 1}, {"channels_last": True}], ids=["any batch", "batch of one", "channels last"])
 @pytest.mark.usefixtures("_small_layers_gain_time")
-def test_onnx_files_of_other_tools(changes: dict[str, object], pictures: Path, tmp_path: Path) -> None:
+def test_onnx_files_of_other_tools(changes: dict[str, object], images: Path, tmp_path: Path) -> None:
     """They are cut, quantised and right, and their outputs stay probabilities."""
     onnx.save(colours_graph(**changes), tmp_path / "colours.onnx")
-    directory = build_spec(add_spec(str(tmp_path / "colours.onnx"), options(pictures, shape=())), tmp_path)
+    directory = build_spec(add_spec(str(tmp_path / "colours.onnx"), options(images, shape=())), tmp_path)
     manifest = load_manifest(directory)
     assert manifest.model == "colours"
     assert manifest.num_stages > 1
@@ -160,7 +160,7 @@ def test_external_data_must_be_in_the_folder(tmp_path: Path) -> None:
 
 
 def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
-    """A network for something else than pictures gets an example of its input."""
+    """A network for something else than images gets an example of its input."""
     onnx.save(colours_graph(), tmp_path / "colours.onnx")
     np.save(tmp_path / "one.npy", np.full((1, 3, 16, 16), 0.5, np.float32))
     directory = build_spec(add_spec(str(tmp_path / "colours.onnx"), ModelOptions(example=str(tmp_path / "one.npy"))), tmp_path)
@@ -180,21 +180,21 @@ def test_one_example_is_enough_for_cuts_and_times(tmp_path: Path) -> None:
         ({"weights": __file__}, InvalidModel, "cannot read weights"),
     ],
 )
-def test_wrong_options_are_explained(changes: dict[str, object], error: type[DrlctlError], message: str, pictures: Path) -> None:
+def test_wrong_options_are_explained(changes: dict[str, object], error: type[DrlctlError], message: str, images: Path) -> None:
     """Errors come before anything is built."""
     with pytest.raises(error, match=message):
-        add_spec(FACTORY, options(pictures, variants=("fp32", "pruned"), **changes))
+        add_spec(FACTORY, options(images, variants=("fp32", "pruned"), **changes))
 
 
-def test_classes_must_be_among_the_networks(pictures: Path, weights: str, tmp_path: Path) -> None:
+def test_classes_must_be_among_the_networks(images: Path, weights: str, tmp_path: Path) -> None:
     """A network with other outputs than the data has classes is refused, with the way out."""
-    (pictures / "red").rename(tmp_path / "red")
+    (images / "red").rename(tmp_path / "red")
     with pytest.raises(InvalidModel, match="--classes"):
-        build_spec(add_spec(FACTORY, options(pictures, weights=weights)), tmp_path)
-    named = add_spec(FACTORY, options(pictures, weights=weights, classes=tuple(COLOURS)))
+        build_spec(add_spec(FACTORY, options(images, weights=weights)), tmp_path)
+    named = add_spec(FACTORY, options(images, weights=weights, classes=tuple(COLOURS)))
     assert load_manifest(build_spec(named, tmp_path)).variants["fp32"].accuracy["test"] == (1.0,)
     with pytest.raises(InvalidDataset, match="are not among"):
-        build_spec(add_spec(FACTORY, options(pictures, weights=weights, classes=("one", "two", "three"))), tmp_path)
+        build_spec(add_spec(FACTORY, options(images, weights=weights, classes=("one", "two", "three"))), tmp_path)
 
 
 class Changing(Colours):

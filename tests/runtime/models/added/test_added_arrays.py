@@ -1,4 +1,4 @@
-"""Tests of trained networks for other inputs than pictures, also several: token ids with a mask, and sensor windows."""
+"""Tests of trained networks for other inputs than images, also several: token ids with a mask, and sensor windows."""
 
 from __future__ import annotations
 

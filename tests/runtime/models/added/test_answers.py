@@ -17,7 +17,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.runtime.models.answering_networks import unlabelled_pictures
+from tests.runtime.models.answering_networks import unlabelled_images
 
 pytestmark = pytest.mark.slow
 
@@ -26,8 +26,8 @@ NETWORKS = "tests.runtime.models.answering_networks"
 
 @pytest.fixture
 def options(tmp_path: Path) -> ModelOptions:
-    """Options for unlabelled pictures."""
-    return unlabelled_pictures(tmp_path / "pictures")
+    """Options for unlabelled images."""
+    return unlabelled_images(tmp_path / "images")
 
 
 @pytest.mark.long

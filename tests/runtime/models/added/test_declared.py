@@ -101,7 +101,7 @@ def test_a_single_score_decides_between_two_classes(last: str, tmp_path: Path) -
     engine = add(file, data=paint(tmp_path, blue="blue", red="red"), **PLAIN)
     manifest = engine.manifest
     assert (manifest.variants["fp32"].accuracy["test"], manifest.warnings) == ((1,), ())
-    [red], [blue] = (answers(engine, [picture])[0] for picture in (RED, BLUE))
+    [red], [blue] = (answers(engine, [image])[0] for image in (RED, BLUE))
     assert red.shape == (1, 1)
     assert find_best_class(manifest, [red]) == pytest.approx((1, 0.574443))
     assert find_best_class(manifest, [blue]) == pytest.approx((0, 0.880797))

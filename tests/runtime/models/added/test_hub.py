@@ -159,5 +159,5 @@ def test_a_network_of_timm_has_its_weights(tmp_path: Path) -> None:
     source = timm.create_model("test_resnet", num_classes=3).eval()
     save_file(source.state_dict(), tmp_path / "model.safetensors")
     (tmp_path / "config.json").write_text(json.dumps({"architecture": "test_resnet", "num_classes": 3, "pretrained_cfg": {}}))
-    picture = torch.rand(1, 3, 32, 32)
-    assert torch.equal(network(str(tmp_path))(picture), source(picture))
+    image = torch.rand(1, 3, 32, 32)
+    assert torch.equal(network(str(tmp_path))(image), source(image))

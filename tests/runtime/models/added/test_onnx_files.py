@@ -22,7 +22,7 @@ from drlctl.runtime.models.quantise import graph_variants
 from tests.runtime.models.onnx_files import COLOURS, EYE, add, answers, arrays, assert_like_file, paint, write
 
 RNG = np.random.default_rng(0)
-PICTURE = RNG.random((1, 3, 16, 16), np.float32)
+IMAGE = RNG.random((1, 3, 16, 16), np.float32)
 LAYERS = "a = MatMul(x, w)  b = Relu(a)  c = MatMul(b, w)  d = Relu(c)"
 """Two layers, from `x` [..., 3] to `d`."""
 
@@ -34,9 +34,9 @@ def convolutions(folder: Path, shape: str = "1,3,16,16") -> Path:
     return write(folder, f"(float[{shape}] r0) => (float[?,8] y) {{ {layers} p = GlobalAveragePool(r6)  y = Flatten(p) }}", **kernels)
 
 
-class OnePicture(quantization.CalibrationDataReader):
+class OneImage(quantization.CalibrationDataReader):
     def __init__(self) -> None:
-        self._feeds = iter([{"r0": PICTURE}])
+        self._feeds = iter([{"r0": IMAGE}])
 
     def get_next(self) -> Any:
         return next(self._feeds, None)
@@ -55,26 +55,26 @@ def test_converted_files_are_cut_like_others(form: str, tmp_path: Path) -> None:
         options.optimized_model_filepath = str(file)
         ort.InferenceSession(plain, options)
     else:
-        quantization.quantize_static(plain, file, OnePicture(), quant_format=quantization.QuantFormat[form])
+        quantization.quantize_static(plain, file, OneImage(), quant_format=quantization.QuantFormat[form])
     engine = add(file)
     assert not any("change the output" in note for note in engine.manifest.notes)
     assert engine.manifest.num_stages >= 5
     if form == "QDQ":  # after a cut in int8, an x86 processor would compute the next layer in floats
         assert {spec.dtype for cut in engine.manifest.variants["fp32"].cuts[1:] for spec in cut} == {"uint8"}
-    assert_like_file(engine, file, PICTURE, tolerance=1e-2 if form == "float16" else 1e-5)
+    assert_like_file(engine, file, IMAGE, tolerance=1e-2 if form == "float16" else 1e-5)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shape", ["-1,3,-1,-1", "N,3,H,W"])
 @pytest.mark.usefixtures("_small_layers_gain_time")
 def test_the_files_own_inputs_stay_accepted(shape: str, tmp_path: Path) -> None:
-    """A model for pictures also takes floats, in every shape that the file allows.  Paddle writes -1 for variable lengths."""
+    """A model for images also takes floats, in every shape that the file allows.  Paddle writes -1 for variable lengths."""
     file = convolutions(tmp_path, shape)
     engine = add(file, unlabelled=paint(tmp_path, red="red"), shape=(1, 3, 16, 16), variants=("fp32", "int8", "fp16"))
     assert (engine.manifest.num_stages, list(engine.manifest.variants)) == (5, ["fp32", "int8", "fp16"])
     other = RNG.random((2, 3, 9, 31), np.float32)
-    for picture in (PICTURE, other):
-        assert_like_file(engine, file, picture)
+    for image in (IMAGE, other):
+        assert_like_file(engine, file, image)
     assert {outputs[0].shape for variant in ("int8", "fp16") for outputs in answers(engine, [other], variant)} == {(2, 8)}
     with pytest.raises(InvalidTensor, match=r"float32\[\?, 3, \?, \?\], an image file, or uint8\[1, 3, 16, 16\]; got float32\[1, 4"):
         engine.run("fp32", 0, 1, None, [np.zeros((1, 4, 16, 16), np.float32)])
@@ -148,7 +148,7 @@ def test_linked_weights_are_read(tmp_path: Path) -> None:
     onnx.save(onnx.load(file), blobs / "net.onnx", save_as_external_data=True, location="net.data", size_threshold=0)
     for name in ("net.onnx", "net.data"):
         (snapshot / name).symlink_to((blobs / name).rename(blobs / f"hash-of-{name}"))
-    assert_like_file(add(snapshot / "net.onnx"), file, PICTURE)
+    assert_like_file(add(snapshot / "net.onnx"), file, IMAGE)
     (snapshot / "net.data").unlink()
     (snapshot / "net.data").symlink_to(file)
     with pytest.raises(InvalidModel, match="not inside its folder"):
@@ -235,7 +235,7 @@ def test_a_cut_that_changes_the_answer_is_not_kept(segment: Any, tmp_path: Path,
     file = convolutions(tmp_path)
     engine = add(file)
     assert (engine.manifest.num_stages, engine.manifest.notes) == (4, ("1 of 5 partition points change the output, and are dropped",))
-    assert_like_file(engine, file, PICTURE)
+    assert_like_file(engine, file, IMAGE)
 
 
 @pytest.mark.slow
@@ -247,7 +247,7 @@ def test_a_wrong_rewrite_leaves_the_untouched_file(tmp_path: Path, monkeypatch: 
     engine = add(file, variants=("fp32", "int8"))
     assert (engine.manifest.num_stages, list(engine.manifest.variants)) == (1, ["fp32"])
     assert "differ from those of the original model" in engine.manifest.notes[0]
-    assert_like_file(engine, file, PICTURE)
+    assert_like_file(engine, file, IMAGE)
 
 
 @pytest.mark.slow

@@ -31,12 +31,12 @@ def prepared(settings: Any) -> np.ndarray:
     height, width = settings.size
     resample = Image.Resampling[settings.interpolation.upper()]
     if settings.fit == "stretch":
-        picture = PHOTOGRAPH.resize((width, height), resample)
+        image = PHOTOGRAPH.resize((width, height), resample)
     else:
-        picture = PHOTOGRAPH.resize((int(settings.resize * PHOTOGRAPH.width / PHOTOGRAPH.height), settings.resize), resample)
-        left, top = (round(rest / 2) if settings.rounding == "even" else rest // 2 for rest in np.subtract(picture.size, (width, height)))
-        picture = picture.crop((left, top, left + width, top + height))
-    pixels = np.asarray(picture)[:, :, :: -1 if settings.colours == "bgr" else 1]
+        image = PHOTOGRAPH.resize((int(settings.resize * PHOTOGRAPH.width / PHOTOGRAPH.height), settings.resize), resample)
+        left, top = (round(rest / 2) if settings.rounding == "even" else rest // 2 for rest in np.subtract(image.size, (width, height)))
+        image = image.crop((left, top, left + width, top + height))
+    pixels = np.asarray(image)[:, :, :: -1 if settings.colours == "bgr" else 1]
     return ((pixels * settings.scale - settings.mean) / settings.std).transpose(2, 0, 1)
 
 
@@ -53,7 +53,7 @@ def prepared(settings: Any) -> np.ndarray:
         ("MobileViT", {"size": 288}),
     ],
 )
-def test_pictures_are_those_of_transformers(kind: str, keys: dict[str, Any], tmp_path: Path) -> None:
+def test_images_are_those_of_transformers(kind: str, keys: dict[str, Any], tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers", reason="needs the extra `hub`")
     settings, origins = read(tmp_path, {PREPROCESSOR: {"image_processor_type": f"{kind}ImageProcessor", **keys}})
     processor = getattr(transformers, f"{kind}ImageProcessorPil").from_pretrained(tmp_path)
@@ -62,7 +62,7 @@ def test_pictures_are_those_of_transformers(kind: str, keys: dict[str, Any], tmp
 
 
 @pytest.mark.parametrize("keys", [{}, {"crop_pct": 0.95, "interpolation": "bilinear"}, {"crop_mode": "squash", "crop_pct": 1.0}])
-def test_pictures_and_names_are_those_of_timm(keys: dict[str, Any], tmp_path: Path) -> None:
+def test_images_and_names_are_those_of_timm(keys: dict[str, Any], tmp_path: Path) -> None:
     timm = pytest.importorskip("timm", reason="needs the extra `timm`")
     settings, origins = read(tmp_path, {CONFIG: {"num_classes": 1000, "pretrained_cfg": {"tag": "a1_in1k", **keys}}})
     transform = timm.data.create_transform(**timm.data.resolve_data_config(pretrained_cfg=timm.models.PretrainedCfg(**keys).to_dict()))

@@ -51,7 +51,7 @@ def test_the_network_sees_the_values_of_the_settings(options: dict[str, Any], se
 
 @pytest.mark.slow
 def test_the_configuration_beside_a_file_is_used_after_the_options(tmp_path: Path) -> None:
-    """It makes the model one for pictures, also without data."""
+    """It makes the model one for images, also without data."""
     (tmp_path / "preprocessor_config.json").write_text(json.dumps({"image_mean": [0.5] * 3, "image_std": [0.5] * 3, "size": 16}))
     (tmp_path / "config.json").write_text(json.dumps({"id2label": {"0": "red", "1": "green", "2": "blue"}}))
     engine = add(classifier(tmp_path), std=(0.25,))
@@ -87,7 +87,7 @@ def test_a_configuration_of_another_network_is_not_believed(tmp_path: Path) -> N
     ids=str,
 )
 def test_an_option_without_effect_is_refused(options: dict[str, Any], tmp_path: Path) -> None:
-    """The model is a classifier of pictures."""
+    """The model is a classifier of images."""
     with pytest.raises(InvalidConfig, match="leave it out"):
         add(classifier(tmp_path), **PLAIN, **options)
 
@@ -117,7 +117,7 @@ def test_an_impossible_class_may_have_minus_infinity(tmp_path: Path) -> None:
     assert valid == [True, False, False]
 
 
-def test_options_for_pictures_do_not_vanish_with_arrays(tmp_path: Path) -> None:
+def test_options_for_images_do_not_vanish_with_arrays(tmp_path: Path) -> None:
     """Arrays are the network's own inputs."""
     with pytest.raises(InvalidConfig, match="have no effect on"):
         add(classifier(tmp_path), unlabelled=arrays(tmp_path, x=np.float32(RED)), mean=(0.5,))
@@ -156,7 +156,7 @@ def test_several_labels_have_a_probability_each(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("ending", "name", "options"),
     [("y = Sigmoid(z)", "y", PLAIN), ("embedding = Identity(z)", "embedding", PLAIN), ("y = Identity(z)", "y", {})],
-    ids=["a sigmoid may give coordinates", "an embedding", "no picture"],
+    ids=["a sigmoid may give coordinates", "an embedding", "no image"],
 )
 def test_an_uncertain_output_stays_a_tensor(ending: str, name: str, options: dict[str, Any], tmp_path: Path) -> None:
     """It has the shape of logits."""
@@ -170,14 +170,14 @@ def test_heads_are_exits_only_if_the_user_says_so(tmp_path: Path) -> None:
     """Labelled data need to know which head they are for."""
     body = f"{COLOURS}  a = MatMul(rgb, w)  first = MatMul(a, w)  b = MatMul(a, v)  c = Abs(b)  second = MatMul(c, w)"
     file = write(tmp_path, f"(float[1,3,16,16] x) => (float[1,3] first, float[1,3] second) {{ {body} }}", w=EYE, v=EYE[::-1])
-    pictures = paint(tmp_path, blue="blue", green="lime", red="red")
-    plain = add(file, unlabelled=pictures, **PLAIN)
+    images = paint(tmp_path, blue="blue", green="lime", red="red")
+    plain = add(file, unlabelled=images, **PLAIN)
     assert (len(plain.manifest.exit_ends), plain.manifest.answer) == (1, "tensors")
     assert_like_file(plain, file, np.float32(RED))
     with pytest.raises(InvalidModel, match="name it with --output, or give --exits"):
-        add(file, data=pictures)
-    assert add(file, data=pictures, output="second", **PLAIN).manifest.variants["fp32"].accuracy["test"] == (1.0,)
-    early, last = add(file, data=pictures, has_exits=True, **PLAIN).manifest.variants["fp32"].accuracy["test"]
+        add(file, data=images)
+    assert add(file, data=images, output="second", **PLAIN).manifest.variants["fp32"].accuracy["test"] == (1.0,)
+    early, last = add(file, data=images, has_exits=True, **PLAIN).manifest.variants["fp32"].accuracy["test"]
     assert early < last == 1
 
 
@@ -216,19 +216,19 @@ def test_numbered_folders_are_the_outputs_with_these_numbers(tmp_path: Path) -> 
 @pytest.mark.slow
 def test_a_name_of_two_outputs_is_refused_as_a_folder(tmp_path: Path) -> None:
     """ImageNet has two cranes.  Without such a folder, they do no harm."""
-    pictures = paint(tmp_path, crane="blue", frog="lime")
+    images = paint(tmp_path, crane="blue", frog="lime")
     with pytest.raises(InvalidDataset, match="several outputs of the network are called 'crane'"):
-        add(classifier(tmp_path), data=pictures, classes=("crane", "frog", "crane"))
-    assert add(classifier(tmp_path), unlabelled=pictures, classes=("crane", "frog", "crane")).manifest.answer == "class"
+        add(classifier(tmp_path), data=images, classes=("crane", "frog", "crane"))
+    assert add(classifier(tmp_path), unlabelled=images, classes=("crane", "frog", "crane")).manifest.answer == "class"
 
 
 @pytest.mark.slow
 def test_accuracy_near_chance_is_a_warning(tmp_path: Path) -> None:
     """It names the likely causes.  Here, another order of the classes would explain every answer."""
-    pictures = paint(tmp_path, blue="blue", green="lime", red="red")
-    (warning,) = add(classifier(tmp_path, w=np.roll(EYE[::-1], 1, axis=1)), data=pictures).manifest.warnings
+    images = paint(tmp_path, blue="blue", green="lime", red="red")
+    (warning,) = add(classifier(tmp_path, w=np.roll(EYE[::-1], 1, axis=1)), data=images).manifest.warnings
     assert all(part in warning for part in ("0.0% is near chance", "--classes): another one would give 100%", "--mean", "--bgr"))
-    assert add(classifier(tmp_path), data=pictures, colours="bgr").manifest.warnings == ()
+    assert add(classifier(tmp_path), data=images, colours="bgr").manifest.warnings == ()
 
 
 def test_logits_that_look_like_probabilities_are_a_warning(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from drlctl.runtime.transport.codecs.raw import make_tensor_spec
 from drlctl.workflows.modelling.building import add_model
 from tests.runtime.models.onnx_files import COLOURS, EYE, PLAIN, answers, arrays, paint, write
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_picture_codecs", "_small_layers_gain_time")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_image_codecs", "_small_layers_gain_time")]
 
 BODY = f"{COLOURS}  y = MatMul(rgb, order)"
 SIGNATURE = "(float[1,3,16,16] x) => (float[1,3] y)"
@@ -33,10 +33,10 @@ HALF_BLIND = 9 * EYE[::-1] * np.float32([1, 0.01, 0])
 
 
 def colours(folder: Path) -> str:
-    """A data set with the same pictures in each split."""
-    pictures = paint(folder, blue="blue", green="lime", red="red")
+    """A data set with the same images in each split."""
+    images = paint(folder, blue="blue", green="lime", red="red")
     for split in ("train", "val", "test"):
-        shutil.copytree(pictures, folder / "colours" / split)
+        shutil.copytree(images, folder / "colours" / split)
     return str(folder / "colours")
 
 
@@ -76,7 +76,7 @@ def test_a_classifier_gets_lower_resolutions_that_share_its_weights(tmp_path: Pa
     assert manifest.variants["int8-96"].weights.path == "int8/weights.safetensors"
     assert manifest.variants["int8-96"].cuts[1][0].shape[2:] == (12, 12)
 
-    file = np.fromfile(tmp_path / "pictures/green/0.png", np.uint8)
+    file = np.fromfile(tmp_path / "images/green/0.png", np.uint8)
     pixels = manifest.decode(file)
     tensor = OwnInputs(manifest).normalise(pixels)
     rows = [[manifest.decode(file, "int8-96")], [pixels], [tensor]]
@@ -129,19 +129,19 @@ def test_boxes_are_in_the_coordinates_of_the_full_model(tmp_path: Path, variant:
     )
     manifest = engine.manifest
     assert manifest.evidence[variant].agreement == 1
-    for outputs in answers(engine, [manifest.decode(np.fromfile(tmp_path / "pictures/blue/0.png", np.uint8))], variant):
+    for outputs in answers(engine, [manifest.decode(np.fromfile(tmp_path / "images/blue/0.png", np.uint8))], variant):
         assert outputs[0].shape == (1, 7, 16)
         np.testing.assert_allclose(find_objects(outputs, manifest.reading, (32, 32)), [[8, 12, 24, 20, 2, 0.9]], atol=1e-3)
 
 
 def test_an_added_model_keeps_its_preprocessing_and_sends_only_its_outputs(tmp_path: Path) -> None:
     """It has another size, layout, order of colours and normalisation, and returns probabilities."""
-    pictures = colours(tmp_path)
+    images = colours(tmp_path)
     odd = f"(float[1,7,7,3] last) => (float[1,3] shares) {{ x = Transpose<perm=[0,3,1,2]>(last)  {BODY}  shares = Softmax(y) }}"
-    add(tmp_path, "odd", odd, pictures, EYE, colours="bgr", scores="probabilities", mean=(0.1, 0.2, 0.3), std=(0.5,))
+    add(tmp_path, "odd", odd, images, EYE, colours="bgr", scores="probabilities", mean=(0.1, 0.2, 0.3), std=(0.5,))
     alone = Engine(ensure_model("odd"))
-    engine = add_file(write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1]), data=pictures, other_models=("small=odd",))
-    file = np.fromfile(tmp_path / "pictures/red/0.png", np.uint8)
+    engine = add_file(write(tmp_path, f"{SIGNATURE} {{ {BODY} }}", order=EYE[::-1]), data=images, other_models=("small=odd",))
+    file = np.fromfile(tmp_path / "images/red/0.png", np.uint8)
     (expected,) = answers(alone, [alone.manifest.decode(file)])[0]
     pixels = engine.manifest.decode(file)
     for given in (engine.manifest.decode(file, "small"), pixels, OwnInputs(engine.manifest).normalise(pixels)):

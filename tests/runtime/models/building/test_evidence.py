@@ -50,28 +50,28 @@ def draw(seed: int, lamp: tuple[int, int, int] | None = None) -> np.ndarray:
     return pixels
 
 
-def add_with_pictures(file: Path, pictures: Sequence[np.ndarray], **options: Any) -> Engine:
+def add_with_images(file: Path, images: Sequence[np.ndarray], **options: Any) -> Engine:
     (sample := file.parent / "sample").mkdir()
-    for number, pixels in enumerate(pictures):
+    for number, pixels in enumerate(images):
         Image.fromarray(pixels).save(sample / f"{number}.png")
     return add(file, unlabelled=str(sample), variants=BOTH, **PLAIN, **options)
 
 
-def add_classifier(folder: Path, pictures: Sequence[np.ndarray]) -> Engine:
+def add_classifier(folder: Path, images: Sequence[np.ndarray]) -> Engine:
     body = f"{TRUNK}  pooled = GlobalAveragePool(maps)  features = Flatten(pooled)  y = Gemm(features, head, bias)"
     weights = {"head": np.diag(np.float32([40, 40, 0])), "bias": np.float32([0, 0, 4])}
     file = write(folder, f"(float[1,3,16,16] x) => (float[1,3] y) {{ {body} }}", **TRUNK_WEIGHTS, **weights)
-    return add_with_pictures(file, pictures, classes=("red", "blue", "dark"))
+    return add_with_images(file, images, classes=("red", "blue", "dark"))
 
 
-def add_detector(folder: Path, pictures: Sequence[np.ndarray], **options: Any) -> Engine:
+def add_detector(folder: Path, images: Sequence[np.ndarray], **options: Any) -> Engine:
     """It has YOLOv8's output, with a box for each quarter.  One convolution computes both positions and confidences of red lamps."""
     head = np.zeros((5, 3, 8, 8), np.float32)
     head[4, 0] = 0.6 / 64
     body = f"{TRUNK}  cells = Conv<strides = [8, 8]>(maps, head, bias)  y = Reshape(cells, flat)"
     weights = {"head": head, "bias": np.float32([600, 600, 300, 300, 0]), "flat": np.int64([1, 5, 4])}
     file = write(folder, f"(float[1,3,16,16] x) => (float[1,5,4] y) {{ {body} }}", **TRUNK_WEIGHTS, **weights)
-    return add_with_pictures(file, pictures, **options)
+    return add_with_images(file, images, **options)
 
 
 @pytest.fixture
@@ -138,8 +138,8 @@ def test_a_copied_folder_still_says_that_it_had_no_labels(tmp_path: Path, monkey
 
 def test_the_usual_class_does_not_hide_a_blind_variant(tmp_path: Path, break_int8: Callable[..., None]) -> None:
     break_int8("head", 1, 0)
-    pictures = [draw(seed, lamp) for lamp, count in ((None, 80), (BLUE, 16)) for seed in range(count)]
-    evidence = add_classifier(tmp_path, pictures).manifest.evidence
+    images = [draw(seed, lamp) for lamp, count in ((None, 80), (BLUE, 16)) for seed in range(count)]
+    evidence = add_classifier(tmp_path, images).manifest.evidence
     assert "agrees with the full model on only 0%" in evidence["int8"].flaw
     assert not evidence["fp16-codec"].flaw, "its few examples are those that count"
     assert not any("int8" in choice for choice in list_choices(tmp_path, DEGRADE))
@@ -188,7 +188,7 @@ def test_frames_without_objects_are_no_evidence(tmp_path: Path, capsys: pytest.C
 @pytest.mark.parametrize(
     ("fault", "is_trusted"), [(("bias", 4, 0.0001), True), (("head", 4, 0), False), (("bias", 4, 0.3), False), (("bias", 4, 5), False)]
 )
-@pytest.mark.usefixtures("_no_picture_codecs")
+@pytest.mark.usefixtures("_no_image_codecs")
 def test_a_detector_may_neither_lose_objects_nor_invent_them(
     tmp_path: Path, break_int8: Callable[..., None], fault: tuple[str, int, float], is_trusted: bool
 ) -> None:

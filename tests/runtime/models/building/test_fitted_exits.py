@@ -19,17 +19,17 @@ from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.export import Untraceable, export_graph
 from drlctl.runtime.models.networks.pixels import PixelInput
 from drlctl.runtime.models.spec.zoo import ZOO
-from tests.runtime.models.building.test_evidence import BLUE, RED, TRUNK, TRUNK_WEIGHTS, add_with_pictures, draw
+from tests.runtime.models.building.test_evidence import BLUE, RED, TRUNK, TRUNK_WEIGHTS, add_with_images, draw
 from tests.runtime.models.graphs import run_each
 from tests.runtime.models.onnx_files import add, write
 from tests.runtime.models.small_networks import SIDE, stripes
 from tests.runtime.models.stages import stage
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_picture_codecs")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_no_image_codecs")]
 
 
 class Patches(nn.Module):
-    """A small vision transformer, whose forward pass checks the size of the picture, as those of other packages do."""
+    """A small vision transformer, whose forward pass checks the size of the image, as those of other packages do."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,7 +41,7 @@ class Patches(nn.Module):
     def forward(self, image: torch.Tensor) -> torch.Tensor:
         """float32 [N, 1, H, W] -> logits [N, 3]"""
         if image.shape[2] != SIDE:
-            raise ValueError(f"expected pictures with {SIDE} rows, got {image.shape[2]}")
+            raise ValueError(f"expected images with {SIDE} rows, got {image.shape[2]}")
         logits: torch.Tensor = self.classify(self.encode(self.embed(image).flatten(2).transpose(1, 2)).mean(1))
         return logits
 
@@ -69,9 +69,9 @@ def test_ordered_exits_of_a_network_that_cannot_be_traced() -> None:
         plan_ordered_exits(replace(ZOO["digits-cnn"], num_exits=30), plain, train)
 
 
-def add_lamps(folder: Path, tail: str, size: int, pictures: list[np.ndarray], **weights: object) -> Engine:
+def add_lamps(folder: Path, tail: str, size: int, images: list[np.ndarray], **weights: object) -> Engine:
     file = write(folder, f"(float[N,3,16,16] x) => (float[N,{size}] y) {{ {TRUNK} {tail} }}", **TRUNK_WEIGHTS, **weights)
-    return add_with_pictures(file, pictures, classes=("red", "blue"), answer="class")
+    return add_with_images(file, images, classes=("red", "blue"), answer="class")
 
 
 @pytest.mark.usefixtures("_small_layers_gain_time")
@@ -100,7 +100,7 @@ def test_an_easy_task_gets_an_exit_with_the_meaning_of_the_file(tmp_path: Path, 
 
 @pytest.mark.long
 def test_a_task_that_needs_the_whole_network_gets_no_exit_and_says_so(tmp_path: Path) -> None:
-    """The class is the brighter half of the picture, which pooling hides."""
+    """The class is the brighter half of the image, which pooling hides."""
     head = np.eye(2, dtype=np.float32)[np.arange(768) // 128 % 2]
     manifest = add_lamps(tmp_path, "flat = Flatten(maps)  y = MatMul(flat, head)", 2, list(map(draw, range(450))), head=head).manifest
     assert len(manifest.exit_ends) == 1

@@ -12,18 +12,18 @@ from PIL import Image
 
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import folder
-from tests.runtime.models.datasets.writers import write_picture
+from tests.runtime.models.datasets.writers import write_image
 
 GREY = np.arange(6 * 4, dtype=np.uint8).reshape(6, 4)
 COLOUR = np.arange(6 * 4 * 3, dtype=np.uint8).reshape(6, 4, 3)
 
 
-def test_grey_pictures_keep_one_channel(tmp_path: Path) -> None:
+def test_grey_images_keep_one_channel(tmp_path: Path) -> None:
     """Grey images have one channel, and sorted subfolders are the classes."""
-    write_picture(tmp_path / "dog" / "1.png", GREY)
-    write_picture(tmp_path / "cat" / "1.PNG", GREY + 1)
-    write_picture(tmp_path / "cat" / "2.bmp", GREY + 2)
-    (tmp_path / "cat" / "notes.txt").write_text("no picture")
+    write_image(tmp_path / "dog" / "1.png", GREY)
+    write_image(tmp_path / "cat" / "1.PNG", GREY + 1)
+    write_image(tmp_path / "cat" / "2.bmp", GREY + 2)
+    (tmp_path / "cat" / "notes.txt").write_text("no image")
     (tmp_path / "empty").mkdir()
     found = folder.load(tmp_path)
     assert found.classes == ("cat", "dog")
@@ -31,10 +31,10 @@ def test_grey_pictures_keep_one_channel(tmp_path: Path) -> None:
     np.testing.assert_array_equal(found.splits["train"].images[:, 0, 0], np.stack([GREY + 1, GREY + 2, GREY]))
 
 
-def test_one_coloured_picture_makes_all_coloured(tmp_path: Path) -> None:
+def test_one_coloured_image_makes_all_coloured(tmp_path: Path) -> None:
     """If one image has colours, all have three channels."""
-    write_picture(tmp_path / "a" / "1.png", COLOUR)
-    write_picture(tmp_path / "b" / "1.png", GREY)
+    write_image(tmp_path / "a" / "1.png", COLOUR)
+    write_image(tmp_path / "b" / "1.png", GREY)
     images = folder.load(tmp_path).splits["train"].images
     np.testing.assert_array_equal(images[0, 0], COLOUR.transpose(2, 0, 1))
     np.testing.assert_array_equal(images[1, 0], np.stack([GREY] * 3))
@@ -43,7 +43,7 @@ def test_one_coloured_picture_makes_all_coloured(tmp_path: Path) -> None:
 def test_of_sixteen_bits_the_high_byte_counts(tmp_path: Path) -> None:
     """16-bit images are scaled to 8 bits."""
     deep = (GREY.astype(np.uint16) << 8) + 77
-    write_picture(tmp_path / "b" / "1.png", GREY)
+    write_image(tmp_path / "b" / "1.png", GREY)
     (tmp_path / "a").mkdir()
     for name in ("1.png", "2.pgm"):
         Image.fromarray(deep).save(tmp_path / "a" / name)
@@ -54,7 +54,7 @@ def test_of_sixteen_bits_the_high_byte_counts(tmp_path: Path) -> None:
 def test_official_parts_are_respected(tmp_path: Path) -> None:
     """Folders named train, val and test are splits."""
     for name in ("train/a/1.png", "train/b/1.png", "val/a/1.png", "test/b/1.png", "test/b/2.png"):
-        write_picture(tmp_path / name, GREY)
+        write_image(tmp_path / name, GREY)
     found = folder.load(tmp_path)
     assert {part: examples.labels.tolist() for part, examples in found.splits.items()} == {
         "train": [0, 1],
@@ -65,14 +65,14 @@ def test_official_parts_are_respected(tmp_path: Path) -> None:
 
 def test_a_class_may_be_called_train(tmp_path: Path) -> None:
     for name in ("bus/1.png", "train/1.png"):
-        write_picture(tmp_path / name, GREY)
+        write_image(tmp_path / name, GREY)
     assert folder.load(tmp_path).classes == ("bus", "train")
 
 
 def test_parts_in_a_subfolder_are_found(tmp_path: Path) -> None:
     """A clone of a data set's repository can be used as it is."""
     for name in ("samples/1.png", "data/train/fruit/a/1.png", "data/train/b/1.png", "data/test/b/1.png", "data/icons/b/1.png"):
-        write_picture(tmp_path / name, GREY)
+        write_image(tmp_path / name, GREY)
     found = folder.load(tmp_path)
     assert found.classes == ("b", "fruit/a")
     assert {part: len(examples.labels) for part, examples in found.splits.items()} == {"train": 2, "test": 1}
@@ -80,8 +80,8 @@ def test_parts_in_a_subfolder_are_found(tmp_path: Path) -> None:
 
 def test_mixed_sizes_name_two_offenders(tmp_path: Path) -> None:
     """The error for images of different sizes names two of them."""
-    write_picture(tmp_path / "a" / "1.png", GREY)
-    write_picture(tmp_path / "b" / "1.png", GREY.T)
+    write_image(tmp_path / "a" / "1.png", GREY)
+    write_image(tmp_path / "b" / "1.png", GREY.T)
     with pytest.raises(InvalidDataset, match=r"a/1\.png is 4x6 and .*b/1\.png 6x4"):
         folder.load(tmp_path)
 
@@ -89,23 +89,23 @@ def test_mixed_sizes_name_two_offenders(tmp_path: Path) -> None:
 def test_new_classes_outside_training_are_refused(tmp_path: Path) -> None:
     """Classes that are missing in the training split are refused."""
     for name in ("train/a/1.png", "train/b/1.png", "test/c/1.png"):
-        write_picture(tmp_path / name, GREY)
+        write_image(tmp_path / name, GREY)
     with pytest.raises(InvalidDataset, match="classes c "):
         folder.load(tmp_path)
 
 
 def test_one_class_is_not_enough(tmp_path: Path) -> None:
     """A folder with one class is refused."""
-    write_picture(tmp_path / "a" / "1.png", GREY)
+    write_image(tmp_path / "a" / "1.png", GREY)
     assert not folder.matches(tmp_path)
     with pytest.raises(InvalidDataset, match="at least 2"):
         folder.load(tmp_path)
 
 
-def test_huge_pictures_are_refused_by_their_headers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_huge_images_are_refused_by_their_headers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An image with too many pixels is refused before it is decoded."""
-    write_picture(tmp_path / "a" / "1.png", GREY)
-    write_picture(tmp_path / "b" / "1.png", GREY)
+    write_image(tmp_path / "a" / "1.png", GREY)
+    write_image(tmp_path / "b" / "1.png", GREY)
     for limit in (23, 11):
         monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", limit)
         with pytest.raises(InvalidDataset, match="not a readable image"):
@@ -117,12 +117,12 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Two images, one of which the test damages."""
     path = tmp_path_factory.mktemp("pair")
     for name in ("a/1.png", "b/1.png"):
-        write_picture(path / name, COLOUR)
+        write_image(path / name, COLOUR)
     return path
 
 
 @given(st.data())
-def test_damaged_pictures_are_one_error(pair: Path, data: st.DataObject) -> None:
+def test_damaged_images_are_one_error(pair: Path, data: st.DataObject) -> None:
     """A damaged image is read, or raises InvalidDataset."""
     whole = (pair / "b" / "1.png").read_bytes()
     damaged = bytearray(whole[: data.draw(st.integers(0, len(whole)))])

@@ -10,15 +10,15 @@ import pytest
 from PIL import Image
 
 from drlctl.experiments.studies.video.frames import encode_frames
-from drlctl.runtime.media.images import find_all_pictures
-from drlctl.runtime.models.datasets.folder import list_pictures
+from drlctl.runtime.media.images import find_all_images
+from drlctl.runtime.models.datasets.folder import list_images
 from drlctl.runtime.models.datasets.sounds import find_sounds
 from drlctl.runtime.models.spec.fingerprints import hash_data
 
 READERS: dict[str, Callable[[Path], object]] = {
-    "classes of pictures": list_pictures,
-    "classes of sounds": lambda folder: list_pictures(folder, find_sounds),
-    "all pictures": find_all_pictures,
+    "classes of images": list_images,
+    "classes of sounds": lambda folder: list_images(folder, find_sounds),
+    "all images": find_all_images,
     "all sounds": partial(find_sounds, pattern="**/*"),
     "frames": lambda folder: len(encode_frames(str(folder / "pets/train/cat"), 1000).popitem()[1]),
     "hash": hash_data,

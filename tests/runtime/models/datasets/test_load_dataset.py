@@ -13,7 +13,7 @@ from drlctl.runtime.artifacts.examples import Examples
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.models.datasets import load_dataset
 from drlctl.runtime.models.datasets.splitting import complete_splits
-from tests.runtime.models.datasets.writers import write_picture
+from tests.runtime.models.datasets.writers import write_image
 
 
 def numbered(labels: np.ndarray) -> Examples:
@@ -81,7 +81,7 @@ def test_a_class_of_one_cannot_be_split() -> None:
 
 def test_a_folder_is_divided_if_it_has_classes(tmp_path: Path) -> None:
     for number in range(40):
-        write_picture(tmp_path / str(number % 2) / f"{number}.png", np.zeros((8, 8)))
+        write_image(tmp_path / str(number % 2) / f"{number}.png", np.zeros((8, 8)))
     splits = load_dataset(tmp_path).splits
     assert [len(splits[split].labels) for split in ("train", "validation", "test")] == [29, 3, 8]
     with pytest.raises(InvalidDataset, match="need a subfolder for each class"):

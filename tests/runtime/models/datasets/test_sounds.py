@@ -95,7 +95,7 @@ def test_other_files_are_refused(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_network_for_sounds_is_added(tmp_path: Path) -> None:
-    """Classes are folders, as for pictures."""
+    """Classes are folders, as for images."""
     rng = np.random.default_rng(0)
     for name, level in {"loud": 20000, "quiet": 2000}.items():
         for number in range(12):

@@ -32,7 +32,7 @@ def write_cifar(file: Path, images: np.ndarray, labels: Sequence[int]) -> None:
     file.write_bytes(b"".join(bytes((label,)) + image.tobytes() for image, label in zip(images, labels, strict=True)))
 
 
-def write_picture(file: Path, values: np.ndarray) -> None:
+def write_image(file: Path, values: np.ndarray) -> None:
     """Write a grey image [H, W] or a colour image [H, W, 3]; the suffix sets the format."""
     file.parent.mkdir(parents=True, exist_ok=True)
     Image.fromarray(values.astype(np.uint8)).save(file)
@@ -41,4 +41,4 @@ def write_picture(file: Path, values: np.ndarray) -> None:
 def write_folder(folder: Path, part: str, images: np.ndarray, labels: np.ndarray) -> None:
     """Write images [N, H, W] into the subfolders of their labels [N]."""
     for number, (image, label) in enumerate(zip(images, labels, strict=True)):
-        write_picture(folder / part / str(label) / f"{number:04}.png", image)
+        write_image(folder / part / str(label) / f"{number:04}.png", image)

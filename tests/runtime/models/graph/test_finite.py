@@ -11,7 +11,7 @@ from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.models.graph.cut_points import find_cuts, keep_finite_cuts
 from tests.runtime.models.graphs import SHAPE, GraphWriter
 
-PICTURE = np.ones(SHAPE, np.float32)
+IMAGE = np.ones(SHAPE, np.float32)
 
 
 def masked() -> onnx.ModelProto:
@@ -28,7 +28,7 @@ def test_no_cut_between_a_mask_and_its_softmax() -> None:
     """Only the cut after the mask is left out."""
     model = masked()
     found = find_cuts(model.graph)
-    kept = keep_finite_cuts(model, found, [PICTURE])
+    kept = keep_finite_cuts(model, found, [IMAGE])
     assert [cut.position for cut in found if cut not in kept] == [3]
 
 

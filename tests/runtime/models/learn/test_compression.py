@@ -16,7 +16,7 @@ from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.networks.pixels import LowResolution, PixelInput
 from drlctl.runtime.models.spec.zoo import FitSpec
-from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
+from tests.runtime.models.small_networks import Residual, exit_accuracies, image, stripes, train_seeded
 
 FIT = FitSpec(epochs=3, batch_size=20, learning_rate=0.02, max_shift_pixels=0)
 SHARES = {"robust": 1.0, "narrow": 1.4, "lowres": 0.3, "pruned": 0.5, "slim": 0.25}
@@ -24,7 +24,7 @@ SHARES = {"robust": 1.0, "narrow": 1.4, "lowres": 0.3, "pruned": 0.5, "slim": 0.
 
 def factory(width: float) -> nn.Module:
     """A residual network with two exits, and 32 channels at width 1."""
-    return add_exits(Residual(channels=round(32 * width)), picture(), count=1)
+    return add_exits(Residual(channels=round(32 * width)), image(), count=1)
 
 
 @pytest.fixture(scope="module")
@@ -44,8 +44,8 @@ def test_forms_are_smaller_and_still_right(trained: TrainedNetwork, form: str) -
     before = copy.deepcopy(trained.network.state_dict())
     shares: list[float] = []
     network = FORMS[form](trained, shares.append)
-    assert count_flops(network, picture()) <= SHARES[form] * count_flops(trained.network, picture())
-    assert [tuple(branch.shape) for branch in network(picture())] == [(1, 3)] * 2
+    assert count_flops(network, image()) <= SHARES[form] * count_flops(trained.network, image())
+    assert [tuple(branch.shape) for branch in network(image())] == [(1, 3)] * 2
     assert min(exit_accuracies(network, stripes(90, 2))) > 0.9
     assert all(torch.equal(value, before[name]) for name, value in trained.network.state_dict().items())
     assert not network.training

@@ -9,7 +9,7 @@ from torch import nn
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops
 from drlctl.runtime.models.learn.exits import ExitPlace, _list_places, _trace, add_exits
-from tests.runtime.models.small_networks import Residual, picture, random_norms
+from tests.runtime.models.small_networks import Residual, image, random_norms
 
 
 def find_places(module: nn.Module, example: torch.Tensor) -> list[ExitPlace]:
@@ -27,7 +27,7 @@ def chain() -> nn.Module:
 IMAGES = torch.rand((6, 1, 8, 8), generator=torch.Generator().manual_seed(0))
 
 
-def pictures() -> torch.Tensor:
+def images() -> torch.Tensor:
     """A batch of images for the residual network."""
     return torch.randint(0, 256, (5, 1, 12, 12), generator=torch.Generator().manual_seed(0)).to(torch.uint8)
 
@@ -36,10 +36,10 @@ def pictures() -> torch.Tensor:
 @pytest.mark.parametrize("at", [1, 2, 3])
 def test_last_exit_is_the_network(at: int) -> None:
     """The last exit gives the logits of the original network."""
-    for network, images in ((chain().eval(), IMAGES), (random_norms(Residual()), pictures())):
-        logits = add_exits(network, images[:1], count=at)(images)
-        assert [tuple(branch.shape) for branch in logits] == [(len(images), logits[-1].shape[1])] * (at + 1)
-        torch.testing.assert_close(logits[-1], network(images), rtol=0, atol=0)
+    for network, batch in ((chain().eval(), IMAGES), (random_norms(Residual()), images())):
+        logits = add_exits(network, batch[:1], count=at)(batch)
+        assert [tuple(branch.shape) for branch in logits] == [(len(batch), logits[-1].shape[1])] * (at + 1)
+        torch.testing.assert_close(logits[-1], network(batch), rtol=0, atol=0)
 
 
 def test_places_of_a_chain() -> None:
@@ -55,7 +55,7 @@ def test_places_of_a_chain() -> None:
 
 def test_places_inside_a_skip_do_not_exist() -> None:
     """Exits are possible only between blocks, not inside a skip connection."""
-    assert [place.node.name for place in find_places(Residual(), picture())] == ["stem_2", "relu_1", "down_2"]
+    assert [place.node.name for place in find_places(Residual(), image())] == ["stem_2", "relu_1", "down_2"]
 
 
 def test_exits_are_spread_over_the_compute() -> None:
@@ -69,13 +69,13 @@ def test_exits_are_spread_over_the_compute() -> None:
 
 def test_exits_need_only_their_prefix() -> None:
     """An exit's logits and gradients depend only on the layers before it."""
-    network = add_exits(Residual(), pictures()[:1], count=1).eval()
-    before = network(pictures())
+    network = add_exits(Residual(), images()[:1], count=1).eval()
+    before = network(images())
     later = [parameter for name, parameter in network.named_parameters() if name.startswith(("down", "second", "classify"))]
     with torch.no_grad():
         for parameter in later:
             parameter.fill_(float("nan"))
-    after = network(pictures())
+    after = network(images())
     torch.testing.assert_close(after[0], before[0], rtol=0, atol=0)
     assert after[1].isnan().all()
     after[0].sum().backward()
@@ -87,12 +87,12 @@ def test_weights_are_shared_and_the_network_untouched() -> None:
     """The network with exits shares the original's weights, and the original does not change."""
     network = Residual().train()
     parameters = set(network.parameters())
-    extended = add_exits(network, picture(), count=1)
+    extended = add_exits(network, image(), count=1)
     assert parameters < set(extended.parameters())
     assert extended.training
     assert network.training
-    assert isinstance(network(pictures()), torch.Tensor)
-    assert count_flops(extended, picture()) - count_flops(network, picture()) == 2 * 16 * 3
+    assert isinstance(network(images()), torch.Tensor)
+    assert count_flops(extended, image()) - count_flops(network, image()) == 2 * 16 * 3
 
 
 def test_seed_draws_the_classifiers() -> None:
@@ -101,7 +101,7 @@ def test_seed_draws_the_classifiers() -> None:
     torch.manual_seed(3)
     expected = torch.rand(2)
     torch.manual_seed(3)
-    first, again, other = (add_exits(network, picture(), count=1, seed=seed).exit_head_0.classify.weight for seed in (1, 1, 2))
+    first, again, other = (add_exits(network, image(), count=1, seed=seed).exit_head_0.classify.weight for seed in (1, 1, 2))
     assert torch.equal(torch.rand(2), expected)
     assert torch.equal(first, again)
     assert not torch.equal(first, other)
@@ -120,6 +120,6 @@ def test_what_cannot_have_exits_says_why() -> None:
     with pytest.raises(InvalidConfig, match="cannot be traced"):
         add_exits(Branching(), torch.ones(1, 2), count=1)
     with pytest.raises(InvalidConfig, match="one tensor of logits"):
-        add_exits(add_exits(Residual(), picture(), count=1), picture(), count=1)
+        add_exits(add_exits(Residual(), image(), count=1), image(), count=1)
     with pytest.raises(InvalidConfig, match=r"places for 1\.\.3"):
-        add_exits(Residual(), picture(), count=4)
+        add_exits(Residual(), image(), count=4)

@@ -11,7 +11,7 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.models.learn.network_variants import check_forms
 from drlctl.runtime.models.learn.trained_network import make_untrained_network
 from drlctl.runtime.models.spec.zoo import FitSpec, ModelSpec
-from tests.runtime.models.small_networks import SIDE, picture
+from tests.runtime.models.small_networks import SIDE, image
 
 
 class PixelSum(nn.Module):
@@ -40,6 +40,6 @@ def test_a_network_that_cannot_be_pruned_is_refused() -> None:
         fit=FitSpec(epochs=1),
         scale_pixels=True,
     )
-    network = make_untrained_network(spec, 3, [picture().numpy()])
+    network = make_untrained_network(spec, 3, [image().numpy()])
     with pytest.raises(InvalidConfig, match="cannot be pruned: RuntimeError"):
-        check_forms(spec, network, picture())
+        check_forms(spec, network, image())

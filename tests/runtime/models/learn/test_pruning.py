@@ -12,12 +12,12 @@ from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.models.learn.counting import count_flops, count_parameters
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.pruning import prune, remove_channels
-from tests.runtime.models.small_networks import Residual, picture, random_norms
+from tests.runtime.models.small_networks import Residual, image, random_norms
 
 
 def network() -> nn.Module:
     """Residual blocks with depthwise convolutions, and three exits."""
-    return random_norms(add_exits(Residual(channels=32), picture(), count=2))
+    return random_norms(add_exits(Residual(channels=32), image(), count=2))
 
 
 @pytest.mark.slow
@@ -28,11 +28,11 @@ def test_work_is_cut_to_the_share_asked_for(has_norms: bool, share: float) -> No
     for name, module in list(before.named_modules()):
         if isinstance(module, nn.BatchNorm2d) and not has_norms:
             before.set_submodule(name, nn.Identity())
-    smaller = prune(before, picture(), flops_share=share, round_to=1)
-    ratio = count_flops(smaller, picture()) / count_flops(before, picture())
+    smaller = prune(before, image(), flops_share=share, round_to=1)
+    ratio = count_flops(smaller, image()) / count_flops(before, image())
     assert share - 0.15 < ratio <= share
     assert count_parameters(smaller) < count_parameters(before)
-    assert [branch.shape for branch in smaller(picture())] == [branch.shape for branch in before(picture())]
+    assert [branch.shape for branch in smaller(image())] == [branch.shape for branch in before(image())]
     assert {name for name, _ in smaller.named_buffers()} == {name for name, _ in before.named_buffers()}
 
 
@@ -40,13 +40,13 @@ def test_the_network_itself_is_left_alone() -> None:
     """Pruning does not change the original network."""
     before = network()
     expected = copy.deepcopy(before.state_dict())
-    remove_channels(before, picture(), ratio=0.5, importance="l1")
+    remove_channels(before, image(), ratio=0.5, importance="l1")
     assert all(torch.equal(value, expected[name]) for name, value in before.state_dict().items())
 
 
 def test_both_ends_of_a_skip_and_depthwise_filters_lose_together() -> None:
     """The layers of a block keep matching numbers of channels."""
-    smaller = remove_channels(network(), picture(), ratio=0.4, importance="batch_norm")
+    smaller = remove_channels(network(), image(), ratio=0.4, importance="batch_norm")
     for block in ("first", "second"):
         inner, outer = (smaller.get_submodule(f"{block}.{name}") for name in ("inner", "outer"))
         assert isinstance(inner, nn.Conv2d)
@@ -72,7 +72,7 @@ def test_dead_channels_go_first_and_nothing_changes() -> None:
 
 def test_widths_are_rounded_to_blocks() -> None:
     """Numbers of channels stay multiples of 8."""
-    smaller = remove_channels(network(), picture(), ratio=0.4, importance="l1", round_to=8)
+    smaller = remove_channels(network(), image(), ratio=0.4, importance="l1", round_to=8)
     assert count_parameters(smaller) < count_parameters(network())
     assert all(module.out_channels % 8 == 0 for module in smaller.modules() if isinstance(module, nn.Conv2d))
 
@@ -81,7 +81,7 @@ def test_widths_are_rounded_to_blocks() -> None:
 def test_impossible_shares_are_refused() -> None:
     """A share that would remove a whole layer is refused."""
     with pytest.raises(InvalidConfig, match="increase flops_share"):
-        prune(network(), picture(), flops_share=0.001)
+        prune(network(), image(), flops_share=0.001)
 
 
 class Reshaping(nn.Module):
@@ -103,4 +103,4 @@ class Reshaping(nn.Module):
 def test_networks_that_cannot_be_pruned_say_so() -> None:
     """Networks with constant shapes are refused."""
     with pytest.raises(InvalidConfig, match="cannot be pruned"):
-        remove_channels(Reshaping(), picture(), ratio=0.5, importance="l1")
+        remove_channels(Reshaping(), image(), ratio=0.5, importance="l1")

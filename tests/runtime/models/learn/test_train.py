@@ -16,7 +16,7 @@ from drlctl.runtime.models.learn import train as fitting
 from drlctl.runtime.models.learn.exits import add_exits
 from drlctl.runtime.models.learn.train import use_seed
 from drlctl.runtime.models.spec.zoo import FitSpec
-from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
+from tests.runtime.models.small_networks import Residual, exit_accuracies, image, stripes, train_seeded
 
 SPEC = FitSpec(epochs=3, batch_size=20, learning_rate=0.02, max_shift_pixels=1)
 TRAIN, TEST = stripes(300, 1), stripes(90, 2)
@@ -25,7 +25,7 @@ TRAIN, TEST = stripes(300, 1), stripes(90, 2)
 def untrained(seed: int = 0) -> nn.Module:
     """A residual network with two exits."""
     with use_seed(seed):
-        return add_exits(Residual(), picture(), count=1)
+        return add_exits(Residual(), image(), count=1)
 
 
 def same(a: nn.Module, b: nn.Module) -> bool:

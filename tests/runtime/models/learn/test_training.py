@@ -36,11 +36,11 @@ def test_splits_are_sized_stratified_and_disjoint(splits: dict[str, Examples]) -
     shares = [np.bincount(part.labels, minlength=10) / len(part.labels) for part in splits.values()]
     np.testing.assert_allclose(shares[1], shares[0], atol=0.005)
     np.testing.assert_allclose(shares[2], shares[0], atol=0.005)
-    pictures = [image.tobytes() for part in splits.values() for image in part.images]
-    assert len(set(pictures)) == 1797
+    images = [image.tobytes() for part in splits.values() for image in part.images]
+    assert len(set(images)) == 1797
 
 
-def test_pictures_look_as_documented(splits: dict[str, Examples]) -> None:
+def test_images_look_as_documented(splits: dict[str, Examples]) -> None:
     """Images are uint8 [N, 1, 1, 64, 64] with values from 0 to 255, and labels are int64."""
     train = splits["train"]
     assert train.images.shape == (1100, 1, 1, 64, 64)

@@ -14,7 +14,7 @@ from torch import nn
 
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidModel
-from drlctl.runtime.media.images import PictureSpec
+from drlctl.runtime.media.images import ImageSpec
 from drlctl.runtime.models.added.training_spec import make_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.learn.exits import add_exits
@@ -24,7 +24,7 @@ from drlctl.runtime.models.learn.transfer import FrozenLayers, freeze_start, rep
 from drlctl.runtime.models.networks.pixels import Normalised, PixelInput
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.zoo import FitSpec
-from tests.runtime.models.small_networks import Residual, exit_accuracies, picture, stripes, train_seeded
+from tests.runtime.models.small_networks import Residual, exit_accuracies, image, stripes, train_seeded
 
 SIDE = 16
 FACTORY = f"{__name__}:pretrained"
@@ -65,7 +65,7 @@ def frozen_names(network: nn.Module) -> set[str]:
 def test_first_share_of_the_work_is_frozen(share: float, expected: set[str]) -> None:
     """Layers are frozen in the order in which they run."""
     network = Residual().eval()
-    freeze_start(network, picture(), share)
+    freeze_start(network, image(), share)
     assert frozen_names(network) == expected
 
 
@@ -73,18 +73,18 @@ def test_new_head_has_the_classes_of_the_data() -> None:
     """Only the last layer is replaced, whether it is linear or a convolution."""
     network = Residual()
     stem = network.stem
-    replace_head(network.eval(), picture(), 5)
-    assert network(picture()).shape == (1, 5)
+    replace_head(network.eval(), image(), 5)
+    assert network(image()).shape == (1, 5)
     assert network.stem is stem
     convolutions = nn.Sequential(nn.Conv2d(1, 4, 3), nn.ReLU(), nn.Conv2d(4, 9, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten())
-    replace_head(convolutions, picture().to(torch.float32), 5)
-    assert convolutions(picture().to(torch.float32)).shape == (1, 5)
+    replace_head(convolutions, image().to(torch.float32), 5)
+    assert convolutions(image().to(torch.float32)).shape == (1, 5)
 
 
 def test_network_without_logits_is_refused() -> None:
     """A network that returns feature maps has no head."""
     with pytest.raises(InvalidModel, match="must return the logits"):
-        replace_head(nn.Conv2d(1, 4, 3), picture().to(torch.float32), 5)
+        replace_head(nn.Conv2d(1, 4, 3), image().to(torch.float32), 5)
 
 
 @pytest.mark.long
@@ -94,12 +94,12 @@ def test_training_of_the_other_layers(num_exits: int) -> None:
     with use_seed(0):
         network: nn.Module = Residual()
         train_seeded(ListedLogits(network), stripes(300, 3), FIT)
-        freeze_start(network, picture(), 0.5)
-        replace_head(network, picture(), 3)
-        network = PixelInput(Normalised(network, PictureSpec(scale=1.0)))
-        network = add_exits(network, picture(), count=num_exits) if num_exits else ListedLogits(network, is_tensor=True)
+        freeze_start(network, image(), 0.5)
+        replace_head(network, image(), 3)
+        network = PixelInput(Normalised(network, ImageSpec(scale=1.0)))
+        network = add_exits(network, image(), count=num_exits) if num_exits else ListedLogits(network, is_tensor=True)
     before = copy.deepcopy(network.eval())
-    frozen, trained = split_frozen(network, picture())
+    frozen, trained = split_frozen(network, image())
     assert isinstance(frozen, FrozenLayers)
     images = torch.from_numpy(stripes(5, 1).images[:, 0])
     for found, expected in zip(trained.eval()(images, *frozen(images)), network(images), strict=True):
@@ -113,7 +113,7 @@ def test_training_of_the_other_layers(num_exits: int) -> None:
 def test_network_without_frozen_layers_is_trained_as_it_is() -> None:
     """Nothing is exported if every layer is trained."""
     network = Residual()
-    assert split_frozen(network, picture())[1] is network
+    assert split_frozen(network, image())[1] is network
 
 
 @pytest.fixture(scope="module")
@@ -137,7 +137,7 @@ def photographs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_trained_network_for_new_classes(photographs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A network with weights learns the classes of nested folders, with an early exit, and a variant for pictures from lossy codecs."""
+    """A network with weights learns the classes of nested folders, with an early exit, and a variant for images from lossy codecs."""
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path))
     with use_seed(0):
         torch.save(pretrained().state_dict(), tmp_path / "weights.pt")

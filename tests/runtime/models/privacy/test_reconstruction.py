@@ -14,12 +14,12 @@ from drlctl.runtime.models.privacy.leakage import downsample, measure_privacy
 from drlctl.runtime.models.privacy.reconstruction import Attacker, AttackSpec
 from drlctl.runtime.models.privacy.similarity import nmse
 
-QUICK = AttackSpec(epochs=4, max_pictures=256, width=8)
+QUICK = AttackSpec(epochs=4, max_images=256, width=8)
 EAGER = AttackSpec(epochs=15, learning_rate=1e-2)
 
 
 @pytest.fixture(scope="module")
-def pictures() -> tuple[np.ndarray, np.ndarray]:
+def images() -> tuple[np.ndarray, np.ndarray]:
     """The attacker's digits and the attacked ones, 16 x 16, uint8 [N, 1, 16, 16]."""
     splits = load_splits(seed=1)
     own, unseen = (splits[name].images[:, 0, :, ::4, ::4] for name in ("train", "test"))
@@ -35,9 +35,9 @@ def attack(own: np.ndarray, unseen: np.ndarray, crossing: list[np.ndarray], vict
 
 
 @pytest.mark.long
-def test_images_are_reconstructed_and_noise_is_not(pictures: tuple[np.ndarray, np.ndarray]) -> None:
+def test_images_are_reconstructed_and_noise_is_not(images: tuple[np.ndarray, np.ndarray]) -> None:
     """The image itself is reconstructed well, and noise no better than by the mean image."""
-    own, unseen = pictures
+    own, unseen = images
     rng = np.random.default_rng(0)
     noise = [rng.normal(size=(len(part), 4, 8, 8)).astype(np.float32) for part in (own, unseen)]
     everything = attack(own, unseen, [own], [unseen])
@@ -47,25 +47,25 @@ def test_images_are_reconstructed_and_noise_is_not(pictures: tuple[np.ndarray, n
 
 
 @pytest.mark.slow
-def test_any_shapes_of_tensors_are_taken(pictures: tuple[np.ndarray, np.ndarray]) -> None:
+def test_any_shapes_of_tensors_are_taken(images: tuple[np.ndarray, np.ndarray]) -> None:
     """Activations can have several tensors of any shape and dtype."""
-    own, unseen = (part[..., :13, :15] for part in pictures)
+    own, unseen = (part[..., :13, :15] for part in images)
     flat = [part.reshape(len(part), -1).astype(np.float32) for part in (own, unseen)]
     assert attack(own, unseen, [flat[0], own[:, :, ::2, ::2]], [flat[1], unseen[:, :, ::2, ::2]]) < 0.5
 
 
 @pytest.mark.slow
-def test_the_same_seed_gives_the_same_guesses(pictures: tuple[np.ndarray, np.ndarray]) -> None:
+def test_the_same_seed_gives_the_same_guesses(images: tuple[np.ndarray, np.ndarray]) -> None:
     """The same seed gives the same reconstructions."""
-    own, unseen = (part[:64] for part in pictures)
+    own, unseen = (part[:64] for part in images)
     one, same = (Attacker([own], own / 255, AttackSpec(epochs=1, width=4, seed=3)).guess([unseen]) for _ in range(2))
     np.testing.assert_array_equal(one, same)
 
 
 @pytest.mark.slow
-def test_a_linear_code_is_inverted_linearly(pictures: tuple[np.ndarray, np.ndarray]) -> None:
+def test_a_linear_code_is_inverted_linearly(images: tuple[np.ndarray, np.ndarray]) -> None:
     """A linear mixture of pixels is inverted by ridge regression, also if one of its values is constant."""
-    own, unseen = pictures
+    own, unseen = images
     mixing = np.random.default_rng(0).normal(size=(256, 256))
     mixing[:, 0] = 0
     mixed = [(part.reshape(len(part), -1) @ mixing).astype(np.float32) for part in (own, unseen)]
@@ -74,9 +74,9 @@ def test_a_linear_code_is_inverted_linearly(pictures: tuple[np.ndarray, np.ndarr
     assert nmse(unseen / 255, attacker.guess(mixed[1:]), (own / 255).mean(axis=0)) < 0.1
 
 
-def test_a_convolution_is_inverted_locally(pictures: tuple[np.ndarray, np.ndarray]) -> None:
-    """Feature maps that mix the pixels of each 2x2 block are inverted from few pictures."""
-    own, unseen = (part[:60] for part in pictures)
+def test_a_convolution_is_inverted_locally(images: tuple[np.ndarray, np.ndarray]) -> None:
+    """Feature maps that mix the pixels of each 2x2 block are inverted from few images."""
+    own, unseen = (part[:60] for part in images)
     mixing = np.random.default_rng(0).normal(size=(4, 4))
     blocks = (part.reshape(-1, 8, 2, 8, 2).transpose(0, 2, 4, 1, 3).reshape(-1, 4, 8, 8) for part in (own / 255, unseen / 255))
     mixed = [np.einsum("ij,njhw->nihw", mixing, part).astype(np.float32) for part in blocks]
@@ -85,10 +85,10 @@ def test_a_convolution_is_inverted_locally(pictures: tuple[np.ndarray, np.ndarra
     assert nmse(unseen / 255, attacker.guess(mixed[1:]), (own / 255).mean(axis=0)) < 1e-3
 
 
-def test_impossible_attacks_are_refused(pictures: tuple[np.ndarray, np.ndarray]) -> None:
+def test_impossible_attacks_are_refused(images: tuple[np.ndarray, np.ndarray]) -> None:
     """Fewer images than a batch are refused."""
     with pytest.raises(InvalidConfig, match="one batch"):
-        Attacker([pictures[0][:5]], pictures[0][:5] / 255, QUICK)
+        Attacker([images[0][:5]], images[0][:5] / 255, QUICK)
 
 
 @pytest.mark.long
@@ -108,7 +108,7 @@ def test_every_cut_is_judged(tiny_cache: Path, variant: str) -> None:
         assert cut.guesses.shape == (40, 1, 64, 64)
 
 
-def test_only_pictures_are_attacked(tiny_cache: Path) -> None:
+def test_only_images_are_attacked(tiny_cache: Path) -> None:
     """Inputs that are no images are refused."""
     (directory,) = (path for path in (tiny_cache / "models").iterdir() if path.is_dir())
     images = load_splits(seed=1)["train"].images[:32]

@@ -11,7 +11,7 @@ from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.models.privacy.similarity import SIGMA, WINDOW, nmse, ssim
 
 
-def pictures(seed: int, num: int = 2, channels: int = 1, side: int = 14) -> np.ndarray:
+def images(seed: int, num: int = 2, channels: int = 1, side: int = 14) -> np.ndarray:
     return np.random.default_rng(seed).random((num, channels, side, side))
 
 
@@ -24,7 +24,7 @@ def ssim_by_hand(x: np.ndarray, y: np.ndarray) -> float:
     values = []
     for row in range(half, x.shape[0] - half):
         for column in range(half, x.shape[1] - half):
-            a, b = (picture[row - half : row + half + 1, column - half : column + half + 1] for picture in (x, y))
+            a, b = (image[row - half : row + half + 1, column - half : column + half + 1] for image in (x, y))
             mean_a, mean_b = (weights * a).sum(), (weights * b).sum()
             var_a, var_b = (weights * (a - mean_a) ** 2).sum(), (weights * (b - mean_b) ** 2).sum()
             covariance = (weights * (a - mean_a) * (b - mean_b)).sum()
@@ -35,29 +35,29 @@ def ssim_by_hand(x: np.ndarray, y: np.ndarray) -> float:
 
 def test_ssim_equals_its_definition() -> None:
     """The fast form equals the definition, for several images and channels."""
-    x, y = pictures(0, num=2, channels=3), pictures(1, num=2, channels=3)
+    x, y = images(0, num=2, channels=3), images(1, num=2, channels=3)
     expected = np.mean([ssim_by_hand(x[i, c], y[i, c]) for i in range(2) for c in range(3)])
     assert ssim(x, y) == pytest.approx(expected)
 
 
-def test_constant_pictures_by_hand() -> None:
+def test_constant_images_by_hand() -> None:
     """For constant images, SSIM is the luminance term."""
     x = np.full((1, 1, 11, 11), 0.2)
     assert ssim(x, 2 * x) == pytest.approx((0.16 + 1e-4) / (0.2 + 1e-4))
 
 
 @given(seed=st.integers(0, 99))
-def test_ssim_is_symmetric_and_1_for_equal_pictures(seed: int) -> None:
+def test_ssim_is_symmetric_and_1_for_equal_images(seed: int) -> None:
     """SSIM is symmetric, and 1 for equal images."""
-    x, y = pictures(seed), pictures(seed + 1)
+    x, y = images(seed), images(seed + 1)
     assert ssim(x, x) == pytest.approx(1.0)
     assert ssim(x, y) == pytest.approx(ssim(y, x))
     assert ssim(x, y) < 1
 
 
-def test_nmse_has_the_mean_picture_at_0_db() -> None:
+def test_nmse_has_the_mean_image_at_0_db() -> None:
     """NMSE is 0 for the images themselves, and 1 for the mean image."""
-    x = pictures(3, num=5)
+    x = images(3, num=5)
     mean = x.mean(axis=0)
     assert nmse(x, x, mean) == 0.0
     assert nmse(x, np.broadcast_to(mean, x.shape), mean) == pytest.approx(1.0)
@@ -70,7 +70,7 @@ def test_nmse_by_hand() -> None:
 
 def test_what_cannot_be_compared_is_refused() -> None:
     """Different shapes, no images, images smaller than the window, and equal images are refused."""
-    x = pictures(0)
+    x = images(0)
     with pytest.raises(InvalidInput, match="one shape"):
         ssim(x, x[:1])
     with pytest.raises(InvalidInput, match="one shape"):

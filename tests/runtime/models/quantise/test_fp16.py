@@ -59,11 +59,11 @@ def test_spared_operators_keep_their_type() -> None:
 def check(graph: StagedGraph) -> None:
     """Convert a graph, and run it as a whole and in two parts."""
     halved = fp16(graph, np.zeros((1, *SHAPE), np.float32))
-    picture = np.random.default_rng(0).normal(size=(1, CHANNELS, *SHAPE[2:])).astype(np.float32)
+    image = np.random.default_rng(0).normal(size=(1, CHANNELS, *SHAPE[2:])).astype(np.float32)
     for exit, end in enumerate(graph.exit_ends):
-        (expected,) = run(graph.extract(0, end, exit), [picture])
+        (expected,) = run(graph.extract(0, end, exit), [image])
         for cut in range(end + 1):
-            tensors = run(halved.extract(0, cut, None), [picture]) if cut else [picture]
+            tensors = run(halved.extract(0, cut, None), [image]) if cut else [image]
             (got,) = run(halved.extract(cut, end, exit), tensors)
             assert got.dtype == np.float32
             np.testing.assert_allclose(got, expected, rtol=0, atol=0.01 * np.abs(expected).max())

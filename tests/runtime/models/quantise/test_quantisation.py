@@ -89,7 +89,7 @@ def test_rounded_weights_do_not_shift_the_mean() -> None:
 
 
 def test_normalisation_of_the_input_stays_in_float() -> None:
-    """A quantised input would lose the lowest bits of the picture."""
+    """A quantised input would lose the lowest bits of the image."""
     quantised = quantise(chain(RNG.normal(size=(8, 4, 1, 1))), EXAMPLES).graph
     first = next(node for node in quantised.node if node.op_type == "QuantizeLinear")
     assert first.input[0] == "x0"

@@ -41,9 +41,9 @@ from tests.runtime.reuse_helpers import (
     caching_device,
     caching_node,
     compute_on_device,
+    image,
     looked,
     outcome_of,
-    picture,
     result_of,
     settle,
     work_of,
@@ -95,11 +95,11 @@ def counters(node: Machine, at_s: float) -> dict[str, int]:
 # ---------------------------------------------------------------- hits
 
 
-def test_the_same_picture_again_is_answered_by_the_device_at_once() -> None:
+def test_the_same_image_again_is_answered_by_the_device_at_once() -> None:
     """A repeated image is answered from the device's cache, without compute and transfer."""
     device = caching_device()
-    first = compute_on_device(device, 1, 1.0, picture())
-    out = settle(device, ask(2, 2.0, picture(), decision((3, 3))))
+    first = compute_on_device(device, 1, 1.0, image())
+    out = settle(device, ask(2, 2.0, image(), decision((3, 3))))
     second = outcome_of(out)
     assert (first.reused, first.reused_at) == ("no", None)
     assert (second.reused, second.reused_at) == ("cache-exact", "device")
@@ -116,7 +116,7 @@ def test_the_same_picture_again_is_answered_by_the_device_at_once() -> None:
 @pytest.mark.parametrize(("given_", "stage"), [(EDGE_ALL, 0), (EDGE_CUT, 1)])
 def test_the_same_work_again_is_answered_by_the_edge_at_once(given_: Decision, stage: int) -> None:
     """Repeated work is answered from the edge's cache, for raw inputs and for activations."""
-    edge, tensor = caching_node(), picture() if stage == 0 else features()
+    edge, tensor = caching_node(), image() if stage == 0 else features()
     compute_on_edge(edge, 1, 1.0, given_, stage, tensor)
     out = settle(edge, work_of(2, 2.0, given_, stage, tensor))
     result = result_of(out)
@@ -132,9 +132,9 @@ def test_the_same_work_again_is_answered_by_the_edge_at_once(given_: Decision, s
 def test_the_edge_remembers_what_the_cloud_computed() -> None:
     """The edge also caches results of the cloud."""
     edge = caching_node()
-    assert len(sent(settle(edge, work_of(1, 1.0, decision((0, 0)), 0, picture())), "up")) == 1
+    assert len(sent(settle(edge, work_of(1, 1.0, decision((0, 0)), 0, image())), "up")) == 1
     edge.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
-    out = settle(edge, work_of(2, 2.0, decision((0, 0)), 0, picture()))
+    out = settle(edge, work_of(2, 2.0, decision((0, 0)), 0, image()))
     assert sent(out, "up") == []
     assert result_of(out).reused == "cache-exact"
 
@@ -143,7 +143,7 @@ def test_a_hit_on_the_edge_is_not_stored_on_the_device() -> None:
     """A cached answer from the edge is marked in the outcome, and the device does not store it."""
     device = caching_device()
     for request_id in (1, 2):
-        assert len(sent(settle(device, ask(request_id, request_id, picture(), decision((0, 3)))), "up")) == 1
+        assert len(sent(settle(device, ask(request_id, request_id, image(), decision((0, 3)))), "up")) == 1
         spans = (Span(dwell_s=0.01, reuse_s=0.004),)
         result = Result(request_id=request_id, exit=1, spans=spans, reused="cache-similar", reused_at="edge")
         outcome = outcome_of(device.handle(received(result, [LOGITS], at_s=request_id + 0.1, source="up")))
@@ -157,7 +157,7 @@ def test_the_cache_is_searched_after_the_decision() -> None:
     """The cache is searched after the decision, which is part of the key."""
     device = caching_device(asks=True)
     for request_id in (1, 2):
-        (asked,) = sent(settle(device, ask(request_id, float(request_id), picture())), "down")
+        (asked,) = sent(settle(device, ask(request_id, float(request_id), image())), "down")
         assert isinstance(asked, Observation)
         assert asked.num_in_flight == 0
         out = device.handle(received(Decided(request_id=request_id, decision=decision((3, 3))), at_s=request_id + 0.01))
@@ -172,7 +172,7 @@ def test_the_cache_is_searched_after_the_decision() -> None:
 def test_an_early_decision_is_ignored() -> None:
     """A decision that arrives before the observation was sent is ignored."""
     device = caching_device(asks=True)
-    (inspect,) = device.handle(ask(1, 1.0, picture()))
+    (inspect,) = device.handle(ask(1, 1.0, image()))
     assert device.handle(received(Decided(request_id=1, decision=decision((3, 3))), at_s=1.0001)) == []
     assert isinstance(inspect, Inspect)
     assert len(sent(device.handle(looked(inspect, 1.001)), "down")) == 1
@@ -185,16 +185,16 @@ def test_every_difference_in_the_key_is_a_miss() -> None:
     """Another image, tenant, variant, exit or early exit is a miss."""
     device = caching_device(manifest=two_variants())
     asked = [
-        (picture(), decision((3, 3)), ""),
-        (picture(1), decision((3, 3)), ""),
-        (picture(), decision((3, 3)), "someone"),
-        (picture(), msgspec.structs.replace(decision((3, 3)), variant="int8"), ""),
-        (picture(), decision((2, 2), exit=0), ""),
-        (picture(), msgspec.structs.replace(decision((3, 3)), early_exit=True), ""),
+        (image(), decision((3, 3)), ""),
+        (image(1), decision((3, 3)), ""),
+        (image(), decision((3, 3)), "someone"),
+        (image(), msgspec.structs.replace(decision((3, 3)), variant="int8"), ""),
+        (image(), decision((2, 2), exit=0), ""),
+        (image(), msgspec.structs.replace(decision((3, 3)), early_exit=True), ""),
     ]
     for at_s in (1.0, 3.0):
-        for index, (image, chosen, tenant) in enumerate(asked):
-            out = settle(device, ask(index, at_s + 0.2 * index, image, chosen, tenant=tenant))
+        for index, (tensor, chosen, tenant) in enumerate(asked):
+            out = settle(device, ask(index, at_s + 0.2 * index, tensor, chosen, tenant=tenant))
             for run in runs(out):
                 device.handle(worked(run, at_s + 0.2 * index, exit=chosen.exit))
             assert len(runs(out)) == (at_s == 1.0)
@@ -204,15 +204,15 @@ def test_every_difference_in_the_key_is_a_miss() -> None:
 def test_the_key_of_raw_inputs_ignores_cuts() -> None:
     """For raw inputs, the key does not depend on the cuts."""
     device = caching_device()
-    settle(device, ask(1, 1.0, picture(), decision((0, 3))))
+    settle(device, ask(1, 1.0, image(), decision((0, 3))))
     device.handle(received(Result(request_id=1, exit=1, spans=(Span(),)), [LOGITS], at_s=1.2, source="up"))
-    assert outcome_of(settle(device, ask(2, 2.0, picture(), decision((3, 3))))).reused == "cache-exact"
+    assert outcome_of(settle(device, ask(2, 2.0, image(), decision((3, 3))))).reused == "cache-exact"
 
 
 def test_tenants_travel_up() -> None:
     """Work for the edge has the client's tenant."""
     device = caching_device()
-    (up,) = sent(settle(device, ask(1, 1.0, picture(), decision((0, 3)), tenant="someone")), "up")
+    (up,) = sent(settle(device, ask(1, 1.0, image(), decision((0, 3)), tenant="someone")), "up")
     assert isinstance(up, Work)
     assert up.tenant == "someone"
 
@@ -221,8 +221,8 @@ def test_an_early_exits_answer_is_remembered_as_that_exits() -> None:
     """A cached answer of an early exit has that exit and its logits."""
     device = caching_device(manifest=two_variants())
     early = msgspec.structs.replace(decision((3, 3)), early_exit=True)
-    first = outcome_of(device.handle(worked(runs(settle(device, ask(1, 1.0, picture(), early)))[0], 1.0, OTHER_LOGITS, exit=0)))
-    second = outcome_of(settle(device, ask(2, 2.0, picture(), early)))
+    first = outcome_of(device.handle(worked(runs(settle(device, ask(1, 1.0, image(), early)))[0], 1.0, OTHER_LOGITS, exit=0)))
+    second = outcome_of(settle(device, ask(2, 2.0, image(), early)))
     assert (first.exit, first.prediction) == (second.exit, second.prediction) == (0, 0)
     assert second.reused == "cache-exact"
 
@@ -230,14 +230,14 @@ def test_an_early_exits_answer_is_remembered_as_that_exits() -> None:
 def test_a_fresh_request_is_computed_and_not_remembered() -> None:
     """A `fresh` request uses no cache on any node."""
     device = caching_device()
-    compute_on_device(device, 1, 1.0, picture())
-    out = device.handle(ask(2, 2.0, picture(), decision((0, 3)), fresh=True))
+    compute_on_device(device, 1, 1.0, image())
+    out = device.handle(ask(2, 2.0, image(), decision((0, 3)), fresh=True))
     (up,) = sent(out, "up")
     assert isinstance(up, Work)
     assert up.fresh
     edge = caching_node()
     for request_id in (1, 2):
-        assert len(runs(edge.handle(work_of(request_id, request_id, EDGE_ALL, 0, picture(), fresh=True)))) == 1
+        assert len(runs(edge.handle(work_of(request_id, request_id, EDGE_ALL, 0, image(), fresh=True)))) == 1
         edge.handle(worked(a_run(request_id), request_id))
     assert counters(edge, 9.0)["cache_stored"] == 0
 
@@ -246,11 +246,11 @@ def test_a_fresh_request_is_computed_and_not_remembered() -> None:
 
 
 @pytest.mark.parametrize(("max_distance", "kind"), [(None, "no"), (0, "no"), (256, "cache-similar")])
-def test_a_similar_picture_is_served_within_the_bound_only(max_distance: int | None, kind: str) -> None:
+def test_a_similar_image_is_served_within_the_bound_only(max_distance: int | None, kind: str) -> None:
     """A similar image is a hit only within the distance bound."""
     device = caching_device(CacheConfig(max_distance=max_distance))
-    compute_on_device(device, 1, 1.0, picture(3))
-    out = settle(device, ask(2, 2.0, picture(200), decision((3, 3))))
+    compute_on_device(device, 1, 1.0, image(3))
+    out = settle(device, ask(2, 2.0, image(200), decision((3, 3))))
     assert (outcome_of(out).reused if kind != "no" else len(runs(out))) == (kind if kind != "no" else 1)
 
 
@@ -281,7 +281,7 @@ def test_the_tensors_of_a_cut_are_served_by_equal_ones_only() -> None:
 def test_only_answers_are_stored(ending: object) -> None:
     """Failed requests and invalid answers are not stored."""
     edge = caching_node()
-    (run,) = runs(settle(edge, work_of(1, 1.0, EDGE_ALL, 0, picture())))
+    (run,) = runs(settle(edge, work_of(1, 1.0, EDGE_ALL, 0, image())))
     edge.handle(ending(run))  # type: ignore[operator]
     assert counters(edge, 3.0)["cache_stored"] == 0
 
@@ -289,7 +289,7 @@ def test_only_answers_are_stored(ending: object) -> None:
 def test_results_from_clients_are_ignored() -> None:
     """A result from a client neither ends a request nor is stored."""
     edge = caching_node()
-    settle(edge, work_of(1, 1.0, decision((0, 0)), 0, picture()))
+    settle(edge, work_of(1, 1.0, decision((0, 0)), 0, image()))
     assert edge.handle(received(Result(request_id=1, exit=1, spans=()), [OTHER_LOGITS], at_s=1.1, peer=b"client")) == []
     assert counters(edge, 2.0)["cache_stored"] == 0
 
@@ -297,7 +297,7 @@ def test_results_from_clients_are_ignored() -> None:
 def test_a_failed_inspection_is_bad_input() -> None:
     """If an input cannot be inspected, the request fails with the reason."""
     edge = caching_node()
-    (inspect,) = [item for item in edge.handle(work_of(1, 1.0, EDGE_ALL, 0, picture())) if isinstance(item, Inspect)]
+    (inspect,) = [item for item in edge.handle(work_of(1, 1.0, EDGE_ALL, 0, image())) if isinstance(item, Inspect)]
     failed = Inspected(request_id=1, payload=inspect.payload, started_at_s=1.0, finished_at_s=1.1, at_s=1.1, error="no such frame")
     (failure,) = sent(edge.handle(failed), "down")
     assert isinstance(failure, Failure)
@@ -308,8 +308,8 @@ def test_a_failed_inspection_is_bad_input() -> None:
 def test_a_known_answer_does_not_come_after_the_deadline() -> None:
     """If the inspection ends after the deadline, the request fails."""
     device = caching_device()
-    compute_on_device(device, 1, 1.0, picture())
-    (inspect,) = device.handle(ask(2, 2.0, picture(), decision((3, 3))))
+    compute_on_device(device, 1, 1.0, image())
+    (inspect,) = device.handle(ask(2, 2.0, image(), decision((3, 3))))
     assert isinstance(inspect, Inspect)
     outcome = outcome_of(device.handle(looked(inspect, 3.5)))
     assert (outcome.status, outcome.reused) == ("deadline", "no")
@@ -319,10 +319,10 @@ def test_a_known_answer_does_not_come_after_the_deadline() -> None:
 def test_a_late_inspection_is_ignored() -> None:
     """A late inspection is ignored, even if a new request has the same id."""
     edge = caching_node()
-    (inspect,) = [item for item in edge.handle(work_of(1, 1.0, EDGE_ALL, 0, picture())) if isinstance(item, Inspect)]
+    (inspect,) = [item for item in edge.handle(work_of(1, 1.0, EDGE_ALL, 0, image())) if isinstance(item, Inspect)]
     edge.handle(tick(2.5))
     assert edge.handle(looked(inspect, 2.6)) == []
-    edge.handle(work_of(1, 3.0, EDGE_ALL, 0, picture(9)))
+    edge.handle(work_of(1, 3.0, EDGE_ALL, 0, image(9)))
     assert edge.handle(looked(inspect, 3.1)) == []
     assert counters(edge, 3.2)["late_inspections"] == 2
 
@@ -333,16 +333,16 @@ def test_a_late_inspection_is_ignored() -> None:
 def test_answers_age() -> None:
     """A cached answer expires after its lifetime."""
     device = caching_device(CacheConfig(ttl_s=5.0))
-    compute_on_device(device, 1, 1.0, picture())
-    assert outcome_of(settle(device, ask(2, 5.0, picture(), decision((3, 3))))).reused == "cache-exact"
-    assert len(runs(settle(device, ask(3, 7.0, picture(), decision((3, 3)))))) == 1
+    compute_on_device(device, 1, 1.0, image())
+    assert outcome_of(settle(device, ask(2, 5.0, image(), decision((3, 3))))).reused == "cache-exact"
+    assert len(runs(settle(device, ask(3, 7.0, image(), decision((3, 3)))))) == 1
 
 
 def test_a_budget_of_nothing_keeps_nothing() -> None:
     """With a budget of 0, nothing is stored, and requests succeed."""
     device = caching_device(CacheConfig(max_bytes=0))
     for at_s in (1.0, 2.0):
-        assert compute_on_device(device, 1, at_s, picture()).status == "ok"
+        assert compute_on_device(device, 1, at_s, image()).status == "ok"
     assert counters(device, 3.0)["cache_refused"] == 2
 
 
@@ -352,24 +352,24 @@ def test_an_episode_begins_with_nothing_remembered(node: str) -> None:
     start = received(StartEpisode(seed=1, starts_in_s=0.5), at_s=2.0)
     if node == "device":
         device = caching_device()
-        compute_on_device(device, 1, 1.0, picture())
+        compute_on_device(device, 1, 1.0, image())
         device.handle(start)
-        assert len(runs(settle(device, ask(2, 3.0, picture(), decision((3, 3)))))) == 1
+        assert len(runs(settle(device, ask(2, 3.0, image(), decision((3, 3)))))) == 1
         assert counters(device, 4.0)["cache_stored"] == 1
     else:
         edge = caching_node()
-        compute_on_edge(edge, 1, 1.0, EDGE_ALL, 0, picture())
+        compute_on_edge(edge, 1, 1.0, EDGE_ALL, 0, image())
         edge.handle(start)
-        assert len(runs(settle(edge, work_of(2, 3.0, EDGE_ALL, 0, picture())))) == 1
+        assert len(runs(settle(edge, work_of(2, 3.0, EDGE_ALL, 0, image())))) == 1
 
 
 def test_without_a_cache_nothing_is_looked_at() -> None:
     """Without a cache and a filter, inputs are not inspected."""
     device, edge = caching_device(None), caching_node(None)
     for request_id in (1, 2):
-        assert [type(item) for item in device.handle(ask(request_id, request_id, picture(), decision((3, 3)), stream="door"))] == [Run]
+        assert [type(item) for item in device.handle(ask(request_id, request_id, image(), decision((3, 3)), stream="door"))] == [Run]
         device.handle(worked(a_run(request_id), request_id))
-    assert len(runs(edge.handle(work_of(1, 1.0, EDGE_ALL, 0, picture())))) == 1
+    assert len(runs(edge.handle(work_of(1, 1.0, EDGE_ALL, 0, image())))) == 1
     assert not any(name.startswith(("cache_", "filter_")) for name in counters(device, 4.0))
 
 
@@ -382,17 +382,17 @@ FILTER = FilterConfig(threshold=4.0, max_age_s=10.0)
 def test_an_unchanged_frame_is_answered_as_the_last_processed_one() -> None:
     """An unchanged frame gets the last answer of its stream, without a decision, compute or transfer."""
     device = caching_device(None, filter=FILTER)
-    first = compute_on_device(device, 1, 1.0, picture(100), stream="door")
-    out = settle(device, ask(2, 2.0, picture(101), stream="door"))
+    first = compute_on_device(device, 1, 1.0, image(100), stream="door")
+    out = settle(device, ask(2, 2.0, image(101), stream="door"))
     second = outcome_of(out)
     assert (second.status, second.reused, second.reused_at, second.decision) == ("ok", "filter-unchanged", "device", None)
     assert (second.prediction, second.confidence, second.exit) == (first.prediction, first.confidence, first.exit)
     assert second.breakdown.reuse_s[0] == pytest.approx(LOOK_S)
     assert second.breakdown.total_s() == pytest.approx(second.latency_s)
     assert runs(out) == sent(out, "up") == []
-    assert compute_on_device(device, 3, 2.5, picture(100), stream="garden").reused == "no"
-    assert compute_on_device(device, 4, 2.7, picture(100), stream="door", tenant="someone").reused == "no"
-    assert compute_on_device(device, 5, 2.9, picture(200), stream="door").reused == "no"
+    assert compute_on_device(device, 3, 2.5, image(100), stream="garden").reused == "no"
+    assert compute_on_device(device, 4, 2.7, image(100), stream="door", tenant="someone").reused == "no"
+    assert compute_on_device(device, 5, 2.9, image(200), stream="door").reused == "no"
 
 
 @pytest.mark.parametrize(
@@ -406,36 +406,36 @@ def test_an_unchanged_frame_is_answered_as_the_last_processed_one() -> None:
 )
 def test_the_settings_of_an_older_release_are_not_laxer_than_the_last_order(ordered: str, reused: str) -> None:
     device = caching_device(CacheConfig(max_distance=256), filter=FILTER)
-    compute_on_device(device, 1, 1.0, picture(100), stream="door")
+    compute_on_device(device, 1, 1.0, image(100), stream="door")
     device.node.limits = read_limits(ordered)
-    out = settle(device, ask(2, 2.0, picture(101), decision((3, 3)), stream="door"))
+    out = settle(device, ask(2, 2.0, image(101), decision((3, 3)), stream="door"))
     assert ("no" if runs(out) else outcome_of(out).reused) == reused
 
 
 def test_a_frame_is_compared_with_processed_ones_only() -> None:
     """A failed frame is no reference for later ones."""
     device = caching_device(None, filter=FILTER)
-    (run,) = runs(settle(device, ask(1, 1.0, picture(100), decision((3, 3)), stream="door")))
+    (run,) = runs(settle(device, ask(1, 1.0, image(100), decision((3, 3)), stream="door")))
     device.handle(msgspec.structs.replace(worked(run, 1.0), error="broken"))
-    assert compute_on_device(device, 2, 2.0, picture(100), stream="door").reused == "no"
+    assert compute_on_device(device, 2, 2.0, image(100), stream="door").reused == "no"
     assert counters(device, 3.0)["filter_first"] == 2
 
 
 def test_an_episode_begins_with_no_frame_known() -> None:
     """A new episode clears the filter's reference frames."""
     device = caching_device(None, filter=FILTER)
-    compute_on_device(device, 1, 1.0, picture(100), stream="door")
+    compute_on_device(device, 1, 1.0, image(100), stream="door")
     device.handle(received(StartEpisode(seed=1, starts_in_s=0.5), at_s=2.0))
-    assert len(runs(settle(device, ask(2, 3.0, picture(100), decision((3, 3)), stream="door")))) == 1
+    assert len(runs(settle(device, ask(2, 3.0, image(100), decision((3, 3)), stream="door")))) == 1
 
 
 def test_similar_hits_do_not_answer_unchanged_frames() -> None:
     """Cached answers for similar images are not reused for unchanged frames, so that errors do not accumulate."""
     device = caching_device(CacheConfig(max_distance=256), filter=FILTER)
-    compute_on_device(device, 1, 1.0, picture(3))
-    assert outcome_of(settle(device, ask(2, 2.0, picture(200), decision((3, 3)), stream="door"))).reused == "cache-similar"
+    compute_on_device(device, 1, 1.0, image(3))
+    assert outcome_of(settle(device, ask(2, 2.0, image(200), decision((3, 3)), stream="door"))).reused == "cache-similar"
     assert counters(device, 2.5)["filter_first"] == 1
-    settle(device, ask(3, 3.0, picture(200), decision((3, 3)), stream="door"))
+    settle(device, ask(3, 3.0, image(200), decision((3, 3)), stream="door"))
     assert counters(device, 3.5)["filter_first"] == 2
 
 
@@ -455,7 +455,7 @@ def test_a_hit_is_always_the_answer_that_was_computed_for_that_input(steps: list
             known.clear()
             continue
         answer = np.array([[level, 1.5, 0.5]], dtype=np.float32)
-        out = settle(device, ask(request_id, at_s, picture(level), decision((3, 3)), tenant=tenant))
+        out = settle(device, ask(request_id, at_s, image(level), decision((3, 3)), tenant=tenant))
         assert (runs(out) == []) is ((level, tenant) in known)
         outcome = finish(device, out, at_s, answer, fails=ending == "fail")
         if outcome.status == "ok":

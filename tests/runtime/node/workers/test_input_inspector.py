@@ -13,7 +13,7 @@ from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
-PICTURE = np.arange(64, dtype=np.uint8).reshape(1, 1, 8, 8)
+IMAGE = np.arange(64, dtype=np.uint8).reshape(1, 1, 8, 8)
 
 
 @pytest.fixture
@@ -21,9 +21,9 @@ def inspector() -> Inspector:
     return Inspector()
 
 
-def job(picture: np.ndarray = PICTURE, *, slowdown: float = 1.0, side: int = 4) -> Inspect:
-    sketcher = Sketcher([TensorSpec(shape=picture.shape, dtype="uint8")])
-    return Inspect(request_id=5, payload=pack([picture]), digest=True, sketcher=sketcher, thumbnail_side=side, slowdown=slowdown)
+def job(image: np.ndarray = IMAGE, *, slowdown: float = 1.0, side: int = 4) -> Inspect:
+    sketcher = Sketcher([TensorSpec(shape=image.shape, dtype="uint8")])
+    return Inspect(request_id=5, payload=pack([image]), digest=True, sketcher=sketcher, thumbnail_side=side, slowdown=slowdown)
 
 
 def test_it_gives_what_was_asked_for(inspector: Inspector) -> None:
@@ -32,9 +32,9 @@ def test_it_gives_what_was_asked_for(inspector: Inspector) -> None:
     seen = inspector.inspect(requested)
     assert seen.fingerprint is not None
     assert requested.sketcher is not None
-    assert seen.fingerprint.sketch == requested.sketcher.sketch([PICTURE])
+    assert seen.fingerprint.sketch == requested.sketcher.sketch([IMAGE])
     assert seen.thumbnail is not None
-    np.testing.assert_array_equal(seen.thumbnail, make_thumbnail(PICTURE, 4))
+    np.testing.assert_array_equal(seen.thumbnail, make_thumbnail(IMAGE, 4))
     assert seen.payload is requested.payload
     nothing = inspector.inspect(msgspec.structs.replace(requested, digest=False, sketcher=None, thumbnail_side=0))
     assert "expected one of the formats" in nothing.error, "only a header is read, and pixels have none"

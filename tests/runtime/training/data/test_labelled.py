@@ -20,7 +20,7 @@ from drlctl.runtime.training.data.labelled import describe_left_out, map_job_lab
 
 CLASSES = ("cat", "dog", "fox")
 SHADE = {"cat": 10, "dog": 120, "fox": 240, "owl": 0}
-PICTURES = ModelFacts(version="", input=TensorSpec(shape=(1, 3, 4, 4), dtype="uint8"), pictures={"fit": "stretch"}, scales_pixels=True)
+IMAGES = ModelFacts(version="", input=TensorSpec(shape=(1, 3, 4, 4), dtype="uint8"), images={"fit": "stretch"}, scales_pixels=True)
 VECTORS = ModelFacts(version="", input=TensorSpec(shape=(1, 2), dtype="float32"))
 
 
@@ -49,15 +49,15 @@ class Pets:
 
 
 @pytest.mark.parametrize("classes", [("dog",), ("dog", "fox"), CLASSES])
-def test_a_class_has_the_number_of_the_job_and_every_picture_is_used(tmp_path: Path, classes: tuple[str, ...]) -> None:
-    train, held_back = read_labelled(own(paint(tmp_path, classes, 20)), PICTURES)
+def test_a_class_has_the_number_of_the_job_and_every_image_is_used(tmp_path: Path, classes: tuple[str, ...]) -> None:
+    train, held_back = read_labelled(own(paint(tmp_path, classes, 20)), IMAGES)
     assert 0 < len(held_back.labels) == 20 * len(classes) - len(train.labels) < len(train.labels)
     for part in (train, held_back):
         assert part.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in part.labels]
 
 
-def test_a_picture_stays_held_back_when_others_are_added(tmp_path: Path) -> None:
-    before, after = (read_labelled(own(paint(tmp_path, CLASSES, count)), PICTURES).held_back for count in (10, 20))
+def test_a_image_stays_held_back_when_others_are_added(tmp_path: Path) -> None:
+    before, after = (read_labelled(own(paint(tmp_path, CLASSES, count)), IMAGES).held_back for count in (10, 20))
     assert {row.tobytes() for row in before.array} < {row.tobytes() for row in after.array}
 
 
@@ -65,8 +65,8 @@ def test_a_picture_stays_held_back_when_others_are_added(tmp_path: Path) -> None
 def test_given_parts_are_kept(tmp_path: Path, names: str) -> None:
     for part, count in zip(names.split(), (3, 1, 1), strict=True):
         paint(tmp_path / part, ("dog",), count)
-    assert [len(part.labels) for part in read_labelled(own(tmp_path), PICTURES)] == [3, 2]
-    assert not describe_left_out(own(tmp_path), PICTURES)
+    assert [len(part.labels) for part in read_labelled(own(tmp_path), IMAGES)] == [3, 2]
+    assert not describe_left_out(own(tmp_path), IMAGES)
 
 
 def test_each_file_is_used_or_counted_with_a_reason(tmp_path: Path) -> None:
@@ -77,8 +77,8 @@ def test_each_file_is_used_or_counted_with_a_reason(tmp_path: Path) -> None:
     (data / "train/cat").mkdir()
     for name in ("cat/secret.heic", "fox/secret.heic", "dog/._secret.png", "secret.png"):
         (data / "train" / name).touch()
-    assert sum(len(part.labels) for part in read_labelled(own(data), PICTURES)) == 9
-    folders, files = describe_left_out(own(data), PICTURES)
+    assert sum(len(part.labels) for part in read_labelled(own(data), IMAGES)) == 9
+    folders, files = describe_left_out(own(data), IMAGES)
     assert (folders[:6], folders.split(": ")[1]) == ("7 file", "holdout, train/cat")
     assert (files[:6], files.split(": ")[1]) == ("3 file", "*.png, *.heic")
 
@@ -90,7 +90,7 @@ def choose_pets() -> Any:
 
 def test_a_subset_has_the_classes_of_its_dataset() -> None:
     spec = msgspec.structs.replace(own(""), source=AllowedDataset(f"dataset:{__name__}:choose_pets"))
-    train, _ = read_labelled(spec, PICTURES)
+    train, _ = read_labelled(spec, IMAGES)
     assert train.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in train.labels]
 
 
@@ -116,8 +116,8 @@ def test_what_does_not_fit_is_refused(tmp_path: Path) -> None:
     np.savez(tmp_path / "wide.npz", x=np.arange(27, dtype=np.float32).reshape(9, 3), labels=labels)
     np.savez(tmp_path / "label.npz", x=np.zeros((9, 2), np.float32), labels=labels + 3)
     for source, facts, message in (
-        (paint(tmp_path / "owls", ("dog", "owl"), 5), PICTURES, "classes that the job lacks: 'owl'"),
-        (tmp_path / "owls/dog", PICTURES, "each in the subfolder of its class"),
+        (paint(tmp_path / "owls", ("dog", "owl"), 5), IMAGES, "classes that the job lacks: 'owl'"),
+        (tmp_path / "owls/dog", IMAGES, "each in the subfolder of its class"),
         (paint(tmp_path / "dogs", ("dog",), 5), VECTORS, "and no images"),
         (tmp_path / "wide.npz", VECTORS, r"float32\[2\], and .* has float32\[3\]"),
         (tmp_path / "label.npz", VECTORS, "has the label 3, expected 0..2"),
@@ -136,10 +136,10 @@ def test_only_the_operator_can_name_a_dataset() -> None:
     """Not a job, and not a scenario whose nodes allow what it needs."""
     code = f"dataset:{__name__}:Pets"
     job = FitJob(model="m", data=own("pets"))
-    train, _ = read_labelled(TrainingAccess(data={"pets": code}).resolve(job).data, PICTURES)
+    train, _ = read_labelled(TrainingAccess(data={"pets": code}).resolve(job).data, IMAGES)
     assert train.array[:, 0, 0, 0, 0].tolist() == [SHADE[CLASSES[label]] for label in train.labels]
     hostile = FitJob(model="m", data=own(code))
     with pytest.raises(NotAllowed, match="no data set named"):
         make_access([hostile]).resolve(hostile)
     with pytest.raises(InvalidDataset, match="no data set"):
-        read_labelled(hostile.data, PICTURES)
+        read_labelled(hostile.data, IMAGES)

@@ -13,7 +13,7 @@ from drlctl.runtime.models.networks.digits import digits_cnn
 from drlctl.runtime.training.common import flat
 from drlctl.runtime.training.split.model import split_model
 
-PICTURES = torch.from_numpy(np.random.default_rng(0).integers(0, 256, (4, 1, 12, 12)).astype(np.uint8))
+IMAGES = torch.from_numpy(np.random.default_rng(0).integers(0, 256, (4, 1, 12, 12)).astype(np.uint8))
 
 
 def multi_exit() -> nn.Module:
@@ -30,9 +30,9 @@ def outputs(module: nn.Module, *inputs: torch.Tensor) -> list[torch.Tensor]:
 @pytest.mark.parametrize(
     ("network", "cut", "inputs"),
     [
-        *((multi_exit(), cut, PICTURES) for cut in (1, 2, 3)),
-        *((compact_cnn(width=0.25), cut, PICTURES) for cut in (1, 2, 3, 5)),
-        (compact_cnn(width=0.25, pool=2), 2, PICTURES.repeat_interleave(2, 2).repeat_interleave(2, 3)),
+        *((multi_exit(), cut, IMAGES) for cut in (1, 2, 3)),
+        *((compact_cnn(width=0.25), cut, IMAGES) for cut in (1, 2, 3, 5)),
+        (compact_cnn(width=0.25, pool=2), 2, IMAGES.repeat_interleave(2, 2).repeat_interleave(2, 3)),
     ],
 )
 def test_one_behind_the_other_is_the_network(network: nn.Module, cut: int, inputs: torch.Tensor) -> None:

@@ -13,18 +13,18 @@ from drlctl.runtime.inference.thumbnails import average_blocks, convert_to_grey,
 
 def test_grey_weighs_the_colours() -> None:
     """Grey is 0.299 R + 0.587 G + 0.114 B."""
-    picture = np.array([100, 50, 200], dtype=np.uint8).reshape(1, 3, 1, 1)
-    assert convert_to_grey(picture) == pytest.approx(np.array([[82.05]]))
+    image = np.array([100, 50, 200], dtype=np.uint8).reshape(1, 3, 1, 1)
+    assert convert_to_grey(image) == pytest.approx(np.array([[82.05]]))
 
 
 def test_grey_of_one_channel_is_the_channel() -> None:
     """An image with one channel stays the same."""
-    picture = np.arange(6, dtype=np.uint8).reshape(1, 1, 2, 3)
-    np.testing.assert_array_equal(convert_to_grey(picture), picture[0, 0])
+    image = np.arange(6, dtype=np.uint8).reshape(1, 1, 2, 3)
+    np.testing.assert_array_equal(convert_to_grey(image), image[0, 0])
 
 
 @pytest.mark.parametrize("shape", [(4, 4), (2, 4, 4), (2, 1, 4, 4), (1, 1, 0, 4)])
-def test_what_is_no_picture_is_refused(shape: tuple[int, ...]) -> None:
+def test_what_is_no_image_is_refused(shape: tuple[int, ...]) -> None:
     """Tensors that are no single image with 1 or 3 channels are refused."""
     with pytest.raises(InvalidTensor, match="expected an image"):
         convert_to_grey(np.zeros(shape, dtype=np.uint8))

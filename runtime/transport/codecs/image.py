@@ -1,4 +1,4 @@
-"""Codecs `jpeg75`, `webp30`, `avif35/2` ...: lossy picture formats. A name gives the format, the quality and an optional shrink factor."""
+"""Codecs `jpeg75`, `webp30`, `avif35/2` ...: lossy image formats. A name gives the format, the quality and an optional shrink factor."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from drlctl.runtime.errors import InvalidPicture, MalformedMessage
-from drlctl.runtime.media.images import Frame, PictureSpec, decode_picture, is_picture
+from drlctl.runtime.errors import InvalidImage, MalformedMessage
+from drlctl.runtime.media.images import Frame, ImageSpec, decode_image, is_image
 from drlctl.runtime.messages import TensorSpec
 from drlctl.runtime.transport.codecs.interface import EncodedTensor, encode_as_is, get_parameters
 from drlctl.runtime.transport.codecs.raw import AsIs, Encoded, TensorHeader, count_raw_bytes, read_raw
@@ -23,12 +23,12 @@ FORMATS: dict[str, dict[str, Any]] = {"avif": {"max_threads": 1, "speed": 9}, "j
 times as long for 10 % fewer bytes, and WebP's default method 3 times as long for 4 to 11 % fewer."""
 NAME = re.compile(r"(avif|jpeg|webp)(\d{1,3})(?:/([248]))?")
 PIXELS_PER_BYTE = 8
-"""Compression assumed before the first picture is encoded. 224 x 224 photographs took 0.3 to 1.7 bits per pixel."""
-_STRETCHED = PictureSpec(fit="stretch")
+"""Compression assumed before the first image is encoded. 224 x 224 photographs took 0.3 to 1.7 bits per pixel."""
+_STRETCHED = ImageSpec(fit="stretch")
 
 
-class PictureCodec:
-    """Encodes pictures uint8 [1, C, H, W] with 1 or 3 channels.  Other tensors are unchanged."""
+class ImageCodec:
+    """Encodes images uint8 [1, C, H, W] with 1 or 3 channels.  Other tensors are unchanged."""
 
     def __init__(self, kind: str, quality: int, shrink: int = 1) -> None:
         """`quality`: 1 to 100, as the format defines it.  `shrink`: divides both sides before the encoding."""
@@ -37,8 +37,8 @@ class PictureCodec:
         self._shrink = shrink
 
     def encode(self, tensor: np.ndarray) -> EncodedTensor:
-        """The content of a picture file."""
-        if not is_picture(tensor.shape, tensor.dtype.name):
+        """The content of an image file."""
+        if not is_image(tensor.shape, tensor.dtype.name):
             return encode_as_is(tensor)
         pixels = tensor[0].transpose(1, 2, 0) if tensor.shape[1] == 3 else tensor[0, 0]
         image = Image.fromarray(np.ascontiguousarray(pixels))
@@ -49,30 +49,30 @@ class PictureCodec:
         return EncodedTensor(header=TensorHeader(parameters=Encoded()), frame=content.getvalue())
 
     def decode(self, header: TensorHeader, frame: Content, spec: TensorSpec) -> np.ndarray:
-        """The picture, enlarged to the size in `spec` if it was sent smaller."""
+        """The image, enlarged to the size in `spec` if it was sent smaller."""
         if isinstance(header.parameters, AsIs):
             get_parameters(header, AsIs)  # refuses a compressed frame
             return read_raw(frame, spec)
         get_parameters(header, Encoded)
-        if not is_picture(spec.shape, spec.dtype):
+        if not is_image(spec.shape, spec.dtype):
             raise MalformedMessage(f"expected the specification of an image, got {spec.dtype}{list(spec.shape)}")
         _, channels, height, width = spec.shape
         try:
-            return decode_picture(frame, channels, Frame(height, width, _STRETCHED), max_pixels=height * width)
-        except InvalidPicture as exc:
+            return decode_image(frame, channels, Frame(height, width, _STRETCHED), max_pixels=height * width)
+        except InvalidImage as exc:
             raise MalformedMessage(str(exc)) from exc
 
     def bytes_estimate(self, spec: TensorSpec) -> int:
-        """A typical size for pictures, because they differ; exact for other tensors."""
-        if not is_picture(spec.shape, spec.dtype):
+        """A typical size for images, because they differ; exact for other tensors."""
+        if not is_image(spec.shape, spec.dtype):
             return count_raw_bytes(spec)
         return math.prod(spec.shape[2:]) // self._shrink**2 // PIXELS_PER_BYTE
 
 
 @lru_cache(maxsize=1024)
-def find_picture_codec(name: str) -> PictureCodec | None:
-    """The codec with a name such as `webp30`; None if the name is not one of a picture codec."""
+def find_image_codec(name: str) -> ImageCodec | None:
+    """The codec with a name such as `webp30`; None if the name is not one of an image codec."""
     match = NAME.fullmatch(name)
     if match is None or not 1 <= int(match[2]) <= 100:
         return None
-    return PictureCodec(match[1], int(match[2]), int(match[3] or 1))
+    return ImageCodec(match[1], int(match[2]), int(match[3] or 1))

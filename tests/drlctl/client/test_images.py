@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from PIL import Image, ImageDraw
 
-from drlctl.client.pictures import load_drawing
-from drlctl.runtime.errors import InvalidPicture, InvalidTensor
+from drlctl.client.images import load_drawing
+from drlctl.runtime.errors import InvalidImage, InvalidTensor
 from drlctl.runtime.media.images import PIXEL_BYTES
 from drlctl.runtime.messages import TensorSpec
 
@@ -55,7 +55,7 @@ def test_transparent_parts_are_paper(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["1", "L", "P", "RGB", "CMYK", "I;16"])
-def test_every_kind_of_picture(tmp_path: Path, mode: str) -> None:
+def test_every_kind_of_image(tmp_path: Path, mode: str) -> None:
     """Images can be black and white, grey, palette, colour, or with 16 bits."""
     grey = Image.open(save_stroke(tmp_path / "x.png", "white", "black", "L"))
     path = tmp_path / "y.tiff"
@@ -63,35 +63,35 @@ def test_every_kind_of_picture(tmp_path: Path, mode: str) -> None:
     assert load_drawing(path, SPEC)[0, 0, 32, 32] > 200
 
 
-def test_an_empty_sheet_is_a_picture(tmp_path: Path) -> None:
+def test_an_empty_sheet_is_a_image(tmp_path: Path) -> None:
     """An empty image is accepted."""
     Image.new("L", (50, 30), 255).save(tmp_path / "x.png")
     assert load_drawing(tmp_path / "x.png", SPEC).max() == 0
 
 
-@pytest.mark.parametrize("content", [b"", b"not a picture", b"\x89PNG\r\n\x1a\n" + b"\0" * 40])
-def test_what_is_not_a_picture_is_refused(tmp_path: Path, content: bytes) -> None:
+@pytest.mark.parametrize("content", [b"", b"not an image", b"\x89PNG\r\n\x1a\n" + b"\0" * 40])
+def test_what_is_not_a_image_is_refused(tmp_path: Path, content: bytes) -> None:
     """A file that is no image raises an error that names it."""
     (tmp_path / "x.png").write_bytes(content)
-    with pytest.raises(InvalidPicture, match=r"x\.png"):
+    with pytest.raises(InvalidImage, match=r"x\.png"):
         load_drawing(tmp_path / "x.png", SPEC)
 
 
-def test_a_torn_picture_is_refused(tmp_path: Path) -> None:
+def test_a_torn_image_is_refused(tmp_path: Path) -> None:
     """A truncated image is refused."""
     rng = np.random.default_rng(0)
     Image.fromarray(rng.integers(0, 255, (64, 64), dtype=np.uint8)).save(tmp_path / "x.png")
     data = (tmp_path / "x.png").read_bytes()
     (tmp_path / "x.png").write_bytes(data[: len(data) // 2])
-    with pytest.raises(InvalidPicture, match=r"x\.png"):
+    with pytest.raises(InvalidImage, match=r"x\.png"):
         load_drawing(tmp_path / "x.png", SPEC)
 
 
 @pytest.mark.slow
-def test_a_huge_picture_is_refused_before_it_is_decoded(tmp_path: Path) -> None:
+def test_a_huge_image_is_refused_before_it_is_decoded(tmp_path: Path) -> None:
     """An image with too many pixels is refused before it is decoded."""
     Image.new("1", (20_000, 20_000)).save(tmp_path / "x.png")
-    with pytest.raises(InvalidPicture, match="pixels"):
+    with pytest.raises(InvalidImage, match="pixels"):
         load_drawing(tmp_path / "x.png", SPEC)
 
 

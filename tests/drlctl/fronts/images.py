@@ -1,4 +1,4 @@
-"""Pictures for the detector `tomatoes`."""
+"""Images for the detector `tomatoes`."""
 
 from __future__ import annotations
 

@@ -19,8 +19,8 @@ from drlctl.runtime.profiling.profile import Profile, VariantProfile
 from tests.envs.profiles import NUM_EXAMPLES, make_profile
 from tests.envs.simulation.event_driven.episodes import steady, with_tier
 
-NUM_PICTURES = MAX_SAMPLE + 500
-CAMERA = steady(20.0, num_requests=40, frames_per_picture=6.0, stream="camera")
+NUM_IMAGES = MAX_SAMPLE + 500
+CAMERA = steady(20.0, num_requests=40, frames_per_image=6.0, stream="camera")
 
 
 def of_many(info: VariantProfile) -> VariantProfile:
@@ -40,8 +40,8 @@ def large_splits(digits_model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     """A model cache whose digits-cnn has more images per split than are used as inputs."""
     folder = tmp_path / "models" / digits_model.name
     shutil.copytree(digits_model, folder)
-    images = np.random.default_rng(0).integers(0, 256, (NUM_PICTURES, 1, 1, 64, 64), dtype=np.uint8)
-    examples = Examples(images=images, labels=np.arange(NUM_PICTURES) % 10)
+    images = np.random.default_rng(0).integers(0, 256, (NUM_IMAGES, 1, 1, 64, 64), dtype=np.uint8)
+    examples = Examples(images=images, labels=np.arange(NUM_IMAGES) % 10)
     save_examples(folder, {"validation": examples, "test": examples}, {"validation": {}, "test": {}})
     monkeypatch.setenv("DRLCTL_CACHE", str(tmp_path))
 

@@ -8,7 +8,7 @@ import numpy as np
 from PIL import Image, ImageFilter, ImageOps
 
 from drlctl.runtime.errors import InvalidTensor
-from drlctl.runtime.media.images import Buffer, convert_picture, read_picture
+from drlctl.runtime.media.images import Buffer, convert_image, read_image
 from drlctl.runtime.messages import TensorSpec
 
 INK_FRACTION = 0.25
@@ -23,13 +23,13 @@ Source: measured on digits printed in 11 fonts: 92 of 110 correct with smoothing
 def load_drawing(source: Path | Buffer | Image.Image, spec: TensorSpec) -> np.ndarray:
     """Read a drawing as a uint8 tensor [1, 1, H, W] of the shape in `spec`, with ink as 255.  The mean of the border is the paper.
 
-    Raises InvalidPicture for a file that is no picture, InvalidTensor for a model whose input has more than one channel.
+    Raises InvalidImage for a file that is no image, InvalidTensor for a model whose input has more than one channel.
     """
     if spec.dtype != "uint8" or len(spec.shape) != 4 or spec.shape[:2] != (1, 1):
         raise InvalidTensor(
             f"drawings need a model with the input uint8[1, 1, H, W], got {spec.dtype}{list(spec.shape)}; use --no-ink, or ink=False"
         )
-    grey = ImageOps.autocontrast(convert_picture(source, "L") if isinstance(source, Image.Image) else read_picture(source, "L"))
+    grey = ImageOps.autocontrast(convert_image(source, "L") if isinstance(source, Image.Image) else read_image(source, "L"))
     if _border_is_bright(np.asarray(grey)):
         grey = ImageOps.invert(grey)
     height, width = spec.shape[2:]

@@ -1,4 +1,4 @@
-"""Tests of picture files as requests on live nodes."""
+"""Tests of image files as requests on live nodes."""
 
 from __future__ import annotations
 
@@ -32,21 +32,21 @@ def session(digits_model: Path) -> Iterator[Session]:
         yield opened
 
 
-def file_of(picture: np.ndarray, kind: str, **options: object) -> np.ndarray:
-    """The content of a picture file, uint8 [number of bytes]."""
+def file_of(image: np.ndarray, kind: str, **options: object) -> np.ndarray:
+    """The content of an image file, uint8 [number of bytes]."""
     content = io.BytesIO()
-    Image.fromarray(picture[0, 0]).save(content, kind, **options)
+    Image.fromarray(image[0, 0]).save(content, kind, **options)
     return np.frombuffer(content.getvalue(), np.uint8)
 
 
 @pytest.mark.parametrize("cuts", [(7, 7), (3, 5), (0, 7), (0, 4), (0, 0)])
 def test_a_file_is_decoded_where_the_first_stage_runs(session: Session, digits_model: Path, cuts: tuple[int, int]) -> None:
-    """Every decision gives the answer of the decoded picture, and decisions without device stages send the file as it came."""
+    """Every decision gives the answer of the decoded image, and decisions without device stages send the file as it came."""
     examples = load_examples(digits_model, "test")
     decision = Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2)
-    for picture in examples.images[:3]:
-        file = file_of(picture, "PNG")
-        decoded, by_file = (session.infer("digits-cnn", tensor, 5.0, decision, fresh=True) for tensor in (picture, file))
+    for image in examples.images[:3]:
+        file = file_of(image, "PNG")
+        decoded, by_file = (session.infer("digits-cnn", tensor, 5.0, decision, fresh=True) for tensor in (image, file))
         assert by_file.status == "ok", by_file.message
         assert by_file.prediction == decoded.prediction
         assert by_file.confidence == pytest.approx(decoded.confidence, abs=1e-6)
@@ -58,10 +58,10 @@ def test_a_file_is_decoded_where_the_first_stage_runs(session: Session, digits_m
 
 
 def test_a_file_can_be_encoded_anew(session: Session, digits_model: Path) -> None:
-    """A codec for pictures makes a large file small before it is sent."""
-    picture = np.kron(load_examples(digits_model, "test").images[0][0, 0], np.ones((8, 8), np.uint8))[None, None]
+    """A codec for images makes a large file small before it is sent."""
+    image = np.kron(load_examples(digits_model, "test").images[0][0, 0], np.ones((8, 8), np.uint8))[None, None]
     decision = Decision(model="digits-cnn", variant="fp32", cuts=(0, 7), exit=2, codec="webp50")
-    large = file_of(picture, "PNG")
+    large = file_of(image, "PNG")
     outcome = session.infer("digits-cnn", large, 5.0, decision, fresh=True)
     assert outcome.status == "ok", outcome.message
     assert outcome.link_bytes[0] < large.size / 4
@@ -77,10 +77,10 @@ def test_equal_files_hit_the_cache(session: Session, digits_model: Path) -> None
 
 @pytest.mark.parametrize("cuts", [(7, 7), (0, 7), (0, 0)])
 def test_a_damaged_file_ends_its_own_request_only(session: Session, digits_model: Path, cuts: tuple[int, int]) -> None:
-    """A file that is no picture is bad input wherever it is decoded, and later requests are answered."""
-    manifest, picture = load_manifest(digits_model), load_examples(digits_model, "test").images[0]
+    """A file that is no image is bad input wherever it is decoded, and later requests are answered."""
+    manifest, image = load_manifest(digits_model), load_examples(digits_model, "test").images[0]
     decision = Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2)
-    whole = file_of(picture, "PNG")
+    whole = file_of(image, "PNG")
     for broken in (whole[:50], np.arange(100, dtype=np.uint8), np.empty(0, np.uint8)):
         outcome = session.infer(manifest.model, broken, 5.0, decision, fresh=True)
         assert outcome.status == "bad_input"
