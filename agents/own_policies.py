@@ -34,7 +34,7 @@ OwnPolicy = str | Callable[..., Any]
 class CheckedPolicy:
     """A policy whose decisions are checked, because a device replaces an invalid one by its fallback's."""
 
-    def __init__(self, name: str, factory: Callable[..., Any] | None, decisions: CostModel, catalogue: CostModel) -> None:
+    def __init__(self, name: str, factory: Callable[..., Any] | None, decisions: CostModel, action_set: CostModel) -> None:
         """Make the policy.  If `factory` is None, it is looked up by `name` and imported now.  Raises InvalidInput."""
         self.name = name
         self._decisions = decisions
@@ -44,11 +44,11 @@ class CheckedPolicy:
 
             factory = partial(make_default_policy, factory)
         try:
-            self.inner = factory(decisions, catalogue)
+            self.inner = factory(decisions, action_set)
         except InvalidInput as exc:
             raise InvalidInput(f"{name}: {exc}") from exc
         except Exception as exc:
-            raise InvalidInput(f"{name}(decisions, catalogue) raised {type(exc).__name__}: {exc}") from exc
+            raise InvalidInput(f"{name}(decisions, action set) raised {type(exc).__name__}: {exc}") from exc
         if not callable(getattr(self.inner, "decide", None)):
             raise InvalidInput(f"{name} must return a policy with `decide`, got {type(self.inner).__name__}")
 
@@ -87,11 +87,11 @@ def resolve_own(target: OwnPolicy) -> Callable[..., Any]:
     return find_factory(target)
 
 
-def make_trainings(name: str, targets: Sequence[OwnPolicy], decisions: CostModel, catalogue: CostModel) -> list[CheckedPolicy]:
+def make_trainings(name: str, targets: Sequence[OwnPolicy], decisions: CostModel, action_set: CostModel) -> list[CheckedPolicy]:
     """One policy for each training seed.  Raises InvalidInput if there is none, or if two are known to differ in more than the seed."""
     if not targets:
         raise InvalidInput(f"{name} has no policy; give one for each training seed")
-    policies = [CheckedPolicy(name, resolve_own(target), decisions, catalogue) for target in targets]
+    policies = [CheckedPolicy(name, resolve_own(target), decisions, action_set) for target in targets]
 
     first, *others = (getattr(policy.inner, "training_settings", {}) for policy in policies)
     different = {key for other in others for key in {*first, *other} if first.get(key) != other.get(key)}

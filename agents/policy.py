@@ -23,7 +23,7 @@ class Policy(Protocol):
     unless the policy is static.  After `reset(seed)` they depend only on the seed and on what the policy is given.
 
     A class of your own needs only `decide`.  drlctl constructs it with two CostModels: one of all valid decisions, and one of the
-    catalogue, the at most 64 decisions among which learned policies choose.
+    action set, the at most 64 decisions among which learned policies choose.
     """
 
     @property

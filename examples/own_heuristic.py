@@ -10,10 +10,10 @@ class Frugal:
 
     name = "frugal"
 
-    def __init__(self, decisions: CostModel, catalogue: CostModel) -> None:
-        """`decisions`: all valid decisions; `catalogue`: at most 64 of them, among which learned policies choose."""
-        self.decisions = catalogue.decisions
-        self.predictor = Predictor(catalogue)
+    def __init__(self, decisions: CostModel, action_set: CostModel) -> None:
+        """`decisions`: all valid decisions; `action_set`: at most 64 of them, among which learned policies choose."""
+        self.decisions = action_set.decisions
+        self.predictor = Predictor(action_set)
         last_exit = max(decision.exit for decision in self.decisions)
         self.is_full = np.array([decision.exit == last_exit for decision in self.decisions])
 

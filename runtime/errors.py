@@ -9,7 +9,7 @@
     |   |-- UnknownModel                 unknown model, variant or artifact
     |   |   `-- MissingFile                  missing or corrupt file of a model; it can be fetched
     |   |-- InvalidModel                 a network that cannot be imported, exported or cut
-    |   |-- InvalidBundle                corrupt policy bundle, or one for another catalogue
+    |   |-- InvalidBundle                corrupt policy bundle, or one for another action set
     |   |-- InvalidRelease               a release that is damaged, not trusted, or does not fit the site
     |   |-- InvalidCheckpoint            corrupt training state, or one of another model
     |   |-- InvalidProfile               corrupt profile file, or one of another model
@@ -78,7 +78,7 @@ class InvalidModel(InvalidInput):
 
 
 class InvalidBundle(InvalidInput):
-    """A policy bundle that is corrupt, incomplete, or for another catalogue."""
+    """A policy bundle that is corrupt, incomplete, or for another action set."""
 
 
 class InvalidRelease(InvalidInput):

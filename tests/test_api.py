@@ -17,8 +17,8 @@ SHORT = ["workload.num_requests=30", "evaluation.num_requests=30", "queue_factor
 
 
 class OwnGreedy:
-    def __init__(self, decisions: drlctl.CostModel, catalogue: drlctl.CostModel) -> None:
-        self.decide = Greedy(catalogue).decide
+    def __init__(self, decisions: drlctl.CostModel, action_set: drlctl.CostModel) -> None:
+        self.decide = Greedy(action_set).decide
 
 
 def test_every_name_exists_and_is_documented() -> None:

@@ -24,28 +24,28 @@ from drlctl.agents.policy import Policy
 from drlctl.envs.cost.model import CostModel, remove_tuning
 
 HeuristicFactory = Callable[[CostModel, CostModel], Policy]
-"""Makes a policy from two cost models: one of all valid decisions, and one of the catalogue (the learned policy's candidates)."""
+"""Makes a policy from two cost models: one of all valid decisions, and one of the action set (the learned policy's candidates)."""
 
 HEURISTICS: dict[str, HeuristicFactory] = {
-    "bandwidth-threshold": lambda _, catalogue: BandwidthThreshold(catalogue),
+    "bandwidth-threshold": lambda _, action_set: BandwidthThreshold(action_set),
     "cloud-only": lambda decisions, _: make_one_tier(decisions, "cloud"),
     "dads": lambda decisions, _: Dads(decisions),
     "device-only": lambda decisions, _: make_one_tier(decisions, "device"),
     "edge-only": lambda decisions, _: make_one_tier(decisions, "edge"),
     "edgent": lambda decisions, _: Edgent(decisions),
-    "edgent-extended": lambda _, catalogue: EdgentExtended(catalogue),
-    "generalist": lambda _, catalogue: make_generalist(catalogue),
-    "greedy": lambda _, catalogue: Greedy(catalogue),
-    "linucb": lambda _, catalogue: LinUCB(catalogue),
+    "edgent-extended": lambda _, action_set: EdgentExtended(action_set),
+    "generalist": lambda _, action_set: make_generalist(action_set),
+    "greedy": lambda _, action_set: Greedy(action_set),
+    "linucb": lambda _, action_set: LinUCB(action_set),
     "mu-linucb": lambda decisions, _: MuLinUCB(decisions),
     "neurosurgeon": lambda decisions, _: Neurosurgeon(decisions),
-    "neurosurgeon-extended": lambda _, catalogue: NeurosurgeonExtended(catalogue),
-    "offload-unless-full": lambda _, catalogue: OffloadUnlessFull(catalogue),
-    "queue-price": lambda _, catalogue: QueuePrice(remove_tuning(catalogue)),
-    "random": lambda _, catalogue: RandomChoice(catalogue),
-    "receding-horizon": lambda _, catalogue: RecedingHorizon(catalogue),
+    "neurosurgeon-extended": lambda _, action_set: NeurosurgeonExtended(action_set),
+    "offload-unless-full": lambda _, action_set: OffloadUnlessFull(action_set),
+    "queue-price": lambda _, action_set: QueuePrice(remove_tuning(action_set)),
+    "random": lambda _, action_set: RandomChoice(action_set),
+    "receding-horizon": lambda _, action_set: RecedingHorizon(action_set),
 }
-"""Name -> factory.  The published methods choose among all partition points, also those outside the catalogue."""
+"""Name -> factory.  The published methods choose among all partition points, also those outside the action set."""
 
 ONE_SERVER: dict[str, Callable[[CostModel, Server], Policy]] = {
     "dads": Dads,

@@ -86,11 +86,11 @@ class LinUCB(Bandit):
     ALPHA = 0.02
     RIDGE = 100.0
 
-    def __init__(self, catalogue: CostModel) -> None:
-        self._encoder = Encoder(catalogue)
-        self._predictor = Predictor(catalogue)
-        self._error = catalogue.mean("expected_error")
-        super().__init__("linucb", catalogue, len(CANDIDATE_FIELDS) + 1, self.RIDGE)
+    def __init__(self, action_set: CostModel) -> None:
+        self._encoder = Encoder(action_set)
+        self._predictor = Predictor(action_set)
+        self._error = action_set.mean("expected_error")
+        super().__init__("linucb", action_set, len(CANDIDATE_FIELDS) + 1, self.RIDGE)
 
     def decide(self, observation: Observation) -> Decision:
         """The candidate with the least optimistic cost."""

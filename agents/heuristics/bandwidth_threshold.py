@@ -20,16 +20,16 @@ RATES_BYTES_PER_S = np.geomspace(1e3, 1e9, 601)
 class BandwidthThreshold(Rule):
     """Chooses between one decision on the device and one on the edge, by the uplink's rate."""
 
-    def __init__(self, catalogue: CostModel) -> None:
-        device = catalogue.restrict(select(catalogue, lambda d, end: d.cuts[0] == end, "bandwidth-threshold (the device alone)"))
-        edge = catalogue.restrict(select(catalogue, lambda d, end: d.cuts == (0, end), "bandwidth-threshold (the edge alone)"))
-        idle = make_idle_states(catalogue, RATES_BYTES_PER_S)
+    def __init__(self, action_set: CostModel) -> None:
+        device = action_set.restrict(select(action_set, lambda d, end: d.cuts[0] == end, "bandwidth-threshold (the device alone)"))
+        edge = action_set.restrict(select(action_set, lambda d, end: d.cuts == (0, end), "bandwidth-threshold (the edge alone)"))
+        idle = make_idle_states(action_set, RATES_BYTES_PER_S)
         on_device, on_edge = (Predictor(each).predict(idle).cost for each in (device, edge))
         cheaper = np.flatnonzero(on_edge.min(axis=1) < on_device.min(axis=1))
         first = int(cheaper[0]) if len(cheaper) else -1
         self.threshold_bytes_per_s = float(RATES_BYTES_PER_S[first]) if len(cheaper) else np.inf
         chosen = device.decisions[int(on_device[first].argmin())], edge.decisions[int(on_edge[first].argmin())]
-        super().__init__("bandwidth-threshold", catalogue.restrict(chosen))
+        super().__init__("bandwidth-threshold", action_set.restrict(chosen))
 
     def values(self, raw: RawState) -> FloatArray:
         """[2, N] 0 for the decision that the uplink's rate selects, 1 for the other one."""

@@ -41,9 +41,9 @@ class Edgent(Rule):
 class EdgentExtended(Rule):
     """Edgent's rule over all candidates, with the expected error in place of the exit's depth."""
 
-    def __init__(self, catalogue: CostModel) -> None:
-        super().__init__("edgent-extended", catalogue)
-        self._error = catalogue.mean("expected_error")[:, None]
+    def __init__(self, action_set: CostModel) -> None:
+        super().__init__("edgent-extended", action_set)
+        self._error = action_set.mean("expected_error")[:, None]
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] latencies, after a penalty for the expected error in percent."""

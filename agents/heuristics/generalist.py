@@ -1,7 +1,7 @@
 """The generalist: a pretrained policy for scenarios that have no policy of their own.
 
 It is one network that scores each candidate decision by its features (agents/learned/network.py), so it fits any model.  This module loads
-its weights, and pairs them with a catalogue: the cost model of the candidates.  The pair is a bundle, like the result of any training.
+its weights, and pairs them with an action set: the cost model of the candidates.  The pair is a bundle, like the result of any training.
 `python -m drlctl.experiments.pretraining` has trained the weights by imitation and PPO in many random scenarios.
 """
 
@@ -16,7 +16,7 @@ from safetensors.numpy import load_file
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import Float32, NetworkShape, Weights
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.envs.cost.catalogue import hash_decisions
+from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import (
     CANDIDATE_FIELDS,
@@ -28,24 +28,24 @@ from drlctl.envs.features.encoder import (
 WEIGHTS = Path(__file__).parents[1] / "generalist.safetensors"
 
 
-def build_generalist(catalogue: CostModel, provenance: Provenance) -> Bundle:
-    """The generalist as a bundle that chooses from this catalogue.  It decides no tau."""
-    shape, arrays = load_generalist_network(catalogue)
+def build_generalist(action_set: CostModel, provenance: Provenance) -> Bundle:
+    """The generalist as a bundle that chooses from this action set.  It decides no tau."""
+    shape, arrays = load_generalist_network(action_set)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
-        feature_schema=get_schema(catalogue),
-        catalogue_digest=hash_decisions(catalogue.decisions),
-        cost_model=catalogue,
+        feature_schema=get_schema(action_set),
+        action_set_digest=hash_decisions(action_set.decisions),
+        cost_model=action_set,
         provenance=provenance,
     )
     return Bundle(manifest=manifest, arrays=dict(arrays))
 
 
-def make_generalist(catalogue: CostModel) -> BundlePolicy:
-    """The generalist as a policy for this catalogue."""
+def make_generalist(action_set: CostModel) -> BundlePolicy:
+    """The generalist as a policy for this action set."""
     provenance = Provenance(scenario="", seed=0, timesteps=0, profile_digest="", created_at="")
-    return BundlePolicy(build_generalist(catalogue, provenance), "generalist")
+    return BundlePolicy(build_generalist(action_set, provenance), "generalist")
 
 
 def load_generalist_network(cost_model: CostModel) -> Weights:

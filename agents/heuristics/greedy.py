@@ -13,8 +13,8 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 class Greedy(Rule):
     """Minimises the expected cost of the current request."""
 
-    def __init__(self, catalogue: CostModel, name: str = "greedy") -> None:
-        super().__init__(name, catalogue)
+    def __init__(self, action_set: CostModel, name: str = "greedy") -> None:
+        super().__init__(name, action_set)
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted costs."""

@@ -45,8 +45,8 @@ class Neurosurgeon(Rule):
 class NeurosurgeonExtended(Greedy):
     """Greedy without the queues that Neurosurgeon does not know."""
 
-    def __init__(self, catalogue: CostModel) -> None:
-        super().__init__(catalogue, "neurosurgeon-extended")
+    def __init__(self, action_set: CostModel) -> None:
+        super().__init__(action_set, "neurosurgeon-extended")
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted costs without the ignored queues."""

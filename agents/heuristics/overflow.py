@@ -13,9 +13,9 @@ from drlctl.runtime.core.admission import USABLE_SLACK
 class OffloadUnlessFull(Rule):
     """Takes the cheapest offload that is predicted to be on time, with the reserve of admission control; else the cheapest candidate."""
 
-    def __init__(self, catalogue: CostModel) -> None:
-        super().__init__("offload-unless-full", catalogue)
-        self._offloads = Cuts(catalogue).leaves_device
+    def __init__(self, action_set: CostModel) -> None:
+        super().__init__("offload-unless-full", action_set)
+        self._offloads = Cuts(action_set).leaves_device
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted costs, plus the highest one for all but those offloads."""

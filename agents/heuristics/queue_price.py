@@ -33,11 +33,11 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 class QueuePrice(Rule):
     """The queue-price rule, with the cost model's `queue_factors`, `fleet_factors` and `load_factors`."""
 
-    def __init__(self, catalogue: CostModel, name: str = "queue-price", dtype: DTypeLike = np.float64) -> None:
-        super().__init__(name, catalogue, dtype)
-        self._load_factors = None if catalogue.load_factors is None else np.array(catalogue.load_factors)[:, None]
-        self._device_s = catalogue.mean("device_s")[:, None]
-        self._edge_s = catalogue.mean("edge_s")[:, None]
+    def __init__(self, action_set: CostModel, name: str = "queue-price", dtype: DTypeLike = np.float64) -> None:
+        super().__init__(name, action_set, dtype)
+        self._load_factors = None if action_set.load_factors is None else np.array(action_set.load_factors)[:, None]
+        self._device_s = action_set.mean("device_s")[:, None]
+        self._edge_s = action_set.mean("edge_s")[:, None]
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] predicted costs for this request and later ones; infinite for decisions that are masked or pruned."""

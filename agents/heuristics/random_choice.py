@@ -13,8 +13,8 @@ from drlctl.envs.observation_batch import FloatArray, RawState
 class RandomChoice(Rule):
     """Draws values with its own generator, seeded by `reset`."""
 
-    def __init__(self, catalogue: CostModel) -> None:
-        super().__init__("random", catalogue)
+    def __init__(self, action_set: CostModel) -> None:
+        super().__init__("random", action_set)
         self._rng = np.random.default_rng(0)
         self._advice = Advice(self.predictor)
 

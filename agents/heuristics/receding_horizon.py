@@ -25,10 +25,10 @@ _RATES = [ROW[f"{link}_rate_bytes_per_s"] for link in ("uplink", "wan")]
 class RecedingHorizon(Rule):
     """Scores each candidate by a plan that starts with it, and in which the greedy rule decides the later requests."""
 
-    def __init__(self, catalogue: CostModel) -> None:
-        super().__init__("receding-horizon", catalogue)
-        self._work_s = np.array([catalogue.mean(f"{tier}_s") * catalogue.cores(tier).load_factor for tier in TIERS])
-        self._sent_bytes = np.array([catalogue.mean(name) for name in ("uplink_bytes", "wan_bytes")])
+    def __init__(self, action_set: CostModel) -> None:
+        super().__init__("receding-horizon", action_set)
+        self._work_s = np.array([action_set.mean(f"{tier}_s") * action_set.cores(tier).load_factor for tier in TIERS])
+        self._sent_bytes = np.array([action_set.mean(name) for name in ("uplink_bytes", "wan_bytes")])
 
     def values(self, raw: RawState) -> FloatArray:
         """[D, N] total costs of the plans."""

@@ -32,10 +32,10 @@ def format_tuned(rule: BatchPolicy) -> str:
     return f"{rule.name} {rule.decisions[0].label()}"
 
 
-def parse_tuned(text: str, decisions: CostModel, catalogue: CostModel) -> BatchPolicy:
+def parse_tuned(text: str, decisions: CostModel, action_set: CostModel) -> BatchPolicy:
     """The rule in a text from `format_tuned`.  Raises InvalidDecision if its decision is not allowed, MsgspecError for invalid factors."""
     name, _, constants = text.partition(" ")
     if name == "best-fixed":
         return Static(name, select(decisions, lambda decision, _: decision.label() == constants, text)[0])
     factors = msgspec.json.decode(constants, type=_Factors)
-    return QueuePrice(replace(catalogue, queue_factors=factors.queue, fleet_factors=factors.fleet, load_factors=factors.load), name)
+    return QueuePrice(replace(action_set, queue_factors=factors.queue, fleet_factors=factors.fleet, load_factors=factors.load), name)

@@ -1,7 +1,7 @@
 """Policy bundles: trained policies as folders with `manifest.json` and `weights.safetensors`.
 
 A bundle is data, and loading it runs no code.  The manifest contains the network's shape, the cost model of the candidate decisions
-(the catalogue), digests, and the policy's provenance.  `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and
+(the action set), digests, and the policy's provenance.  `load_bundle` checks file sizes, digests, and the names, shapes, dtypes and
 finiteness of the tensors, and raises InvalidBundle if any is wrong.
 
 `save_bundle` is `pack_bundle`, which computes digests and files, and then a write.  `load_bundle` is `read_bundle` and then `open_bundle`,
@@ -24,7 +24,7 @@ from safetensors.numpy import save as pack_tensors
 
 from drlctl.agents.learned.hardware import Hardware
 from drlctl.agents.learned.network import Float32, NetworkShape, ScoringNetwork
-from drlctl.envs.cost.catalogue import hash_decisions
+from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.training_job import JobTraits
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, get_schema, list_state_fields
@@ -77,9 +77,9 @@ class BundleManifest(msgspec.Struct, frozen=True, kw_only=True):
     """Scores the values of tau in `cost_model.job.taus`; None if the policy decides no training job's tau."""
     feature_schema: str
     """The features that the network was trained on, from `get_schema`."""
-    catalogue_digest: str
+    action_set_digest: str = msgspec.field(name="catalogue_digest")
     cost_model: CostModel
-    """The cost model of the catalogue.  Its decision k is action k."""
+    """The cost model of the action set.  Its decision k is action k."""
     provenance: Provenance
     weights_sha256: str = ""
     scores: dict[str, float] = {}
@@ -188,11 +188,11 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
                 f" built again and has them after {list(exit_ends)}; train a bundle for it"
             )
 
-    def check_catalogue(self, digest: str) -> None:
-        """Raise InvalidBundle unless the bundle was trained for the catalogue with this digest."""
-        if digest != self.manifest.catalogue_digest:
+    def check_action_set(self, digest: str) -> None:
+        """Raise InvalidBundle unless the bundle was trained for the action set with this digest."""
+        if digest != self.manifest.action_set_digest:
             raise InvalidBundle(
-                f"the bundle was trained for the action set {self.manifest.catalogue_digest[:12]}, got {digest[:12]}, "
+                f"the bundle was trained for the action set {self.manifest.action_set_digest[:12]}, got {digest[:12]}, "
                 "because the model, its techniques or the objective differ; train a bundle for this scenario"
             )
 
@@ -365,9 +365,9 @@ def _check_manifest(manifest: BundleManifest, written: dict[str, Any], path: Pat
         raise InvalidBundle(
             f"{where}: the tau network's sizes are {_get_sizes(manifest.tau_network)}, its features need {expected}; train the bundle again"
         )
-    if hash_decisions(manifest.cost_model.decisions) != manifest.catalogue_digest:
+    if hash_decisions(manifest.cost_model.decisions) != manifest.action_set_digest:
         raise InvalidBundle(
-            f"{where}: the cost model does not match the action set's digest {manifest.catalogue_digest[:12]}; train the bundle again"
+            f"{where}: the cost model does not match the action set's digest {manifest.action_set_digest[:12]}; train the bundle again"
         )
 
 

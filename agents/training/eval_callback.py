@@ -89,7 +89,7 @@ class EvalCallback(BaseCallback):
     def resume(self, timesteps: int) -> None:
         """Continue from the run folder, `timesteps` being the steps of this phase that its checkpoint has done.
 
-        Raises InvalidBundle when the folder's bundle is corrupt or was trained for another catalogue or version of the model.
+        Raises InvalidBundle when the folder's bundle is corrupt or was trained for another action set or version of the model.
         """
         self.load()
         self.curve = self._folder.rewind_curve(self.phase.first_step + timesteps)
@@ -97,10 +97,10 @@ class EvalCallback(BaseCallback):
         self._due = [due for due in self._due if due > timesteps]
 
     def load(self) -> Bundle:
-        """Load the run folder's bundle as `best`.  Raises InvalidBundle if it is corrupt, or for another catalogue, version or taus."""
+        """Load the run folder's bundle as `best`.  Raises InvalidBundle if it is corrupt, or for another action set, version or taus."""
         self.best = load_bundle(self._folder.bundle_path)
         self.best.check_version(self._manifest.cost_model.model_version)
-        self.best.check_catalogue(self._manifest.catalogue_digest)
+        self.best.check_action_set(self._manifest.action_set_digest)
         self.best.check_taus(self._manifest.cost_model.job)
         return self.best
 

@@ -45,7 +45,7 @@ from drlctl.agents.wrappers.groups import GROUP_SIZE
 from drlctl.agents.wrappers.request_env import RequestEnv
 from drlctl.agents.wrappers.tau_env import TauEnv
 from drlctl.agents.wrappers.vecenv import SB3VecEnv
-from drlctl.envs.cost.catalogue import build_catalogue_costs, hash_decisions
+from drlctl.envs.cost.action_set import build_action_set_costs, hash_decisions
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import LEAST_RISK, USUAL_COST, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS
@@ -116,7 +116,7 @@ def train(
 ) -> TrainResult:
     """Train a policy for one scenario.  Writes the run folder `out_dir` (agents/training/folder.py) during training.
 
-    `timesteps`, `num_envs` and `config` default to the scenario's, `decisions` to the catalogue.  The policy is evaluated on `num_held_out`
+    `timesteps`, `num_envs` and `config` default to the scenario's, `decisions` to the action set.  The policy is evaluated on `num_held_out`
     episodes once before training and `num_evaluations` times during it.  `progress` is called after each evaluation.  The bundle
     has the network that costs least there.  By default the evaluations take about as many steps as the training.  The same arguments
     give the same network.  The share `training.varied_share` of the training for requests and of that comparison has other links and loads.
@@ -132,12 +132,12 @@ def train(
     With an `executor`, that rule is tuned there during the first steps.
 
     Raises InvalidProfile when the profile does not match the scenario, InvalidInput when a run is resumed with other arguments or from a
-    damaged checkpoint, InvalidBundle when it is for another catalogue, InvalidConfig when `fine_tune` meets another network, and OSError.
+    damaged checkpoint, InvalidBundle when it is for another action set, InvalidConfig when `fine_tune` meets another network, and OSError.
     """
     torch.set_num_threads(1)
     timesteps = timesteps or choose_training_steps(scenario)
     settings = config or build_config(algo, scenario.training.settings, fine_tune=fine_tune)
-    chosen = decisions or build_catalogue_costs(scenario, profile).decisions
+    chosen = decisions or build_action_set_costs(scenario, profile).decisions
     num_envs = num_envs or scenario.training.num_envs or (128 if timesteps >= 150_000 else 64)
     num_evaluations = num_evaluations or scenario.scale_episodes(NUM_EVALUATIONS)
     num_held_out = num_held_out or _count_held_out(scenario, timesteps // num_evaluations)
@@ -308,7 +308,7 @@ def _build_manifest(
         network=get_scorer(agent).shape,
         tau_network=taus.shape if taus is not None else None,
         feature_schema=get_schema(cost_model),
-        catalogue_digest=hash_decisions(cost_model.decisions),
+        action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         provenance=provenance,
         scores=scores,

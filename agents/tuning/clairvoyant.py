@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.compiled.episode_batch import EpisodeBatch
@@ -50,7 +50,7 @@ def find_clairvoyant_actions(
     decisions: Sequence[Decision] | None = None,
     split: str = "validation",
 ) -> ClairvoyantPlan:
-    """The clairvoyant choice for each request, as indices into `decisions` (default: the catalogue).
+    """The clairvoyant choice for each request, as indices into `decisions` (default: the action set).
 
     It does not know which answers will be wrong, only how likely that is.
     `scenario` should have tuned `queue_factors` (agents/tuning/queue_factors.py).  Raises InvalidConfig for a scenario that only the
@@ -59,7 +59,7 @@ def find_clairvoyant_actions(
     others = {"a training job": scenario.job is not None, "several devices": scenario.topology.num_devices > 1}
     if reasons := (*list_event_driven_features(scenario), *(name for name, is_used in others.items() if is_used)):
         raise InvalidConfig(f"the clairvoyant bound needs one device in the compiled simulator, but {scenario.name} has {reasons[0]}")
-    cost_model = build_catalogue_costs(scenario, profile, split, decisions)
+    cost_model = build_action_set_costs(scenario, profile, split, decisions)
     check_no_cascades(cost_model)
     setup = Setup(scenario, profile, cost_model, split, expected_error=True)
     rule = QueuePrice(cost_model)

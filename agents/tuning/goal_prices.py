@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import BatchPolicy
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import remove_tuning
 from drlctl.envs.objective import price_miss
 from drlctl.envs.scenario import Scenario
@@ -65,7 +65,7 @@ def fix_prices(scenario: Scenario, profile: Profile, decisions: Sequence[Decisio
     """
     if not scenario.goals.has_prices:
         return scenario
-    run = run_goals(scenario, profile, QueuePrice(remove_tuning(build_catalogue_costs(scenario, profile, decisions=decisions))))
+    run = run_goals(scenario, profile, QueuePrice(remove_tuning(build_action_set_costs(scenario, profile, decisions=decisions))))
     weights = scenario.objective
     miss_cost = price_miss(weights, scenario.workload.deadline_s)
     for views in zip(*run.devices, strict=True):  # one goal, on all devices

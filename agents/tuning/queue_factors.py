@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.tuning.cross_entropy import Effort, search_factors
 from drlctl.agents.tuning.goal_prices import fix_prices
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.observation_batch import FloatArray
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, FleetFactors, QueueFactors, Scenario
 from drlctl.envs.simulation.choose import choose_simulator
@@ -56,10 +56,10 @@ _LEAST_FACTOR = 0.05
 
 
 def add_queue_factors(scenario: Scenario, profile: Profile, decisions: Sequence[Decision] | None = None) -> Scenario:
-    """The scenario with tuned factors for `decisions` (default: the catalogue); unchanged if it already has factors."""
+    """The scenario with tuned factors for `decisions` (default: the action set); unchanged if it already has factors."""
     if (scenario.queue_factors, scenario.fleet_factors, scenario.load_factors) != (None, None, None):
         return scenario
-    decisions = decisions or build_catalogue_costs(scenario, profile).decisions
+    decisions = decisions or build_action_set_costs(scenario, profile).decisions
     priced = fix_prices(scenario, profile, decisions)
     tuned = tune_plain_rule(priced, profile, decisions)
     if not list_event_driven_features(scenario):

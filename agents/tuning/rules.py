@@ -21,18 +21,18 @@ from drlctl.envs.scenario import Scenario
 from drlctl.runtime.profiling.profile import Profile
 
 TunedFactory = Callable[[Scenario, Profile, CostModel], BatchPolicy]
-"""Makes a policy from a scenario, a profile that fits it, and the cost model of the catalogue."""
+"""Makes a policy from a scenario, a profile that fits it, and the cost model of the action set."""
 
 NUM_EPISODES = 64
 """Number of episodes on which the best fixed decision is chosen."""
 
 
-def find_best_fixed(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
+def find_best_fixed(scenario: Scenario, profile: Profile, action_set: CostModel) -> BatchPolicy:
     """The candidate that costs least if it is taken for every request."""
     costs = simulate_fixed_costs(
-        HeldOut(scenario, profile, catalogue.decisions, scenario.scale_episodes(NUM_EPISODES), first_seed=FIRST_SEED)
+        HeldOut(scenario, profile, action_set.decisions, scenario.scale_episodes(NUM_EPISODES), first_seed=FIRST_SEED)
     )
-    return Static("best-fixed", catalogue.decisions[int(costs.mean(axis=1).argmin())])
+    return Static("best-fixed", action_set.decisions[int(costs.mean(axis=1).argmin())])
 
 
 def simulate_fixed_costs(held_out: HeldOut) -> FloatArray:
@@ -43,10 +43,10 @@ def simulate_fixed_costs(held_out: HeldOut) -> FloatArray:
     return np.array([held_out.evaluate_policy(Static("fixed", decision)) for decision in held_out.cost_model.decisions])
 
 
-def tune_queue_price(scenario: Scenario, profile: Profile, catalogue: CostModel) -> BatchPolicy:
+def tune_queue_price(scenario: Scenario, profile: Profile, action_set: CostModel) -> BatchPolicy:
     """The queue price with the scenario's factors, which are tuned if it has none."""
-    tuned = add_queue_factors(scenario, profile, catalogue.decisions)
-    return QueuePrice(build_cost_model(profile, tuned, catalogue.decisions, catalogue.split), "queue-price-tuned")
+    tuned = add_queue_factors(scenario, profile, action_set.decisions)
+    return QueuePrice(build_cost_model(profile, tuned, action_set.decisions, action_set.split), "queue-price-tuned")
 
 
 TUNED: dict[str, TunedFactory] = {"best-fixed": find_best_fixed, "queue-price-tuned": tune_queue_price}

@@ -51,7 +51,7 @@ def load_agent(path: str) -> Callable[[CostModel, CostModel], AgentPolicy]:
 class AgentPolicy(FunctionPolicy):
     """Takes the network's best action.  Of the wrappers, it reproduces `FlattenObservation` and `FilterObservation`."""
 
-    def __init__(self, network: Any, data: Mapping[str, Any], decisions: CostModel, _catalogue: CostModel) -> None:
+    def __init__(self, network: Any, data: Mapping[str, Any], decisions: CostModel, _action_set: CostModel) -> None:
         """`data`: the entries of the agent's file.
 
         Raises InvalidDecision if the agent has an action that is not allowed, and InvalidInput if it was trained on other observations.

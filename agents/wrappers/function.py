@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from drlctl.agents.wrappers.replay import Transform, copy_wrappers, take_row
-from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.action_set import build_action_set
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import Encoder, Features
 from drlctl.envs.features.view import make_view
@@ -88,9 +88,9 @@ def as_policy(act: Callable[[Any], Any], env: Any) -> Callable[[CostModel, CostM
             f"expected an environment of Gymnasium or Stable-Baselines3 whose actions decide requests, got {type(inner).__name__};"
             " score an agent that chooses only tau with drlctl.score_task"
         )
-    return lambda decisions, _catalogue: FunctionPolicy(act, space.meaning, transforms, decisions)
+    return lambda decisions, _action_set: FunctionPolicy(act, space.meaning, transforms, decisions)
 
 
-def make_default_policy(act: Callable[[Any], Any], decisions: CostModel, _catalogue: CostModel) -> FunctionPolicy:
-    """A function with the observations and actions of the scenario's default environment.  `_catalogue` may be that of a bundle."""
-    return FunctionPolicy(act, (build_catalogue(decisions).decisions, decisions.job, None), (), decisions)
+def make_default_policy(act: Callable[[Any], Any], decisions: CostModel, _action_set: CostModel) -> FunctionPolicy:
+    """A function with the observations and actions of the scenario's default environment.  `_action_set` may be that of a bundle."""
+    return FunctionPolicy(act, (build_action_set(decisions).decisions, decisions.job, None), (), decisions)

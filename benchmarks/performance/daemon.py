@@ -15,7 +15,7 @@ import psutil
 
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
-from drlctl.envs.cost.catalogue import build_catalogue, hash_decisions
+from drlctl.envs.cost.action_set import build_action_set, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, STATE_FIELDS
 from drlctl.envs.scenario import load_scenario
@@ -35,7 +35,7 @@ def random_bundle() -> Bundle:
     scenario = load_scenario("congested")
     with resources.as_file(resources.files("drlctl.envs") / "profiles" / "digits-cnn.json") as path:
         every = build_cost_model(load_profile(path), scenario)
-    cost_model: CostModel = build_catalogue(every, samples=2000)
+    cost_model: CostModel = build_action_set(every, samples=2000)
     shape = NetworkShape(state_size=len(STATE_FIELDS), candidate_size=len(CANDIDATE_FIELDS), hidden_size=HIDDEN_SIZE)
     rng = np.random.default_rng(0)
     arrays = {name: np.asarray(0.1 * rng.standard_normal(size), np.float32) for name, size in shape.list_tensor_shapes().items()}
@@ -44,7 +44,7 @@ def random_bundle() -> Bundle:
         algorithm="ppo",
         network=shape,
         feature_schema=SCHEMA,
-        catalogue_digest=hash_decisions(cost_model.decisions),
+        action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         weights_sha256="",
         provenance=Provenance(scenario="congested", seed=0, timesteps=0, profile_digest="", created_at=""),
@@ -70,12 +70,12 @@ def busy_observation() -> Observation:
 
 def main() -> None:
     policy = ModelPolicy(random_bundle())
-    catalogue = policy.cost_model
+    action_set = policy.cost_model
     choosers = {
         "bundle": None,
-        "named rule (queue-price)": Chooser("queue-price", catalogue, catalogue),
-        "class, in this process": Chooser(OWN_CLASS, catalogue, catalogue),
-        "class, in its own process": ChooserProcess(OWN_CLASS, catalogue, catalogue, budget_s=10.0),
+        "named rule (queue-price)": Chooser("queue-price", action_set, action_set),
+        "class, in this process": Chooser(OWN_CLASS, action_set, action_set),
+        "class, in its own process": ChooserProcess(OWN_CLASS, action_set, action_set, budget_s=10.0),
     }
     running = {name: RunningPolicy(policy, chooser=chooser) for name, chooser in choosers.items()}
     rounds: dict[str, list[list[float]]] = {name: [] for name in running}
@@ -85,7 +85,7 @@ def main() -> None:
             answers = [each.decide(observation) for _ in range(REPEATS)]
             assert all(answer.reason == "policy" for answer in answers), each.failure
             rounds[name].append([answer.took_s for answer in answers])
-    print(f"One decision among {catalogue.num_decisions} candidates")
+    print(f"One decision among {action_set.num_decisions} candidates")
     for name, times_s in rounds.items():
         show(name, times_s)
     child = max(psutil.Process().children(), key=psutil.Process.create_time)

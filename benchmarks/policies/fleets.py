@@ -27,7 +27,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import extend_rule, tune_plain_rule
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import FloatArray, RawState
 from drlctl.envs.pairing import Pair
@@ -77,12 +77,12 @@ def on_traces(scenario: Scenario, traces: Path | None) -> Scenario:
 
 def policies_for(scenario: Scenario, profile: Profile, num_trainings: int, *, fine_tune: bool) -> dict[str, Sequence[Policy]]:
     """The reference first, which is the plain rule, tuned as in version 0.3.0."""
-    decisions = build_catalogue_costs(scenario, profile).decisions
+    decisions = build_action_set_costs(scenario, profile).decisions
     known = tune_plain_rule(scenario, profile, decisions)
-    model = build_catalogue_costs(known, profile)
+    model = build_action_set_costs(known, profile)
     policies: dict[str, Sequence[Policy]] = {
         "tuned queue price": [QueuePrice(model)],
-        "with the extended rule": [QueuePrice(build_catalogue_costs(extend_rule(known, profile, decisions), profile))],
+        "with the extended rule": [QueuePrice(build_action_set_costs(extend_rule(known, profile, decisions), profile))],
         "greedy": [Greedy(model)],
         "ignores the others": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
         "generalist": [make_generalist(model)],
@@ -103,7 +103,7 @@ def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
     seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.scale_episodes(200)))
     began_at_s = time.process_time()
     if given.routings:
-        policy = make_generalist(build_catalogue_costs(scenario, profile))
+        policy = make_generalist(build_action_set_costs(scenario, profile))
         routed = {rule: replace(judged, topology=replace(judged.topology, routing=rule)) for rule in reversed(ROUTINGS)}
         results: Mapping[str, Results] = {
             rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule] for rule, each in routed.items()

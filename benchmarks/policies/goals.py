@@ -24,7 +24,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.goal_prices import GoalRun, run_goals
 from drlctl.agents.tuning.queue_factors import add_queue_factors
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
 from drlctl.envs.pairing import Pair
@@ -102,19 +102,19 @@ def compare(name: str, world: Pair, budget: str) -> None:
         scenario = replace(short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS))
         return run_goals(scenario, profile, policy, FIRST_SEED)
 
-    today = run(replace(Goals(period_s=period_s), **{budget: 1e15}), make_generalist(build_catalogue_costs(short, profile)))
+    today = run(replace(Goals(period_s=period_s), **{budget: 1e15}), make_generalist(build_action_set_costs(short, profile)))
     limit = NUM_REQUESTS * BUDGETS[name][budget]
     goals = replace(Goals(in_time=0.99, period_s=period_s), **{budget: limit})
     assert isinstance(short.topology.uplink.rate, TraceRate)
     anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
-    catalogue = build_catalogue_costs(add_queue_factors(replace(anywhere, goals=goals), profile), profile)
-    runs = {"generalist": run(goals, make_generalist(catalogue)), "tuned rule": run(goals, QueuePrice(catalogue))}
-    runs["generalist without prices"] = run(goals, hide_prices(make_generalist(catalogue)))
+    action_set = build_action_set_costs(add_queue_factors(replace(anywhere, goals=goals), profile), profile)
+    runs = {"generalist": run(goals, make_generalist(action_set)), "tuned rule": run(goals, QueuePrice(action_set))}
+    runs["generalist without prices"] = run(goals, hide_prices(make_generalist(action_set)))
     fixed = []
     weight = "uplink_per_byte" if budget == "traffic_bytes" else "energy_per_joule"
     for miss, cost in itertools.product((30.0, 300.0, 3000.0), (0.1, 1.0, 10.0, 100.0)):
-        objective = replace(catalogue.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit})
-        fixed.append(run(goals, hide_prices(QueuePrice(replace(catalogue, objective=objective)))))
+        objective = replace(action_set.objective, miss=miss, **{weight: cost * NUM_REQUESTS / limit})
+        fixed.append(run(goals, hide_prices(QueuePrice(replace(action_set, objective=objective)))))
     possible = np.any([find_meeting(each) for each in (*runs.values(), *fixed)], axis=0)
     runs["best weights"] = max(fixed, key=lambda each: find_meeting(each).sum())
     print(f"| {name} | none | generalist | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | |")

@@ -25,7 +25,7 @@ from drlctl.agents.tuning.goal_prices import fix_prices
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.rules import tune_queue_price
 from drlctl.console.output import ProgressLine
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.scenario import SCENARIO_DIR, load_scenario
 from drlctl.workflows.profiles.profiling import ensure_pair
 from drlctl.workflows.training.policy_training import Training, train_seeds
@@ -38,7 +38,7 @@ NUM_COLUMNS = 3
 def compare(name: str, given: argparse.Namespace, plot: Axes) -> list[str]:
     """Train and plot in one scenario.  Returns a cell for each algorithm: the mean over the seeds, and the worst one."""
     scenario, profile = ensure_pair(load_scenario(name))
-    decisions = build_catalogue_costs(scenario, profile).decisions
+    decisions = build_action_set_costs(scenario, profile).decisions
     episodes = HeldOut(fix_prices(scenario, profile), profile, decisions, given.episodes, first_seed=FIRST_EPISODE)
     tuned = episodes.evaluate_policy(tune_queue_price(scenario, profile, episodes.cost_model), with_job=False).mean()
     cells = []

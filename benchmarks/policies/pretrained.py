@@ -42,15 +42,15 @@ def compare(part: Part, progress: Progress) -> dict[str, float]:
     is_slow = bool(list_event_driven_features(scenario))
     num_episodes = scenario.scale_episodes(NUM_EPISODES_SLOW if is_slow else NUM_EPISODES)
     episodes = HeldOut(scenario, profile, decisions, num_episodes, first_seed=FIRST_EPISODE)
-    catalogue = episodes.cost_model
+    action_set = episodes.cost_model
 
     plain = tune_plain_rule(scenario, profile, decisions)
     extended = plain if is_slow else extend_rule(plain, profile, decisions)
     policies: dict[str, BatchPolicy] = {
-        "pretrained": make_generalist(catalogue),
+        "pretrained": make_generalist(action_set),
         "`queue-price-tuned`, with the extended rule": QueuePrice(build_cost_model(profile, extended, decisions)),
-        "`queue-price`, untuned": QueuePrice(catalogue),
-        "`offload-unless-full`": OffloadUnlessFull(catalogue),
+        "`queue-price`, untuned": QueuePrice(action_set),
+        "`offload-unless-full`": OffloadUnlessFull(action_set),
     }
     if fine_tuning_steps:
         with tempfile.TemporaryDirectory() as folder:

@@ -39,7 +39,7 @@ from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.queue_factors import add_queue_factors
 from drlctl.agents.tuning.tau_rules import TUNED_TAUS, TauTuner
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.job_config import make_decided_tau, make_fixed_tau
 from drlctl.envs.live.system import launch_live
 from drlctl.envs.objective import OutcomeQuantities, compute_cost
@@ -248,12 +248,12 @@ def show_hindsight(scenario: Scenario, profile: Profile, fixed: Contender, seeds
 
 def show_live(scenario: Scenario, profile: Profile, taus: Mapping[str, TauControl], seeds: Sequence[int]) -> None:
     """Each episode on live nodes, and its cost in the simulator.  The queue price decides the requests."""
-    catalogue = build_catalogue_costs(scenario, profile)
-    policy = QueuePrice(catalogue)
+    action_set = build_action_set_costs(scenario, profile)
+    policy = QueuePrice(action_set)
     columns = ("seed", "cost", "requests", "last loss", "rounds", "mean tau", "missed", "fallbacks", "simulated")
     print(f"\n{'tau, LIVE':<28}" + "".join(f"{column:>10}" for column in columns), flush=True)
     with (
-        stage_cost_model(catalogue) as path,
+        stage_cost_model(action_set) as path,
         closing(launch_live(scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(path))) as system,
     ):
         for name, seed in schedule_turns(list(taus), seeds):
@@ -301,7 +301,7 @@ def main() -> None:
     agents = [learned(bundle, known) for bundle in [load_bundle(path) for path in options.bundle] or trained]
     tuner = TauTuner(known, profile)
     rules = {name: tune(tuner) for name, tune in TUNED_TAUS.items()}
-    ruled = partial(Contender, QueuePrice(build_catalogue_costs(known, profile)))
+    ruled = partial(Contender, QueuePrice(build_action_set_costs(known, profile)))
     fixed = ruled(rules[FIXED])
 
     def show_policies(title: str, profile: Profile, num_episodes: int, names: Sequence[str]) -> Savings:

@@ -146,8 +146,8 @@ import drlctl
 
 
 class First:
-    def __init__(self, decisions: drlctl.CostModel, catalogue: drlctl.CostModel) -> None:
-        self.decision = catalogue.decisions[0]
+    def __init__(self, decisions: drlctl.CostModel, action set: drlctl.CostModel) -> None:
+        self.decision = action_set.decisions[0]
 
     def decide(self, observation: drlctl.Observation) -> drlctl.Decision:
         return self.decision

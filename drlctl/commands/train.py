@@ -103,7 +103,7 @@ def command(
     from drlctl.workflows.training.site_offer import may_offer
 
     folder = _choose_folder(out, resume=resume, overwrite=overwrite)
-    decisions = None  # the policy's candidates; None: the usual catalogue
+    decisions = None  # the policy's candidates; None: the usual action set
     if measured_site is None:
         chosen, chosen_profile = ensure_pair(chosen, model, profile)
         # A table has no network to serve, and may lack the tier of a default baseline.

@@ -13,7 +13,7 @@ device_policy.py runs a rule as a `Chooser` in the node's process.  It runs a cl
 has the `Chooser`.  So the user's code can neither stall nor end the node, which also stays free of torch.
 
 A chooser gets two cost models, which are tables of each decision's times, bytes and errors.  `decisions` has all allowed decisions, and
-`catalogue` has the at most 64 that are the actions of a learned policy.
+`action_set` has the at most 64 that are the actions of a learned policy.
 """
 
 from __future__ import annotations
@@ -74,18 +74,18 @@ class Chooser:
     `time_factor` of that node.  Only a named rule without a state is built anew for each change.
     """
 
-    def __init__(self, target: str, decisions: CostModel, catalogue: CostModel) -> None:
+    def __init__(self, target: str, decisions: CostModel, action_set: CostModel) -> None:
         """`target`: as on the command line.  Raises InvalidInput if it cannot be imported or made."""
         self._target = target
         self._factory = find_factory(target)
         self._decisions = decisions
-        self._catalogue = catalogue
+        self._action_set = action_set
         self._speeds: dict[Tier, TierSpeed] = {}
         self._factors = [1.0] * len(TIERS)
         """For each tier, its present computing time over that with which the policy was built."""
         self.outcomes: deque[Outcome] = deque()
         """Outcomes that the policy observes before its next decision."""
-        self._make(decisions, catalogue)
+        self._make(decisions, action_set)
 
     def decide(self, observation: Observation, speeds: dict[Tier, TierSpeed]) -> Decision:
         """Decide one request.  Raises InvalidDecision for a choice that is not allowed, and whatever the policy raises."""
@@ -103,7 +103,7 @@ class Chooser:
         # A device with several routes to servers skips this check, because `observation.nodes` describes only one of them.
         if not observation.routes:
             for tier, node, cut in zip(TIERS[1:], observation.nodes[1:], decision.cuts, strict=True):
-                if cut < self._catalogue.exit_ends[decision.exit] and not node.reachable:
+                if cut < self._action_set.exit_ends[decision.exit] and not node.reachable:
                     raise InvalidDecision(f"{decision.label()} needs the {tier}, which the device does not reach")
         return decision
 
@@ -111,18 +111,18 @@ class Chooser:
         """Take in the speeds of the tiers.  Raises InvalidInput if the policy cannot be made with them."""
         if speeds == self._speeds:
             return
-        catalogue = fit_to_speeds(self._catalogue, speeds)
+        action_set = fit_to_speeds(self._action_set, speeds)
         # A rule that has the method `choose` keeps no state between requests.
         is_stateless = find_rule(self._target) and hasattr(self._policy.inner, "choose")
         if is_stateless or speeds.keys() != self._speeds.keys():
-            self._make(fit_to_speeds(self._decisions, speeds), catalogue)
+            self._make(fit_to_speeds(self._decisions, speeds), action_set)
         self._speeds = speeds
-        self._factors = [now_s / made_s for now_s, made_s in zip(_sum_times_s(catalogue), self._times_when_built_s, strict=True)]
+        self._factors = [now_s / made_s for now_s, made_s in zip(_sum_times_s(action_set), self._times_when_built_s, strict=True)]
 
-    def _make(self, decisions: CostModel, catalogue: CostModel) -> None:
-        self._policy = CheckedPolicy(self._target, self._factory, decisions, catalogue)
+    def _make(self, decisions: CostModel, action_set: CostModel) -> None:
+        self._policy = CheckedPolicy(self._target, self._factory, decisions, action_set)
         self._policy.reset(int.from_bytes(os.urandom(3)))  # devices must not draw the same numbers
-        self._times_when_built_s = _sum_times_s(catalogue)
+        self._times_when_built_s = _sum_times_s(action_set)
         self._open: set[int] = set()
         """The requests that this policy has seen, and whose outcomes it has not."""
 
@@ -139,9 +139,9 @@ class ChooserProcess:
     """Whether the child has yet to answer the message of `_asked_at_s`."""
     _asked_at_s: float
 
-    def __init__(self, target: str, decisions: CostModel, catalogue: CostModel, budget_s: float) -> None:
+    def __init__(self, target: str, decisions: CostModel, action_set: CostModel, budget_s: float) -> None:
         """Wait until the chooser is ready.  `budget_s`: the longest wait for a decision.  Raises InvalidInput if it does not start."""
-        self._arguments = (target, decisions, catalogue)
+        self._arguments = (target, decisions, action_set)
         self._budget_s = budget_s
         self.outcomes: deque[Outcome] = deque(maxlen=MAX_OUTCOMES)
         """Outcomes that the policy observes before its next decision."""

@@ -1,6 +1,6 @@
 """The policies on a device, one for each model.  `PolicyLoader` makes a `RunningPolicy` from a release's files, and the node calls it.
 
-A bundle is a trained network with the cost model of its candidate decisions, the catalogue.  A chooser is a rule, class or agent that
+A bundle is a trained network with the cost model of its candidate decisions, the action set.  A chooser is a rule, class or agent that
 decides in place of that network.  Drift means that the measured times or loads are far from those that the policy expects.
 
     a bundle's network            decides in the node's process; during drift the fallback decides in its place
@@ -78,7 +78,7 @@ class RunningPolicy:
         return ""
 
     def keep_to(self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()) -> None:
-        """Choose only what `allowance` permits.  A class or agent keeps its catalogue; the fallback replaces forbidden choices.
+        """Choose only what `allowance` permits.  A class or agent keeps its action set; the fallback replaces forbidden choices.
 
         The network and the fallback also assume `rates`. A chooser keeps those of the build.
         """
@@ -91,10 +91,10 @@ class RunningPolicy:
         errors = zip(self._policy.cost_model.decisions, self._policy.cost_model.mean("expected_error"), strict=True)
         self._degraded = {each: error for each, error in errors if allowance.classify(manifest, each) == LossLevel.DEGRADED}
         with suppress(InvalidInput):  # the policy needs a choice that is no longer allowed, so the device replaces its decisions
-            catalogue = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
+            action_set = _keep_allowed(self._policy.bundle.manifest.cost_model, manifest, allowance)
             present = self.fallback.given
-            if (catalogue.decisions, catalogue.loss_levels) != (present.decisions, present.loss_levels):
-                self.fallback = DriftWatch(catalogue, self._max_drift)
+            if (action_set.decisions, action_set.loss_levels) != (present.decisions, present.loss_levels):
+                self.fallback = DriftWatch(action_set, self._max_drift)
                 if isinstance(self._chooser, Chooser):
                     self._chooser = Chooser(self._policy.chooser, *_list_for_chooser(self._policy, manifest, allowance))
 
@@ -202,20 +202,20 @@ class PolicyLoader:
         policy.bundle.check_built(manifest)
         if policy.warning:
             log.warning("%s", policy.warning)
-        all_decisions, catalogue = _list_for_chooser(policy, manifest, allowance)
+        all_decisions, action_set = _list_for_chooser(policy, manifest, allowance)
         chooser: Chooser | ChooserProcess | None = None
         if find_rule(policy.chooser):
-            chooser = Chooser(policy.chooser, all_decisions, catalogue)
+            chooser = Chooser(policy.chooser, all_decisions, action_set)
         elif policy.chooser:
             target = find_allowed(policy.chooser, self._config.allowed_policies)
-            chooser = ChooserProcess(target, all_decisions, catalogue, self._config.topology.decision_budget_s)
+            chooser = ChooserProcess(target, all_decisions, action_set, self._config.topology.decision_budget_s)
         running = RunningPolicy(policy, max_drift, chooser)
         running.keep_to(manifest, allowance)
         return running
 
 
 def _list_for_chooser(policy: ModelPolicy, manifest: Manifest, allowance: Allowance) -> tuple[CostModel, CostModel]:
-    """The cost models of all allowed decisions, and of those in the catalogue."""
+    """The cost models of all allowed decisions, and of those in the action set."""
     return _keep_allowed(policy.cost_model, manifest, allowance), _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
 
 

@@ -5,7 +5,7 @@ a released policy to a new description or version, and `follow_prices` to give a
 The generalist's bundle has the model's reference times.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
 
 A reference profile has those times, which the host that built the model has measured.  A bundle is a network with the cost model of its
-candidate decisions, the catalogue.  So this module trains nothing: it combines the shipped weights with a catalogue for the model.
+candidate decisions, the action set.  So this module trains nothing: it combines the shipped weights with an action set for the model.
 A chooser is a rule, class or agent that decides in place of the network.
 """
 
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from drlctl.agents.heuristics.generalist import build_generalist
 from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
 from drlctl.agents.own_policies import find_rule
-from drlctl.envs.cost.catalogue import build_general_catalogue
+from drlctl.envs.cost.action_set import build_general_action_set
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import NO_TECHNIQUES, Scenario, load_scenario
 from drlctl.policy.model_policy import ModelPolicy
@@ -62,14 +62,14 @@ def pack_generalist(profile: Profile, scenario: Scenario | None = None, created_
     Links and load never count as drift for it.  `created_at` is stored in its Provenance.
     """
     chosen = scenario or load_scenario(SCENARIO)
-    cost_model = build_general_catalogue(build_all_decisions(profile, chosen))
+    cost_model = build_general_action_set(build_all_decisions(profile, chosen))
     digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
     provenance = Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at)
     return pack_bundle(build_generalist(cost_model, provenance))
 
 
 def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:
-    """The generalist for a reference profile, or a chooser with the generalist's catalogue and all allowed decisions."""
+    """The generalist for a reference profile, or a chooser with the generalist's action set and all allowed decisions."""
     bundle = pack_generalist(profile, scenario)
     if not chooser:
         return ModelPolicy(bundle)
@@ -79,7 +79,7 @@ def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "")
 def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
     """Adapt a policy to another scenario, or to the reference profile of another version.  `tell` gets a line if the policy was trained.
 
-    Trained networks stay.  They score each candidate by its predicted costs, so they fit any catalogue.
+    Trained networks stay.  They score each candidate by its predicted costs, so they fit any action set.
     """
     general = make_general_policy(profile, scenario, policy.chooser)
     trained = policy.bundle.manifest
@@ -90,7 +90,7 @@ def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario
     tell(f"the trained policy for {profile.model} follows this change; `drlctl train --site` may find a better one now")
     fresh = general.bundle.manifest
     manifest = replace(
-        trained, cost_model=keep_learned(trained.cost_model, fresh.cost_model), catalogue_digest=fresh.catalogue_digest, scores={}
+        trained, cost_model=keep_learned(trained.cost_model, fresh.cost_model), action_set_digest=fresh.action_set_digest, scores={}
     )
     return follow_prices(general._replace(bundle=Bundle(manifest=manifest, arrays=policy.bundle.arrays)), scenario, tell)
 

@@ -1,7 +1,7 @@
 """The policy of one model, as a release carries it.  It is only data: the code or the pickle of a chooser never travels.
 
 A release brings models and their policies to the nodes of a site.  A bundle is a trained network with the cost model of its candidate
-decisions, the catalogue.  A chooser is a rule, class or agent that decides in place of that network, and a release has only its name.
+decisions, the action set.  A chooser is a rule, class or agent that decides in place of that network, and a release has only its name.
 `pack_policy` turns a policy into files for a release, and `open_policy` reads them back.
 
 An upgrade rewrites no release. If this version cannot run a released network, each process puts the
@@ -32,11 +32,11 @@ class ModelPolicy(NamedTuple):
     """A bundle, and optionally a rule, class or agent that chooses in place of the bundle's network."""
 
     bundle: Bundle
-    """Its cost model is the catalogue, with which the fallback decides too."""
+    """Its cost model is the action set, with which the fallback decides too."""
     chooser: str = ""
     """The name of the rule, class or agent, from `identify_code` (runtime/config/factories.py); empty if the bundle's network chooses."""
     all_decisions: CostModel | None = None
-    """With a chooser: the cost model of all allowed decisions, because it may choose outside of the catalogue."""
+    """With a chooser: the cost model of all allowed decisions, because it may choose outside of the action set."""
     is_substitute: bool = False
     """Whether the pretrained network stands in for one that an older drlctl has trained."""
 
@@ -114,6 +114,6 @@ def _substitute_pretrained(outdated: OutdatedBundle, files: BundleFiles) -> Bund
     It keeps that bundle's digest and files, so that all versions mean the same policy by them.
     """
     # The pretrained network decides no tau, and no link or load counts as drift for it.
-    catalogue = replace(outdated.cost_model, job=None, link_ranges=(), shortest_gap_s=0.0)
-    bundle = build_generalist(catalogue, replace(outdated.provenance, timesteps=0))
+    action_set = replace(outdated.cost_model, job=None, link_ranges=(), shortest_gap_s=0.0)
+    bundle = build_generalist(action_set, replace(outdated.provenance, timesteps=0))
     return replace(bundle, manifest=replace(bundle.manifest, digest=outdated.digest), files=files)

@@ -102,7 +102,7 @@ class SiteDevice:
         self._profile = pair.profile
         self._model_dir = model_dir
         self._decisions = build_cost_model(pair.profile, pair.scenario)
-        self._catalogue = self._decisions.restrict(candidates)
+        self._action_set = self._decisions.restrict(candidates)
         self._index = index
         self._waits = waits
         self._loaded_seed: int | None = None
@@ -136,13 +136,13 @@ class SiteDevice:
 
     def delegate(self, policy: EvaluatedPolicy, seed: int) -> PlayedEpisode | None:
         """Let the device play an episode.  None if the device may not run this policy; the policy must then decide on this host."""
-        order = PlayEpisode(seed=seed, policy=policy.name, decisions=self._decisions, catalogue=self._catalogue, device=self._index)
+        order = PlayEpisode(seed=seed, policy=policy.name, decisions=self._decisions, action_set=self._action_set, device=self._index)
         if isinstance(policy, Static):
             order = replace(order, policy=policy.decision)
         elif isinstance(policy, BundlePolicy):
             order = replace(order, policy=policy.bundle.files)
-        elif isinstance(policy, QueuePrice):  # None stands for the queue price, with the factors of `catalogue`
-            order = replace(order, policy=None, catalogue=policy.cost_model)
+        elif isinstance(policy, QueuePrice):  # None stands for the queue price, with the factors of `action_set`
+            order = replace(order, policy=None, action_set=policy.cost_model)
         else:
             order = replace(order, policy=identify_code(policy.name))
         self.load(seed)

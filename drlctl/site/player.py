@@ -74,10 +74,10 @@ class PlayEpisode(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     seed: int
     policy: str | Decision | BundleFiles | None
-    """The name of a rule, class or agent, a fixed decision, a bundle, or None for the queue price with the factors of `catalogue`."""
+    """The name of a rule, class or agent, a fixed decision, a bundle, or None for the queue price with the factors of `action_set`."""
     decisions: CostModel
     """The cost model of all allowed decisions."""
-    catalogue: CostModel
+    action_set: CostModel = msgspec.field(name="catalogue")
     """The cost model of the candidates among which a learned policy chooses."""
     device: int
     """Index of the device in the episode."""
@@ -186,16 +186,16 @@ class EpisodePlayer:
 
     def _play(self, system: LiveSystem, order: PlayEpisode) -> PlayedEpisode | None:
         """Play the loaded episode.  Like a released policy, the policy gets the speeds that this device sees."""
-        speeds = read_reported_speeds(self._ask_status().telemetry, order.catalogue.model_version)
+        speeds = read_reported_speeds(self._ask_status().telemetry, order.action_set.model_version)
         decisions = fit_to_speeds(order.decisions, speeds)
-        catalogue = fit_to_speeds(order.catalogue, speeds)
-        fallback = QueuePrice(catalogue)
+        action_set = fit_to_speeds(order.action_set, speeds)
+        fallback = QueuePrice(action_set)
         policy: Policy = fallback
         match order.policy:
             case str(name) if rule := find_rule(name):
-                policy = rule(decisions, catalogue)
+                policy = rule(decisions, action_set)
             case str(name) if name in self._allowed:
-                policy = _AllowedPolicy(name, ChooserProcess(self._allowed[name], decisions, catalogue, PATIENCE_S))
+                policy = _AllowedPolicy(name, ChooserProcess(self._allowed[name], decisions, action_set, PATIENCE_S))
             case str():  # a class or an agent that the operator has not allowed
                 return None
             case Decision() as decision:
@@ -209,7 +209,7 @@ class EpisodePlayer:
             order.seed,
             num_requests=system.num_requests,
             fallback=fallback,
-            rules=OwnerRules(catalogue, decisions),
+            rules=OwnerRules(action_set, decisions),
             count=self._check_wanted,
             device=order.device,
         )

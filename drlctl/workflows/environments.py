@@ -11,7 +11,7 @@ import gymnasium
 from gymnasium.vector import VectorEnv
 from gymnasium.wrappers.vector import TransformReward
 
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
 from drlctl.envs.cost.speeds import fit_to_speeds, read_reported_speeds
 from drlctl.envs.live.system import launch_live
@@ -64,7 +64,7 @@ def make_sim(
     Raises InvalidConfig for the scenario, UnknownModel, and InvalidProfile for a profile that does not fit.
     """
     scenario, profile = load_pair(scenario, profile, model)
-    return OffloadEnv(EventSystem(scenario, profile, split=split), build_catalogue_costs(scenario, profile, split, decisions), **options)
+    return OffloadEnv(EventSystem(scenario, profile, split=split), build_action_set_costs(scenario, profile, split, decisions), **options)
 
 
 def make_sim_vec(
@@ -193,7 +193,7 @@ def make_live_devices(
     requests keep arriving, and the device's fallback decides them.  In both cases the reward has a penalty, the term `slow_agent`.
     """
     scenario, profile = load_pair(scenario, profile, model)
-    cost_model = build_catalogue_costs(scenario, profile, "validation", decisions)
+    cost_model = build_action_set_costs(scenario, profile, "validation", decisions)
     first = launch_live(scenario, profile=profile, split=split, waits=waits)
     try:
         return [OffloadEnv(system, cost_model, **options) for system in (first, *first.other_devices)]

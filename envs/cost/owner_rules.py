@@ -14,7 +14,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import BoolArray, Predictor
 from drlctl.envs.observation_batch import RawState
@@ -103,6 +103,6 @@ def build_owner_rules(scenario: Scenario, profile: Profile, decisions: Sequence[
 
     `choices` of the result begins with `decisions`.  Errors as for `build_cost_model`.
     """
-    actions = build_catalogue_costs(scenario, profile)
+    actions = build_action_set_costs(scenario, profile)
     choices = None if decisions is None else (*decisions, *(each for each in actions.decisions if each not in decisions))
     return OwnerRules(actions, build_cost_model(profile, scenario, choices))

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.action_set import build_action_set
 from drlctl.envs.cost.model import build_cost_model, list_allowed_decisions
 from drlctl.envs.lossy import DEFAULT_CODECS, LossyConfig
 from drlctl.envs.objective import Objective
@@ -72,8 +72,8 @@ def draw_network(profile: Profile, number: int) -> Network:
         for each in list_allowed_decisions(changed, rules)
         if each.cuts[1] == changed.end(each) or (has_cloud and each.cuts[0] == each.cuts[1])
     ]
-    catalogue = build_catalogue(build_cost_model(changed, rules, allowed), NUM_CANDIDATES, samples=720)
-    return Network(changed, lossy, max_similarity, catalogue.decisions)
+    action_set = build_action_set(build_cost_model(changed, rules, allowed), NUM_CANDIDATES, samples=720)
+    return Network(changed, lossy, max_similarity, action_set.decisions)
 
 
 def _vary_stages(profile: Profile, rng: np.random.Generator) -> Profile:

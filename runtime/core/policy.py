@@ -108,7 +108,7 @@ class DevicePolicy(Protocol):
 
     digest: str
     decisions: tuple[Decision, ...]
-    """The policy's catalogue of decisions, including lossy ones that are not allowed now."""
+    """The policy's action set of decisions, including lossy ones that are not allowed now."""
 
     def keep_to(self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()) -> None:
         """Restrict the policy to the decisions that the allowance permits, and assume these rates. Fast if neither has changed."""

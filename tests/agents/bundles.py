@@ -8,7 +8,7 @@ import numpy as np
 
 from drlctl.agents.learned.bundle import Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
-from drlctl.envs.cost.catalogue import build_catalogue, hash_decisions
+from drlctl.envs.cost.action_set import build_action_set, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, STATE_FIELDS
 from drlctl.envs.simulation.compiled.simulator import VectorSim
@@ -19,10 +19,10 @@ from tests.envs.profiles import make_profile, make_scenario
 
 @lru_cache(maxsize=1)
 def cost_models() -> tuple[CostModel, CostModel]:
-    """The cost models of all valid decisions and of the catalogue."""
+    """The cost models of all valid decisions and of the action set."""
     scenario = make_scenario()
     everything = build_cost_model(make_profile(scenario), scenario)
-    return everything, build_catalogue(everything, samples=2000)
+    return everything, build_action_set(everything, samples=2000)
 
 
 def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:
@@ -35,7 +35,7 @@ def make_bundle(seed: int = 0, hidden_size: int = 32) -> Bundle:
         algorithm="ppo",
         network=shape,
         feature_schema=SCHEMA,
-        catalogue_digest=hash_decisions(cost_model.decisions),
+        action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         provenance=Provenance(
             scenario="congested", seed=seed, timesteps=0, profile_digest="0" * 64, created_at="2026-01-01T00:00:00+00:00"

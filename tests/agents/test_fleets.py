@@ -14,7 +14,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.configs import Algorithm, DQNConfig
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import CANDIDATE, Encoder
@@ -37,7 +37,7 @@ def price_of_second(model: CostModel) -> float:
 
 
 def test_a_decision_pays_for_the_time_that_others_lose() -> None:
-    model = replace(build_catalogue_costs(*resolve("grocery", None)), fleet_factors=FleetFactors(edge=2.0, wan=3.0, cloud=5.0))
+    model = replace(build_action_set_costs(*resolve("grocery", None)), fleet_factors=FleetFactors(edge=2.0, wan=3.0, cloud=5.0))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.uplink_rate_bytes_per_s = raw.wan_rate_bytes_per_s = 1e6
@@ -53,7 +53,7 @@ def test_a_crowd_is_priced_before_it_has_sent_a_job() -> None:
 
     At the 11th request the margin is 0.1625 + 0.15 / 4 + (e - 1 + 1) / e deadlines.  The edge's queue costs 450 % more.
     """
-    model = replace(build_catalogue_costs(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1625, first_margin=np.e - 1))
+    model = replace(build_action_set_costs(*resolve("grocery", None)), fleet_factors=FleetFactors(margin=0.1625, first_margin=np.e - 1))
     raw = RawState.empty(1)
     raw.deadline_s = 0.75
     raw.arrival_rate_per_s = 3.0

@@ -13,7 +13,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.training.train import train
 from drlctl.agents.tuning import goal_prices
 from drlctl.cli import app
-from drlctl.envs.cost.catalogue import build_catalogue_costs, sample_states
+from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.features.encoder import Encoder
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario, override_settings
@@ -36,11 +36,11 @@ def _episodes_are_short(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_policy_sees_prices_as_it_sees_weights_in_any_unit() -> None:
     """A miss costs 3.8 in this scenario."""
     scenario, profile = resolve("congested", None)
-    model = build_catalogue_costs(scenario, profile)
+    model = build_action_set_costs(scenario, profile)
     weights = {"latency_per_s": 400, "miss": 100 + 2 * 380, "error": 200, "energy_per_joule": 20 + 0.5 * 380}
     dearer = override_settings(scenario, [f"objective.{name}={weight}" for name, weight in weights.items()])
     raw = sample_states(model, 50, np.random.default_rng(0))
-    expected = Encoder(build_catalogue_costs(dearer, profile, decisions=model.decisions)).encode(raw)
+    expected = Encoder(build_action_set_costs(dearer, profile, decisions=model.decisions)).encode(raw)
     raw.prices = np.tile([[2.0], [0.0], [0.5]], 50)
     for found, wanted in zip(Encoder(model).encode(raw)[:3], expected, strict=False):
         np.testing.assert_allclose(found, wanted, atol=1e-3)

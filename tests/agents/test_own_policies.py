@@ -10,7 +10,7 @@ import pytest
 
 from drlctl.agents import own_policies
 from drlctl.agents.own_policies import import_policies
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.simulation.event_driven.system import EventSystem
@@ -24,7 +24,7 @@ from drlctl.runtime.messages import Decision
 class Fixed:
     name = "fixed"
     cuts = (0, 7)
-    def __init__(self, decisions, catalogue): pass
+    def __init__(self, decisions, action set): pass
     def reset(self, seed): pass
     def decide(self, observation):
         return Decision(model=observation.model, variant="int8", cuts=self.cuts, exit=2)
@@ -32,8 +32,8 @@ class Fixed:
 class Wrong(Fixed):
     cuts = (0, 9)
 
-def nothing(decisions, catalogue): return None
-def broken(decisions, catalogue, more): return None
+def nothing(decisions, action set): return None
+def broken(decisions, action set, more): return None
 """
 
 
@@ -51,7 +51,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_own_policies_are_checked() -> None:
     """A valid policy decides every request; a wrong decision is an error that has the nearest valid one."""
     scenario, profile = resolve("congested", None)
-    models = build_cost_model(profile, scenario), build_catalogue_costs(scenario, profile)
+    models = build_cost_model(profile, scenario), build_action_set_costs(scenario, profile)
     system = EventSystem(scenario, profile, split="test")
     made = import_policies(["own_rules:Fixed", "own_rules:Wrong, tau 5", "greedy"])
     assert list(made) == ["own_rules:Fixed", "own_rules:Wrong"]

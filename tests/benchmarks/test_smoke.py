@@ -25,7 +25,7 @@ from benchmarks.__main__ import find_benchmarks
 from benchmarks.network.namespaces import why_impossible
 from benchmarks.policies.in_process import Federated
 from drlctl.cli import app
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.experiments.pretraining.worlds import World
@@ -170,7 +170,7 @@ def tiny_worlds(run: Run) -> Callable[..., dict[str, Pair]]:
 
 
 def test_pretrained(run: Run) -> None:
-    tiny = SimpleNamespace(world=World(*resolve("tiny.toml", None), build_catalogue_costs(*resolve("tiny.toml", None)).decisions))
+    tiny = SimpleNamespace(world=World(*resolve("tiny.toml", None), build_action_set_costs(*resolve("tiny.toml", None)).decisions))
     assert "| fine-tuned |" in run("pretrained --fine-tune 96", select_judged=lambda _: [tiny], NUM_EPISODES=4)
 
 

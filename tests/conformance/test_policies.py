@@ -115,9 +115,9 @@ def test_the_registry_is_sorted() -> None:
 def test_random_draws_differ_between_seeds() -> None:
     """Another seed gives other random decisions, and all unmasked candidates are drawn."""
     policy = MAKERS["random"]()
-    _, catalogue = cost_models()
+    _, action_set = cost_models()
     policy.reset(1)
     first = [policy.decide(make_observation()) for _ in range(500)]
     policy.reset(2)
     assert [policy.decide(make_observation()) for _ in range(500)] != first
-    assert set(first) == set(compress(catalogue.decisions, Encoder(catalogue).encode_one(make_observation()).mask[0]))
+    assert set(first) == set(compress(action_set.decisions, Encoder(action_set).encode_one(make_observation()).mask[0]))

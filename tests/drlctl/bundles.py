@@ -11,7 +11,7 @@ import numpy as np
 
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
 from drlctl.agents.learned.network import NetworkShape
-from drlctl.envs.cost.catalogue import hash_decisions
+from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS
@@ -58,7 +58,7 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
         network=shape,
         tau_network=of_taus,
         feature_schema=get_schema(cost_model),
-        catalogue_digest=hash_decisions(cost_model.decisions),
+        action_set_digest=hash_decisions(cost_model.decisions),
         cost_model=cost_model,
         weights_sha256=hashlib.sha256(b"").hexdigest(),
         provenance=Provenance(scenario="congested", seed=seed, timesteps=0, profile_digest="", created_at="2026-01-01T00:00:00+00:00"),

@@ -17,7 +17,7 @@ from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorder
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, TrainingConfig
@@ -87,7 +87,7 @@ def make_pair(varied_share: float = 0.0) -> Pair:
 
 @lru_cache
 def true_model() -> CostModel:
-    return build_catalogue_costs(*make_pair())
+    return build_action_set_costs(*make_pair())
 
 
 def rule_bundle(cost_model: CostModel | None = None, made_at: str = "2020-01-01T00:00:00+00:00", scenario: str = "congested") -> Bundle:

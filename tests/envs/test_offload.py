@@ -20,7 +20,7 @@ from stable_baselines3.common.env_checker import check_env as check_env_for_sb3
 
 import drlctl
 import drlctl.envs
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
 from drlctl.envs.make import resolve
@@ -64,8 +64,8 @@ class Breaking(EventSystem):
 
 @pytest.fixture(scope="module")
 def cost_model() -> CostModel:
-    """The cost model of the catalogue for `congested`."""
-    return build_catalogue_costs(busy_scenario(), make_profile(), "validation")
+    """The cost model of the action set for `congested`."""
+    return build_action_set_costs(busy_scenario(), make_profile(), "validation")
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def test_the_same_seed_is_the_same_episode(env: OffloadEnv) -> None:
 def test_a_broken_system_truncates() -> None:
     """If the system fails, `step` truncates the episode and puts the reason in `info`."""
     system = Breaking(4)
-    env = OffloadEnv(system, build_catalogue_costs(busy_scenario(), make_profile(), "validation"))
+    env = OffloadEnv(system, build_action_set_costs(busy_scenario(), make_profile(), "validation"))
     env.reset(seed=1)
     for _ in range(4):
         assert not env.step(np.int64(0))[3]

@@ -22,7 +22,7 @@ from drlctl.agents.own_policies import import_policies
 from drlctl.agents.policy import Policy
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.console.output import note
-from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.action_set import build_action_set
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.live.system import launch_live
@@ -53,8 +53,8 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
     """Make the `Matchup` of these policies, which is valid inside the `with` block.  No node starts yet.
 
     `scenario` comes from `adapt_for_evaluation`; `names` are policies (policies.py), to which the bundle is added.
-    Each heuristic chooses among all valid decisions or those of the catalogue, as it is defined.
-    The devices' fallback is the queue price on the catalogue.
+    Each heuristic chooses among all valid decisions or those of the action set, as it is defined.
+    The devices' fallback is the queue price on the action set.
     With a bundle, the nodes are a site that has released it, and the device decides.
     Raises InvalidInput for an unknown name, InvalidBundle for a bundle that cannot decide here, InvalidProfile for a model that is only a
     table.  A bundle that was trained for another scenario is reported.
@@ -70,9 +70,9 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
         other_hardware = bundle.manifest.provenance.hardware.list_differences(derive_hardware(scenario, profile))
         note(*bundle.compare_origin(scenario.name, all_decisions), *other_hardware)
     learned_tau = make_learned_rule(bundle, scenario) if bundle is not None else None
-    catalogue = choose_candidates(all_decisions, [bundle] if bundle is not None else [])
-    simulated = make_policies(heuristics, scenario, profile, all_decisions, catalogue)
-    fallback = QueuePrice(catalogue)
+    action_set = choose_candidates(all_decisions, [bundle] if bundle is not None else [])
+    simulated = make_policies(heuristics, scenario, profile, all_decisions, action_set)
+    fallback = QueuePrice(action_set)
     if bundle is not None and scenario.job is None:
         best = _find_best_heuristic(scenario, profile, simulated, fallback)
     else:
@@ -81,7 +81,7 @@ def open_live_matchup(scenario: Scenario, profile: Profile, names: Sequence[str]
     names = [name for name in names if name.partition(", ")[0] in (*simulated, LEARNED)]
     tau_rules = make_tau_rules(names, scenario, profile)
     with contextlib.ExitStack() as stack:
-        cost_model_file = stack.enter_context(stage_cost_model(catalogue))
+        cost_model_file = stack.enter_context(stage_cost_model(action_set))
         # The simulator and the live nodes get the same policies, except that a live device runs the bundle itself.
         live: dict[str, Policy | OnDevice] = dict(simulated)
         make_system = partial(launch_live, scenario, profile=profile, split=SPLIT, entry=NODE_ENTRY, cost_model=str(cost_model_file))
@@ -127,7 +127,7 @@ def find_heuristics(names: Sequence[str], scenario: Scenario, others: Sequence[s
 
 
 def make_policies(
-    names: set[str], scenario: Scenario, profile: Profile, all_decisions: CostModel, catalogue: CostModel
+    names: set[str], scenario: Scenario, profile: Profile, all_decisions: CostModel, action_set: CostModel
 ) -> dict[str, Policy]:
     """Heuristics by name, without those that the scenario's limit for what may leave the device forbids."""
     factories = {**HEURISTICS, **import_policies(names)}
@@ -137,9 +137,9 @@ def make_policies(
             if name in ONE_SERVER:
                 policies[name] = _give_best_server(name, scenario, profile, all_decisions)
             elif name in TUNED:
-                policies[name] = TUNED[name](scenario, profile, catalogue)
+                policies[name] = TUNED[name](scenario, profile, action_set)
             else:
-                policies[name] = factories[name](all_decisions, catalogue)
+                policies[name] = factories[name](all_decisions, action_set)
         except InvalidDecision:
             if scenario.workload.max_similarity >= 1:
                 raise
@@ -171,7 +171,7 @@ def _skips_edge(decision: Decision, cost_model: CostModel) -> bool:
 
 
 def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> CostModel:
-    """The candidate decisions of the heuristics: those of the bundles, if all have the same, or else the scenario's catalogue."""
+    """The candidate decisions of the heuristics: those of the bundles, if all have the same, or else the scenario's action set."""
     trained = {bundle.manifest.cost_model.decisions for bundle in bundles}
     if others := set[Decision]().union(*trained) - set(all_decisions.decisions):
         raise InvalidDecision(
@@ -180,7 +180,7 @@ def choose_candidates(all_decisions: CostModel, bundles: Sequence[Bundle]) -> Co
         )
     if len(trained) == 1:
         return all_decisions.restrict(trained.pop())
-    return build_catalogue(all_decisions)
+    return build_action_set(all_decisions)
 
 
 def make_record_sources(scenario: Scenario, profile: Profile, all_decisions: CostModel, directory: Path | None = None) -> RecordSources:

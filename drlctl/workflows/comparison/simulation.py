@@ -25,7 +25,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import OwnPolicy, make_trainings
 from drlctl.agents.policy import Policy
 from drlctl.console.output import note
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.scenario import Scenario
 from drlctl.experiments.results.columns import join_episodes
@@ -146,9 +146,9 @@ def _list_training_seeds(whole: SimulatedPart) -> dict[str, Sequence[int]]:
 
 def _make_released_policy(bundle: Bundle | None, profile: Profile, scenario: Scenario) -> BundlePolicy:
     """The bundle, or else the generalist, as it decides after a release with the scenario's goals."""
-    catalogue = build_catalogue_costs(scenario, profile)
-    bundle = bundle or make_generalist(catalogue).bundle
-    return BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, catalogue)))
+    action_set = build_action_set_costs(scenario, profile)
+    bundle = bundle or make_generalist(action_set).bundle
+    return BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, action_set)))
 
 
 def simulate_parts(parts: Sequence[SimulatedPart], *, ray: str, progress: Progress) -> Simulated:
@@ -215,11 +215,13 @@ def _name_bundles(part: SimulatedPart) -> dict[str, tuple[str, list[Bundle]]]:
 def make_part_policies(part: SimulatedPart, decisions: CostModel) -> dict[str, list[EvaluatedPolicy]]:
     """Name -> the policy for each of its training seeds."""
     scenario = part.scenario
-    catalogue = choose_candidates(decisions, list(part.bundles.values()))
-    made: dict[str, Sequence[Policy]] = {name: make_trainings(name, targets, decisions, catalogue) for name, targets in part.own.items()}
-    made |= {name: [policy] for name, policy in make_policies(_find_heuristics(part), scenario, part.profile, decisions, catalogue).items()}
+    action_set = choose_candidates(decisions, list(part.bundles.values()))
+    made: dict[str, Sequence[Policy]] = {name: make_trainings(name, targets, decisions, action_set) for name, targets in part.own.items()}
+    made |= {
+        name: [policy] for name, policy in make_policies(_find_heuristics(part), scenario, part.profile, decisions, action_set).items()
+    }
     if CLAIRVOYANT in part.names:
-        made[CLAIRVOYANT] = [Clairvoyant(scenario, part.profile, catalogue.decisions, part.seeds)]
+        made[CLAIRVOYANT] = [Clairvoyant(scenario, part.profile, action_set.decisions, part.seeds)]
 
     rules = make_tau_rules(part.names, scenario, part.profile)
     policies: dict[str, list[EvaluatedPolicy]] = {}

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from drlctl.agents.own_policies import OwnPolicy, is_function, resolve_own
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, override_settings
 from drlctl.experiments.results.runs import RunFolder, create_run
@@ -69,7 +69,7 @@ def evaluate_sweep(
 
 
 def _check_same_actions(key: str, pairs: Sequence[Pair]) -> None:
-    if len({build_catalogue_costs(*pair).decisions for pair in pairs}) > 1:
+    if len({build_action_set_costs(*pair).decisions for pair in pairs}) > 1:
         raise InvalidInput(
             f"{key} changes the action set, so a function's actions would mean other decisions for each value; give"
             " `drlctl.as_policy(function, env)` with the environment of its training"

@@ -32,7 +32,7 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.tuning.rules import TUNED
 from drlctl.controller.recorder import MAX_RECORDED_DEVICES, Recorded, read_by_device
-from drlctl.envs.cost.catalogue import build_catalogue_costs, hash_decisions
+from drlctl.envs.cost.action_set import build_action_set_costs, hash_decisions
 from drlctl.envs.cost.model import list_allowed_decisions
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds, read_reported_speeds
 from drlctl.envs.job_config import JobConfig
@@ -106,7 +106,7 @@ class MeasuredSite(NamedTuple):
         measured = zip(TIERS, profile.speeds or (), strict=True)
         speeds = {tier: TierSpeed(speed, profile.machines[tier].cores.number) for tier, speed in measured}
         fitted = bundle.replace_cost_model(fit_to_speeds(bundle.manifest.cost_model.restrict(decisions), speeds))
-        return replace(fitted, manifest=replace(fitted.manifest, catalogue_digest=hash_decisions(decisions)))
+        return replace(fitted, manifest=replace(fitted.manifest, action_set_digest=hash_decisions(decisions)))
 
     @property
     def live_profile(self) -> Profile:
@@ -300,4 +300,4 @@ def _describe(scenario: Scenario, profile: Profile, devices: Sequence[Timeline],
 def tune_rule(name: str, site: Path, model: str) -> str:
     """Tune a rule in the world of a site's model, and return the text by which a release names it.  Raises as `fit_site_world`."""
     scenario, profile = fit_site_world(site, model).pair
-    return format_tuned(TUNED[name](scenario, profile, build_catalogue_costs(scenario, profile)))
+    return format_tuned(TUNED[name](scenario, profile, build_action_set_costs(scenario, profile)))

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.objective import JobProgress, OwnPrice, price_job
 from drlctl.envs.observation_batch import JOB_ROW, RawState
 from drlctl.envs.scenario import Scenario
@@ -53,7 +53,7 @@ class VectorSim:
     """N simulated environments.  It needs numba.
 
     `split`: part of the data set that the inputs are drawn from.
-    `decisions`: the decisions of the actions; by default the scenario's catalogue.
+    `decisions`: the decisions of the actions; by default the scenario's action set.
     `expected_error`: use expected errors in place of the measured answer to each input.  This reduces the variance of the rewards.
     `pool_size`: the number of device episodes that a reset draws.  Later episodes combine them.
     `own_price`: the price of requests in place of the scenario's objective.
@@ -75,7 +75,7 @@ class VectorSim:
         varied_share: float = 0.0,
     ) -> None:
         self._varied_share = varied_share
-        self.cost_model = build_catalogue_costs(scenario, profile, split, decisions)
+        self.cost_model = build_action_set_costs(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.num_requests
         self.num_envs = num_envs

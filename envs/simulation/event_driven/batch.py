@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.objective import CONSTRAINED, JobProgress, OutcomeQuantities, OwnPrice, price_job, price_terms
 from drlctl.envs.observation_batch import RawState
@@ -48,7 +48,7 @@ class EventSim:
         varied_share: float = 0.0,
     ) -> None:
         self._varied_share = varied_share
-        self.cost_model = build_catalogue_costs(scenario, profile, split, decisions)
+        self.cost_model = build_action_set_costs(scenario, profile, split, decisions)
         self.decisions = self.cost_model.decisions
         self.num_requests = scenario.num_requests
         self.num_envs = num_envs

@@ -39,11 +39,11 @@ def test_mu_linucb_leaves_a_slow_edge() -> None:
 
 def test_linucb_begins_as_the_queue_price_and_learns() -> None:
     """Its first decision is that of the queue price.  After bad outcomes of that decision it takes another one."""
-    _, catalogue = cost_models()
-    policy = LinUCB(catalogue)
+    _, action_set = cost_models()
+    policy = LinUCB(action_set)
     policy.ALPHA = 0.0
     first = policy.decide(make_observation(request_id=0))
-    assert first == HEURISTICS["queue-price"](catalogue, catalogue).decide(make_observation())
+    assert first == HEURISTICS["queue-price"](action_set, action_set).decide(make_observation())
     decisions = [first]
     for index in range(1, 200):
         policy.observe(Outcome(request_id=index - 1, status="expired", latency_s=1.0, deadline_s=1.0))

@@ -15,7 +15,7 @@ from drlctl.agents.heuristics.generalist import WEIGHTS, make_generalist
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork, price_first_feature
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.envs.cost.catalogue import build_catalogue_costs, sample_states
+from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.features.encoder import CANDIDATE, STATE_FIELDS
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
@@ -90,7 +90,7 @@ def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> No
 def test_prices_in_other_units_change_no_decision() -> None:
     """All weights of the objective times 7 mean the same problem."""
     scenario, profile = resolve("congested", None)
-    model = build_catalogue_costs(scenario, profile)
+    model = build_action_set_costs(scenario, profile)
     dearer = {name: 7 * getattr(model.objective, name) for name in model.objective.__struct_fields__}
     other = msgspec.structs.replace(model, objective=msgspec.structs.replace(model.objective, **dearer))
     states = sample_states(model, 200, np.random.default_rng(0))

@@ -131,11 +131,11 @@ def test_edgent_takes_the_deepest_exit_in_time() -> None:
 @pytest.mark.slow
 def test_greedy_takes_the_least_predicted_cost() -> None:
     """Greedy takes the reachable candidate with the least predicted cost."""
-    _, catalogue = cost_models()
-    policy, predictor = _policy("greedy"), Predictor(catalogue)
+    _, action_set = cost_models()
+    policy, predictor = _policy("greedy"), Predictor(action_set)
     for observation in record_observations(200):
         prediction = predictor.predict_one(observation)
-        decided = prediction.cost[catalogue.find(policy.decide(observation))]
+        decided = prediction.cost[action_set.find(policy.decide(observation))]
         assert decided == pytest.approx(prediction.cost[prediction.allowed].min())
 
 
@@ -249,8 +249,8 @@ def test_the_bandwidth_threshold_is_where_the_edge_gets_cheaper() -> None:
 @pytest.mark.usefixtures("_as_published")
 def test_extended_rules_use_every_candidate() -> None:
     """Extended Neurosurgeon is greedy without what it ignores; extended Edgent takes the most accurate candidate in time."""
-    _, catalogue = cost_models()
-    predictor = Predictor(catalogue)
+    _, action_set = cost_models()
+    predictor = Predictor(action_set)
     ignored = {"device__backlog_s": 0.0, "uplink__outstanding_bytes": 0}
     busy = {"device__backlog_s": 0.3, "uplink__outstanding_bytes": 100_000}
     for rate, deadline_s in itertools.product(np.geomspace(2e4, 1e7, 9), (0.01, 0.05, 0.3)):
@@ -259,7 +259,7 @@ def test_extended_rules_use_every_candidate() -> None:
             make_observation(**given, **ignored)
         )
         got = predictor.predict_one(make_observation(**given))
-        decided, error = catalogue.find(_policy("edgent-extended").decide(make_observation(**given))), catalogue.mean("expected_error")
+        decided, error = action_set.find(_policy("edgent-extended").decide(make_observation(**given))), action_set.mean("expected_error")
         in_time = got.latency_s <= deadline_s
         if in_time.any():
             assert error[decided] == error[in_time].min()
@@ -269,9 +269,9 @@ def test_extended_rules_use_every_candidate() -> None:
 
 def test_the_receding_horizon_lets_queues_grow_and_shrink() -> None:
     """Two decisions that keep a tier busy longer than the gap between requests leave a queue; the plan's cost is the sum over requests."""
-    _, catalogue = cost_models()
-    on_device = next(d for d in catalogue.decisions if d.cuts == (END, END) and d.exit == 2 and d.variant == "fp32")
-    only = catalogue.restrict([on_device])
+    _, action_set = cost_models()
+    on_device = next(d for d in action_set.decisions if d.cuts == (END, END) and d.exit == 2 and d.variant == "fp32")
+    only = action_set.restrict([on_device])
     policy, device_s, gap_s = RecedingHorizon(only), only.device_s[0], 0.01
     observation = make_observation(arrival_rate_per_s=1 / gap_s, device__backlog_s=0.005, deadline_s=only.deadline_s)
     backlogs = [0.005 + index * (device_s - gap_s) for index in range(NUM_LATER + 1)]
@@ -280,10 +280,10 @@ def test_the_receding_horizon_lets_queues_grow_and_shrink() -> None:
 
 
 def test_the_receding_horizon_plans_later_requests_at_the_prices_of_the_goals() -> None:
-    _, catalogue = cost_models()
-    sent = next(d for d in catalogue.decisions if d.cuts == (0, END))
-    policy = RecedingHorizon(catalogue.restrict([sent]))
-    raw = RawState.from_observation(make_observation(deadline_s=catalogue.deadline_s))
+    _, action_set = cost_models()
+    sent = next(d for d in action_set.decisions if d.cuts == (0, END))
+    policy = RecedingHorizon(action_set.restrict([sent]))
+    raw = RawState.from_observation(make_observation(deadline_s=action_set.deadline_s))
     free, own_free = policy.values(raw)[0, 0], policy.predictor.run(raw).cost[0, 0]
     raw.prices = np.array([[0.0], [1e-4], [0.0]])
     assert policy.values(raw)[0, 0] - free == pytest.approx((NUM_LATER + 1) * (policy.predictor.run(raw).cost[0, 0] - own_free), rel=1e-3)

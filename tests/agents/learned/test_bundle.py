@@ -204,7 +204,7 @@ def test_deeply_nested_manifests_are_refused(path: Path) -> None:
     [
         ({"schema": 1}, "schema"),
         ({"feature_schema": "somethingelse"}, "features"),
-        ({"catalogue_digest": "0" * 64}, "action set"),
+        ({"action_set_digest": "0" * 64}, "action set"),
         ({"weights_sha256": "0" * 64}, "corrupt"),
     ],
 )
@@ -282,9 +282,9 @@ def test_a_model_with_other_stages_is_refused(path: Path) -> None:
         bundle.check_exits(tuple(end + 1 for end in ends))
 
 
-def test_another_catalogue_is_refused(path: Path) -> None:
-    """A bundle is refused for a catalogue on which it was not trained."""
+def test_another_action_set_is_refused(path: Path) -> None:
+    """A bundle is refused for an action set on which it was not trained."""
     bundle = load_bundle(path)
-    bundle.check_catalogue(bundle.manifest.catalogue_digest)
+    bundle.check_action_set(bundle.manifest.action_set_digest)
     with pytest.raises(InvalidBundle, match="action set"):
-        bundle.check_catalogue("0" * 64)
+        bundle.check_action_set("0" * 64)

@@ -23,7 +23,7 @@ from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, 
 from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NAME, CurvePoint
 from drlctl.agents.training.train import TrainResult, train
 from drlctl.agents.tuning.held_out import Chooser, HeldOut
-from drlctl.envs.cost.catalogue import hash_decisions
+from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.vector_env import OffloadVectorEnv
@@ -82,7 +82,7 @@ def test_a_run_leaves_a_deployable_bundle(run: Run) -> None:
     assert bundle.manifest == run.result.bundle.manifest
     assert bundle.manifest.algorithm == run.algo
     assert bundle.manifest.provenance.timesteps == 512
-    assert bundle.manifest.catalogue_digest == hash_decisions(cost_models()[1].decisions)
+    assert bundle.manifest.action_set_digest == hash_decisions(cost_models()[1].decisions)
     policy = BundlePolicy(bundle)
     decided: set[Decision] = {policy.decide(observation) for observation in record_observations(50)}
     assert decided <= set(cost_models()[1].decisions)
@@ -219,7 +219,7 @@ def test_a_finished_run_is_not_trained_again(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_resuming_for_another_catalogue_is_refused(run: Run) -> None:
+def test_resuming_for_another_action_set_is_refused(run: Run) -> None:
     """A run folder cannot be resumed with other candidates."""
     with pytest.raises(InvalidBundle, match="action set"):
         _train(run.folder, run.algo, resume=True, decisions=cost_models()[1].decisions[::-1])

@@ -10,7 +10,7 @@ from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tuned import format_tuned, parse_tuned
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.agents.tuning.queue_factors import add_queue_factors, extend_rule, simulate_mean_costs, tune_factors, tune_plain_rule
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import USUAL_QUEUE_FACTORS, load_scenario
@@ -31,8 +31,8 @@ def test_tuned_factors_cost_less_on_other_episodes() -> None:
     scenario, profile = _congested()
     tuned = add_queue_factors(scenario, profile)
     assert add_queue_factors(tuned, profile) is tuned
-    decisions = build_catalogue_costs(tuned, profile).decisions
-    assert build_catalogue_costs(tuned, profile).queue_factors == tuned.queue_factors
+    decisions = build_action_set_costs(tuned, profile).decisions
+    assert build_action_set_costs(tuned, profile).queue_factors == tuned.queue_factors
     episodes = HeldOut(tuned, profile, decisions, 64, first_seed=0)
     others = simulate_mean_costs(scenario, profile, decisions, np.array([(1, 1, 1), (0, 0, 0)]), range(64))
     assert episodes.evaluate_policy(QueuePrice(episodes.cost_model)).mean() < others.min()
@@ -42,12 +42,12 @@ def test_tuned_factors_cost_less_on_other_episodes() -> None:
 def test_the_extended_rule_is_kept_where_it_saves_cost() -> None:
     """ResNet-50 in bursts of more than twice its capacity."""
     scenario, profile = resolve(load_scenario(RESNET, settings=[EXACT]), None)
-    decisions = build_catalogue_costs(scenario, profile).decisions
+    decisions = build_action_set_costs(scenario, profile).decisions
     plain = tune_plain_rule(scenario, profile, decisions)
     extended = extend_rule(plain, profile, decisions)
 
     episodes = HeldOut(scenario, profile, decisions, 64)
-    rules = [QueuePrice(build_catalogue_costs(each, profile, decisions=decisions)) for each in (plain, extended)]
+    rules = [QueuePrice(build_action_set_costs(each, profile, decisions=decisions)) for each in (plain, extended)]
     sent = [parse_tuned(format_tuned(rule), episodes.cost_model, episodes.cost_model) for rule in rules]  # as a device gets them
     of_plain, of_extended = (episodes.evaluate_policy(rule).mean() for rule in sent)
     assert of_extended < 0.99 * of_plain
@@ -56,7 +56,7 @@ def test_the_extended_rule_is_kept_where_it_saves_cost() -> None:
 def test_acknowledgements_make_up_for_rare_heartbeats() -> None:
     """They report the edge's queue, so the rule costs hardly more with one heartbeat a second than with five."""
     costs = [
-        simulate_mean_costs(*each, build_catalogue_costs(*each).decisions, np.array([USUAL_QUEUE_FACTORS]), range(64))[0]
+        simulate_mean_costs(*each, build_action_set_costs(*each).decisions, np.array([USUAL_QUEUE_FACTORS]), range(64))[0]
         for each in (_congested(telemetry_period_s=1.0), _congested(telemetry_period_s=0.2))
     ]
     assert costs[0] < 1.1 * costs[1]
@@ -67,12 +67,12 @@ def test_factors_far_from_the_start_are_found() -> None:
     """In `grocery-private`, the tuned rule is within 2 % of the best of a grid around the optimum."""
     scenario, profile = resolve("grocery-private", None)
     scenario = replace(scenario, workload=replace(scenario.workload, num_requests=60))
-    decisions = build_catalogue_costs(scenario, profile).decisions
+    decisions = build_action_set_costs(scenario, profile).decisions
     factors = np.array([tune_factors(scenario, profile, decisions), *((device, 0.5, edge) for device in (3, 5) for edge in (20, 60))])
     costs = simulate_mean_costs(scenario, profile, decisions, factors, range(64))
     assert costs[0] < 1.02 * costs[1:].min()
 
 
 def test_a_device_of_version_0_3_can_read_the_plain_rule() -> None:
-    text = format_tuned(QueuePrice(build_catalogue_costs(*_congested()), "queue-price-tuned"))
+    text = format_tuned(QueuePrice(build_action_set_costs(*_congested()), "queue-price-tuned"))
     assert text == "queue-price-tuned [[1.3,0.25,3.0],null]"

@@ -12,7 +12,7 @@ from stable_baselines3.common.vec_env import DummyVecEnv, VecFrameStack, VecNorm
 
 import drlctl
 from drlctl.agents.wrappers.replay import take_row
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.offload import OffloadEnv
 from drlctl.envs.scenario import override_settings
@@ -40,7 +40,7 @@ class Spy:
 def _make(decisions: Any = None, **options: Any) -> Any:
     """The default environment on the inputs of an evaluation."""
     scenario, profile = resolve(SHORT, None)
-    cost_model = build_catalogue_costs(scenario, profile, decisions=decisions)
+    cost_model = build_action_set_costs(scenario, profile, decisions=decisions)
     return OffloadEnv(EventSystem(scenario, profile, split=SPLIT), cost_model, **options)
 
 

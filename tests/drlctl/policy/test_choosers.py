@@ -41,7 +41,7 @@ from drlctl.runtime.messages import Decision
 pathlib.Path(__file__).with_suffix(".ran").touch()
 
 class Own:
-    def __init__(self, decisions, catalogue):
+    def __init__(self, decisions, action set):
         self.ended = []
         self.slowest_s = max(decisions.edge_s)
 
@@ -156,8 +156,8 @@ def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: st
 
 
 def test_an_evaluated_class_falls_back_as_a_released_one_does(target: str) -> None:
-    catalogue = open_policy("any", pack_files()).bundle.manifest.cost_model
-    policy = _AllowedPolicy("own", choosers.ChooserProcess(target, catalogue, catalogue, 60.0))
+    action_set = open_policy("any", pack_files()).bundle.manifest.cost_model
+    policy = _AllowedPolicy("own", choosers.ChooserProcess(target, action_set, action_set, 60.0))
     with pytest.raises(NoDecision, match="needs the edge"):
         policy.decide(make_observation(model=MANIFEST.model, edge__reachable=False))
     policy.process._budget_s = 0.01
@@ -173,9 +173,9 @@ def test_a_choice_that_needs_an_absent_tier_is_not_sent() -> None:
 
 def test_a_tuned_rule_takes_its_constants_to_the_device() -> None:
     policy = open_policy("any", pack_files())
-    catalogue = policy.bundle.manifest.cost_model
+    action_set = policy.bundle.manifest.cost_model
     busy = replace(SEEN, arrival_rate_per_s=5.0)
-    prices = [QueuePrice(replace(catalogue, queue_factors=factors), "queue-price-tuned") for factors in ((1e4, 0, 0), (0, 1e4, 1e4))]
+    prices = [QueuePrice(replace(action_set, queue_factors=factors), "queue-price-tuned") for factors in ((1e4, 0, 0), (0, 1e4, 1e4))]
     assert prices[0].decide(busy) != prices[1].decide(busy)
     for rule in (*prices, Static("best-fixed", policy.cost_model.decisions[2])):
         assert load(format_tuned(rule)).decide(busy).decision == rule.decide(busy)

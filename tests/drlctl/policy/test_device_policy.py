@@ -134,7 +134,7 @@ def start_both() -> tuple[RunningPolicy, ...]:
 @pytest.mark.slow
 @settings(max_examples=200)
 @given(observation=_observation)
-def test_every_observation_gets_a_decision_of_the_catalogue_or_none(observation: Observation) -> None:
+def test_every_observation_gets_a_decision_of_the_action_set_or_none(observation: Observation) -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(observation), type=Observation) == observation
     for policy in start_both():
         decision = policy.decide(observation).decision

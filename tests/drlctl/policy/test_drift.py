@@ -15,7 +15,7 @@ from drlctl.controller.page.explanation import explain
 from drlctl.controller.page.snapshot import take_snapshot
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import SILENT_S, Supervisor
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.envs.cost.ranges import LinkRange
 from drlctl.policy.drift import DriftWatch, compare_link_times
@@ -103,7 +103,7 @@ def test_a_slow_link_is_drift_within_seconds_and_only_for_its_device(caplog: pyt
 
 
 def after_varied_training() -> tuple[Supervisor, World]:
-    supervisor = Supervisor(released(rule_bundle(build_catalogue_costs(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
+    supervisor = Supervisor(released(rule_bundle(build_action_set_costs(*make_pair(varied_share=0.5)))), Metrics(lambda: True))
     return supervisor, device_of(supervisor, b"first")
 
 

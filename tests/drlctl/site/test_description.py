@@ -22,7 +22,7 @@ from PIL import Image
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.controller.candidate import LoadedRelease
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
 from drlctl.experiments.studies.fit.run import TrainedVersion
@@ -498,7 +498,7 @@ def test_nothing_that_the_owner_has_set_is_lost(versions: list[Path], tmp_path_f
 def test_a_site_allows_the_actions_of_an_agent_from_the_environment(tmp_path: Path, digits_model: Path) -> None:
     """Also after a change of the description."""
     scenario, profile = resolve("congested", None)
-    actions = set(build_catalogue_costs(scenario, profile).decisions)
+    actions = set(build_action_set_costs(scenario, profile).decisions)
     prepare_site(tmp_path, "tcp://127.0.0.1:7003", "127.0.0.1:0")
     first, _ = publish(tmp_path, [digits_model], description=scenario, choosers={"digits-cnn": "agent.zip@0123456789ab"})
     second, _ = publish(tmp_path, settings=["workload.deadline_s=0.3"])

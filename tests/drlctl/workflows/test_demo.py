@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
 from drlctl.envs.stress_episode import write_stress_episode
@@ -32,7 +32,7 @@ def test_a_quick_demo_is_shorter_and_nothing_else() -> None:
 @pytest.mark.slow
 def test_the_default_needs_no_profiling_and_offers_all_actions() -> None:
     scenario, profile = resolve("demo", None)
-    actions = build_catalogue_costs(scenario, profile)
+    actions = build_action_set_costs(scenario, profile)
     assert actions.job.step_s == pytest.approx(load_shipped_profile("digits-cnn").job.step_s * 0.2 / 0.06)
     assert min(each.cuts[0] for each in actions.decisions) == 2
     assert len({(each.variant, each.exit) for each in actions.decisions}) == 6

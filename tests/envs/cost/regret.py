@@ -1,4 +1,4 @@
-"""Regret of the catalogue of at most 64 candidate decisions, relative to all valid decisions."""
+"""Regret of the action set of at most 64 candidate decisions, relative to all valid decisions."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from drlctl.envs.cost.catalogue import TINY_COST, sample_costs
+from drlctl.envs.cost.action_set import TINY_COST, sample_costs
 from drlctl.envs.cost.model import CostModel
 
 

@@ -6,7 +6,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.action_set import build_action_set
 from drlctl.envs.cost.exit_paths import FACTS, find_right_answers, list_exit_paths
 from drlctl.envs.cost.model import CostModel, build_cost_model, list_valid_decisions
 from drlctl.envs.cost.predictor import Predictor
@@ -134,13 +134,13 @@ def test_every_technique_is_enumerated_once(model: CostModel, scenario: Scenario
 
 
 @pytest.mark.slow
-def test_the_catalogue_covers_techniques(model: CostModel) -> None:
+def test_the_action_set_covers_techniques(model: CostModel) -> None:
     """With codecs and early exits, 64 members have a mean regret of at most 0.5 %."""
-    catalogue = build_catalogue(model, samples=4000)
-    assert len(catalogue.decisions) <= 64
-    assert regret(model, [model.find(one) for one in catalogue.decisions], 4000, seed=1_000_003)[0] <= 0.005
-    assert {one.codec for one in catalogue.decisions} > {"identity"}
-    assert any(one.early_exit for one in catalogue.decisions)
+    action_set = build_action_set(model, samples=4000)
+    assert len(action_set.decisions) <= 64
+    assert regret(model, [model.find(one) for one in action_set.decisions], 4000, seed=1_000_003)[0] <= 0.005
+    assert {one.codec for one in action_set.decisions} > {"identity"}
+    assert any(one.early_exit for one in action_set.decisions)
 
 
 def test_what_was_not_measured_is_refused(scenario: Scenario) -> None:

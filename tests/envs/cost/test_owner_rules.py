@@ -13,7 +13,7 @@ import drlctl
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.selection import Static
 from drlctl.agents.tuning.held_out import HeldOut
-from drlctl.envs.cost.catalogue import build_catalogue_costs, sample_states
+from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.owner_rules import OwnerRules, build_owner_rules
 from drlctl.envs.cost.predictor import Predictor
@@ -51,7 +51,7 @@ def observe(pair: Pair) -> Observation:
 
 
 def test_exactly_the_decisions_that_the_predictor_forbids_are_replaced_by_allowed_ones() -> None:
-    actions = build_catalogue_costs(*resolve(load_scenario("congested", settings=[DEGRADES, 'lossy.always=["exits"]']), None))
+    actions = build_action_set_costs(*resolve(load_scenario("congested", settings=[DEGRADES, 'lossy.always=["exits"]']), None))
     rng = np.random.default_rng(0)
     raw = sample_states(actions, 2000, rng)
     raw.edge_reachable = raw.cloud_reachable = 1.0
@@ -75,7 +75,7 @@ def test_the_twin_keeps_the_placement_the_tau_and_the_route(idle: Pair) -> None:
 
 def test_a_decision_outside_the_action_set_is_replaced_too(idle: Pair) -> None:
     outside = replace(INT8, cuts=(4, 6))
-    actions = build_catalogue_costs(*idle)
+    actions = build_action_set_costs(*idle)
     assert outside not in actions
     twin = build_owner_rules(*idle).enforce_one(observe(idle), outside)
     assert twin in actions
@@ -111,7 +111,7 @@ def test_the_single_environment_carries_out_and_charges_the_twin(idle: Pair) -> 
 @pytest.mark.parametrize("event_driven", [False, True])
 def test_simulated_evaluations_carry_out_the_twin_and_report_it(idle: Pair, event_driven: bool) -> None:
     policies = {each.variant: [Static(each.variant, each)] for each in (INT8, FP32)}
-    fallback = QueuePrice(build_catalogue_costs(*idle))
+    fallback = QueuePrice(build_action_set_costs(*idle))
     results = simulate(*idle, policies, [1], fallback, event_driven=event_driven).results
     int8, fp32 = (measure(results[name], Figures) for name in policies)
     assert (int8["replaced_fraction"], fp32["replaced_fraction"]) == (1.0, 0.0)
@@ -144,7 +144,7 @@ def test_no_constant_or_mask_ignoring_policy_gains_by_breaking_a_rule(name: str)
     """All policies play the same episodes side by side: the queue price and greedy, with and without the mask, and each constant."""
     num_episodes = 8
     scenario, profile = load_with_degradation(name)
-    actions = build_catalogue_costs(scenario, profile)
+    actions = build_action_set_costs(scenario, profile)
     num_policies = 4 + actions.num_decisions
     env = OffloadVectorEnv(scenario, profile, num_policies * num_episodes, shaping=False, pool_size=1)
     carried_out = env.sim.step = Mock(wraps=env.sim.step)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drlctl.envs.cost.catalogue import sample_states
+from drlctl.envs.cost.action_set import sample_states
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.envs.features.encoder import BOUND, CANDIDATE, CANDIDATE_FIELDS, STATE, STATE_FIELDS, Encoder, Features

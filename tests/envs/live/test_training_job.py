@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.training_job import TrainingJob
 from drlctl.envs.features.encoder import STATE_FIELDS
 from drlctl.envs.features.job import JOB_FIELDS
@@ -67,7 +67,7 @@ def system(digits_model: Path) -> Iterator[LiveSystem]:
 @pytest.mark.long
 def test_requests_and_rounds_share_an_episode(system: LiveSystem) -> None:
     """Requests and training rounds run at the same time, decided values of tau take effect, and progress is rewarded."""
-    env = OffloadEnv(system, build_catalogue_costs(brief(), known(), "validation"))
+    env = OffloadEnv(system, build_action_set_costs(brief(), known(), "validation"))
     features, _ = env.reset(seed=1)
     outcomes, training, taus, counts = list[Outcome](), 0.0, list[int](), list[float]()
     assert system.job is not None

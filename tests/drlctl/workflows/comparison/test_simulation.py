@@ -205,8 +205,8 @@ OWN_GREEDY = """
 from drlctl.agents.heuristics.greedy import Greedy
 
 class Own:
-    def __init__(self, decisions, catalogue):
-        self.decide = Greedy(catalogue).decide
+    def __init__(self, decisions, action set):
+        self.decide = Greedy(action set).decide
 """
 
 

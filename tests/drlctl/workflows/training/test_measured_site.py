@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import save_bundle
 from drlctl.controller.recorder import Recorder
-from drlctl.envs.cost.catalogue import hash_decisions
+from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
@@ -56,9 +56,9 @@ def test_the_world_has_the_description_and_the_busy_members_and_shows_a_worse_po
     assert any(notice.startswith("left out: device quiet") for notice in found.notices)
 
     released = found.policy.bundle
-    catalogue = released.manifest.cost_model
-    first_exits = catalogue.restrict([decision for decision in catalogue.decisions if decision.exit == 0])
-    inaccurate = replace(released.manifest, cost_model=first_exits, catalogue_digest=hash_decisions(first_exits.decisions))
+    action_set = released.manifest.cost_model
+    first_exits = action_set.restrict([decision for decision in action_set.decisions if decision.exit == 0])
+    inaccurate = replace(released.manifest, cost_model=first_exits, action_set_digest=hash_decisions(first_exits.decisions))
     worse = replace(released, manifest=inaccurate)
     for in_use, trained, is_offered in ((worse, released, True), (released, released, False), (released, worse, False)):
         save_bundle(trained, tmp_path / "trained")

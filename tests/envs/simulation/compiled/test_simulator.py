@@ -220,8 +220,8 @@ def test_errors_may_be_expectations() -> None:
     assert (realised.cost[~answered] == expected.cost[~answered]).all()
 
 
-def test_the_catalogue_is_the_default() -> None:
-    """By default, actions are the catalogue's decisions."""
+def test_the_action_set_is_the_default() -> None:
+    """By default, actions are the action set's decisions."""
     sim = VectorSim(busy_scenario(), make_profile(), 1)
     assert 1 < len(sim.decisions) <= 64
     assert sim.decisions == sim.cost_model.decisions

@@ -11,7 +11,7 @@ import pytest
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.tau_rules import DecreasingTau, ThresholdTau
 from drlctl.agents.learned.policy import BundlePolicy
-from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.action_set import build_action_set
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.job_config import make_adaptive_tau, make_decided_tau, make_fixed_tau
@@ -55,7 +55,7 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     """Greedy with three rules for tau, on the simulator."""
     scenario, profile = problem()
     every = build_cost_model(profile, scenario)
-    greedy = Greedy(every.restrict(build_catalogue(every, samples=500).decisions))
+    greedy = Greedy(every.restrict(build_action_set(every, samples=500).decisions))
     rules = {FAST: make_fixed_tau(scenario.fit, 1), ADAPTIVE: msgspec.structs.replace(make_adaptive_tau(scenario.fit), phi=5e-5)}
     policies: dict[str, EvaluatedPolicy] = {OWN: greedy} | {
         name: WithTau(name=name, policy=greedy, tau=rule) for name, rule in rules.items()
@@ -126,7 +126,7 @@ def test_replays_follow_the_rule_too(results: tuple[Summary, list[Record]]) -> N
 def test_rules_for_tau_cost_alike_in_both_simulators() -> None:
     """The rules that a controller applies change tau, in the compiled simulator as in the loop of live episodes."""
     scenario, profile = problem()
-    greedy = Greedy(build_catalogue(build_cost_model(profile, scenario), samples=500))
+    greedy = Greedy(build_action_set(build_cost_model(profile, scenario), samples=500))
     rules = {"fixed": None, "decreasing": DecreasingTau(BESIDE.taus, 5, 2.1, 0.2), "threshold": ThresholdTau((1, 1, 5, 5), 1e5, 40.0)}
     policies = {
         name: [WithTau(name=name, policy=greedy, tau=make_decided_tau(scenario.fit, 20), rule=rule)] for name, rule in rules.items()

@@ -11,7 +11,7 @@ import pytest
 from drlctl.agents.heuristics import HEURISTICS
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.policy import NoDecision, Policy
-from drlctl.envs.cost.catalogue import build_catalogue_costs
+from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.make import resolve
 from drlctl.envs.observation_batch import RawState
@@ -59,7 +59,7 @@ def short() -> Pair:
 @pytest.mark.parametrize("name", ["greedy", "cloud-only"])
 def test_both_simulators_give_the_same_table(short: Pair, name: str) -> None:
     """A policy has the same costs and quantities whether it decides requests together or one by one."""
-    policy = HEURISTICS[name](build_cost_model(short.profile, short.scenario), build_catalogue_costs(*short))
+    policy = HEURISTICS[name](build_cost_model(short.profile, short.scenario), build_action_set_costs(*short))
     together, one_by_one = (simulate(*short, {name: [each]}, SEEDS, policy) for each in (policy, OneByOne(policy)))
     assert (together.simulator, one_by_one.simulator) == ("compiled", "event-driven")
     for column, values in together.results[name].columns.items():
@@ -90,11 +90,11 @@ def test_all_policies_run_in_the_same_simulator() -> None:
     """Copies of greedy that the compiled simulator cannot run cost exactly as much as greedy, with the runtime's overheads."""
     scenario, profile = resolve("congested", None)
     scenario = msgspec.structs.replace(scenario, workload=msgspec.structs.replace(scenario.workload, num_requests=30))
-    catalogue = build_catalogue_costs(scenario, profile)
-    greedy = Greedy(catalogue)
-    observing = Observing(catalogue)
+    action_set = build_action_set_costs(scenario, profile)
+    greedy = Greedy(action_set)
+    observing = Observing(action_set)
     alone = simulate(scenario, profile, {"greedy": [greedy]}, SEEDS, greedy)
-    for copy in (OneByOne(greedy), Undecided(catalogue), observing):
+    for copy in (OneByOne(greedy), Undecided(action_set), observing):
         simulator, results = simulate(scenario, profile, {"greedy": [greedy], "copy": [copy]}, SEEDS, greedy)
         assert simulator == "event-driven"
         assert np.array_equal(results["copy"].columns["cost"], results["greedy"].columns["cost"])
@@ -107,7 +107,7 @@ def test_the_bound_follows_its_plan_in_both_simulators(short: Pair, monkeypatch:
     """Also if the compiled one runs the episodes in several groups."""
     monkeypatch.setattr("drlctl.experiments.studies.policies.simulated.NUM_TOGETHER", 2)
     scenario = msgspec.structs.replace(short.scenario, queue_factors=(1.0, 0.3, 6.0))
-    bound = Clairvoyant(scenario, short.profile, build_catalogue_costs(*short).decisions, SEEDS)
+    bound = Clairvoyant(scenario, short.profile, build_action_set_costs(*short).decisions, SEEDS)
     fast, slow = (simulate(*short, {"bound": [bound]}, SEEDS, bound, event_driven=flag) for flag in (False, True))
     assert (fast.simulator, slow.simulator) == ("compiled", "event-driven")
     assert fast.results["bound"].columns["cost"] == pytest.approx(slow.results["bound"].columns["cost"], abs=1e-6)
@@ -147,7 +147,7 @@ def test_trainings_are_one_row_with_a_longer_interval(short: Pair) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("event_driven", [False, True])
 def test_progress_names_a_policy_and_advances_while_it_runs(short: Pair, event_driven: bool) -> None:
-    greedy = Greedy(build_catalogue_costs(*short))
+    greedy = Greedy(build_action_set_costs(*short))
     steps = []
     simulate(*short, {"greedy": [greedy]}, SEEDS, greedy, event_driven=event_driven, progress=lambda *told: steps.append(told))
     shares = [share for _, share in steps]
@@ -160,7 +160,7 @@ def test_a_model_without_labels_has_no_accuracy(short: Pair) -> None:
     scenario, labelled = short
     all_correct = dict.fromkeys(("validation", "test"), (1.0,) * len(labelled.exit_ends))
     variants = {name: msgspec.structs.replace(info, accuracy=all_correct) for name, info in labelled.variants.items()}
-    policy = HEURISTICS["greedy"](build_cost_model(labelled, scenario), build_catalogue_costs(*short))
+    policy = HEURISTICS["greedy"](build_cost_model(labelled, scenario), build_action_set_costs(*short))
     for profile in (labelled, msgspec.structs.replace(labelled, variants=variants)):
         results = simulate(scenario, profile, {"greedy": [policy]}, SEEDS, policy).results["greedy"]
         assert (compute_accuracy(results) is not None) == (profile is labelled)

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from drlctl.agents.heuristics import HEURISTICS
-from drlctl.envs.cost.catalogue import build_catalogue
+from drlctl.envs.cost.action_set import build_action_set
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.owner_rules import build_owner_rules
 from drlctl.envs.scenario import EvaluationConfig
@@ -29,8 +29,8 @@ def results(tmp_path_factory: pytest.TempPathFactory) -> tuple[Summary, list[Rec
     scenario = adapt_for_evaluation(msgspec.structs.replace(shipped, evaluation=EvaluationConfig(seeds=SEEDS, num_requests=30)))
     profile = make_profile(scenario)
     every = build_cost_model(profile, scenario)
-    catalogue = every.restrict(build_catalogue(every, samples=500).decisions)
-    policies = {name: make(every, catalogue) for name, make in HEURISTICS.items()}
+    action_set = every.restrict(build_action_set(every, samples=500).decisions)
+    policies = {name: make(every, action_set) for name, make in HEURISTICS.items()}
     matchup = Matchup(
         scenario=scenario,
         policies=policies,

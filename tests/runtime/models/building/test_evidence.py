@@ -14,7 +14,7 @@ from onnx import numpy_helper
 from PIL import Image
 
 from drlctl.commands.model_text import print_added
-from drlctl.envs.cost import catalogue
+from drlctl.envs.cost import action_set
 from drlctl.envs.scenario import load_scenario
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
@@ -101,7 +101,7 @@ def list_choices(folder: Path, *settings: str) -> set[str]:
     manifest = Engine(find_model(folder)).manifest
     scenario = load_scenario("local", settings=settings)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(catalogue, "MAX_DECISIONS", sys.maxsize)  # a selection would depend on the measured times
+        patch.setattr(action_set, "MAX_DECISIONS", sys.maxsize)  # a selection would depend on the measured times
         policy = RunningPolicy(ModelPolicy(generalist_bundle(find_model(folder), scenario)))
     policy.keep_to(manifest, scenario.allowance)
     return {name_choice(find_techniques(manifest, each)) for each in policy.fallback.cost_model.decisions} - {""}

@@ -1,4 +1,4 @@
-"""Tests of the catalogue of candidate decisions."""
+"""Tests of the action set of candidate decisions."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.envs.cost.catalogue import (
+from drlctl.envs.cost.action_set import (
     LEAST_GAIN,
     MAX_DECISIONS,
     _choose_decisions,
     _cover,
-    build_catalogue,
-    build_catalogue_costs,
-    build_general_catalogue,
+    build_action_set,
+    build_action_set_costs,
+    build_general_action_set,
     hash_decisions,
     list_always_included,
     sample_prices,
@@ -35,8 +35,8 @@ MODEL = build_cost_model(make_profile(), make_fixed_scenario())
 
 
 @pytest.fixture(scope="module")
-def catalogue() -> CostModel:
-    return build_catalogue(MODEL)
+def action_set() -> CostModel:
+    return build_action_set(MODEL)
 
 
 def brute_force_regret(model: CostModel, chosen: tuple[Decision, ...], samples: int, seed: int, priced: bool) -> np.ndarray:
@@ -57,17 +57,17 @@ def brute_force_regret(model: CostModel, chosen: tuple[Decision, ...], samples: 
 
 
 @pytest.mark.long
-def test_coverage_against_brute_force(catalogue: CostModel) -> None:
-    """The catalogue's mean regret over 10,000 new states is at most 0.5 %, with and without prices on shared resources."""
-    assert len(catalogue.decisions) < MODEL.num_decisions
+def test_coverage_against_brute_force(action_set: CostModel) -> None:
+    """The action set's mean regret over 10,000 new states is at most 0.5 %, with and without prices on shared resources."""
+    assert len(action_set.decisions) < MODEL.num_decisions
     for priced in (True, False):
-        assert brute_force_regret(MODEL, catalogue.decisions, 10_000, seed=777, priced=priced).mean() <= 0.005
+        assert brute_force_regret(MODEL, action_set.decisions, 10_000, seed=777, priced=priced).mean() <= 0.005
 
 
 @pytest.mark.slow
-def test_reported_regret_is_brute_forces(catalogue: CostModel) -> None:
+def test_reported_regret_is_brute_forces(action_set: CostModel) -> None:
     """`regret` agrees with the brute-force computation."""
-    chosen = catalogue.decisions[:6]
+    chosen = action_set.decisions[:6]
     mean, worst = regret(MODEL, [MODEL.find(decision) for decision in chosen], 3000, seed=5)
     losses = brute_force_regret(MODEL, chosen, 3000, seed=5, priced=True)
     assert mean == pytest.approx(losses.mean(), rel=1e-2)
@@ -77,8 +77,8 @@ def test_reported_regret_is_brute_forces(catalogue: CostModel) -> None:
 
 @pytest.mark.parametrize("limit", [6, 8, 12, MAX_DECISIONS])
 def test_always_included_and_within_the_limit(limit: int) -> None:
-    """Every catalogue has device-, edge- and cloud-only for the full fp32 model, and device-only for every exit."""
-    decisions = build_catalogue(MODEL, limit=limit, samples=2000).decisions
+    """Every action set has device-, edge- and cloud-only for the full fp32 model, and device-only for every exit."""
+    decisions = build_action_set(MODEL, limit=limit, samples=2000).decisions
     assert len(decisions) <= limit
     assert len(set(decisions)) == len(decisions)
     for exit, cuts in ((0, (3, 3)), (1, (5, 5)), (2, (7, 7)), (2, (0, 7)), (2, (0, 0))):
@@ -88,8 +88,8 @@ def test_always_included_and_within_the_limit(limit: int) -> None:
 @pytest.mark.slow
 def test_more_members_lose_less() -> None:
     """Mean regret falls as the limit rises."""
-    catalogues = [build_catalogue(MODEL, limit=limit, samples=2000) for limit in (5, 6, 7, 8, 16)]
-    regrets = [regret(MODEL, [MODEL.find(decision) for decision in each.decisions], 2000, seed=1)[0] for each in catalogues]
+    action_sets = [build_action_set(MODEL, limit=limit, samples=2000) for limit in (5, 6, 7, 8, 16)]
+    regrets = [regret(MODEL, [MODEL.find(decision) for decision in each.decisions], 2000, seed=1)[0] for each in action_sets]
     assert regrets == sorted(regrets, reverse=True)
     assert regrets[0] > 10 * regrets[-1]
 
@@ -111,13 +111,13 @@ def test_greedy_chooses_as_exhaustive_evaluation_would() -> None:
 
 
 @pytest.mark.slow
-def test_the_same_arguments_give_the_same_catalogue(catalogue: CostModel) -> None:
-    """The same arguments give the same catalogue and digest."""
+def test_the_same_arguments_give_the_same_action_set(action_set: CostModel) -> None:
+    """The same arguments give the same action set and digest."""
     _choose_decisions.cache_clear()
-    again = build_catalogue(MODEL)
-    assert again == catalogue
-    assert hash_decisions(again.decisions) == hash_decisions(catalogue.decisions)
-    indices = [MODEL.find(decision) for decision in catalogue.decisions]
+    again = build_action_set(MODEL)
+    assert again == action_set
+    assert hash_decisions(again.decisions) == hash_decisions(action_set.decisions)
+    indices = [MODEL.find(decision) for decision in action_set.decisions]
     assert indices == sorted(indices)
 
 
@@ -127,17 +127,17 @@ def test_an_action_means_the_same_on_every_split(name: str) -> None:
     """Cost models for both splits have the same decisions in the same order, with different accuracies."""
     scenario = msgspec.structs.replace(load_scenario(name), job=None)  # the shipped profile has only the demo's job
     profile = load_shipped_profile(scenario.model)
-    validation, test = (build_catalogue_costs(scenario, profile, split) for split in ("validation", "test"))
+    validation, test = (build_action_set_costs(scenario, profile, split) for split in ("validation", "test"))
     assert test.decisions == validation.decisions
     assert test == build_cost_model(profile, scenario, validation.decisions, "test") != validation
 
 
-def test_digest_is_of_the_decisions_and_their_order(catalogue: CostModel) -> None:
+def test_digest_is_of_the_decisions_and_their_order(action_set: CostModel) -> None:
     """The digest depends on the members and their order, and stays the same across versions."""
-    decisions = catalogue.decisions
-    copy = msgspec.json.decode(msgspec.json.encode(catalogue), type=CostModel)
-    assert hash_decisions(copy.decisions) == hash_decisions(catalogue.decisions) == hash_decisions(list(decisions))
-    assert hash_decisions(decisions[::-1]) != hash_decisions(catalogue.decisions) != hash_decisions(decisions[:-1])
+    decisions = action_set.decisions
+    copy = msgspec.json.decode(msgspec.json.encode(action_set), type=CostModel)
+    assert hash_decisions(copy.decisions) == hash_decisions(action_set.decisions) == hash_decisions(list(decisions))
+    assert hash_decisions(decisions[::-1]) != hash_decisions(action_set.decisions) != hash_decisions(decisions[:-1])
     known = (Decision(model="m", variant="fp32", cuts=(0, 2), exit=0),)
     assert hash_decisions(known) == "74f8d1a4e4d3a2005b8a12bf3bd0ec80afa1bfb673da0a3716e83b61750b4cf5"
 
@@ -156,7 +156,7 @@ def test_sampled_states_are_plausible() -> None:
     assert 0.9 < raw.edge_reachable.mean() < 1.0
 
 
-def test_a_new_term_without_a_weight_leaves_the_catalogue(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_term_without_a_weight_leaves_the_action_set(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new term of the objective does not change the sampled factors of the others."""
     before = sample_prices(MODEL, 100, np.random.default_rng(0))
     monkeypatch.setitem(TERMS, "new", Term("wan_per_byte", "wan_bytes"))
@@ -169,13 +169,13 @@ def test_a_new_term_without_a_weight_leaves_the_catalogue(monkeypatch: pytest.Mo
 
 
 def test_a_term_with_a_weight_plays_a_part() -> None:
-    """Another weight of the objective changes the catalogue."""
+    """Another weight of the objective changes the action set."""
     model = msgspec.structs.replace(MODEL, objective=Objective(wan_per_byte=1e-3))
-    assert build_catalogue(model, limit=12, samples=2000).decisions != build_catalogue(MODEL, limit=12, samples=2000).decisions
+    assert build_action_set(model, limit=12, samples=2000).decisions != build_action_set(MODEL, limit=12, samples=2000).decisions
 
 
 def test_without_a_weight_of_latency_the_queues_still_have_a_price() -> None:
-    """Otherwise the catalogue lacks the decisions that spare a thin link or a busy edge."""
+    """Otherwise the action set lacks the decisions that spare a thin link or a busy edge."""
     model = msgspec.structs.replace(MODEL, objective=Objective(latency_per_s=0.0))
     assert (sample_prices(model, 100, np.random.default_rng(0)).per_s.max(axis=1) > 1).all()
 
@@ -183,16 +183,16 @@ def test_without_a_weight_of_latency_the_queues_still_have_a_price() -> None:
 def test_impossible_requests_are_refused() -> None:
     """A limit below the number of required members, and zero samples, raise InvalidInput."""
     with pytest.raises(InvalidInput, match="limit >= 5"):
-        build_catalogue(MODEL, limit=4)
+        build_action_set(MODEL, limit=4)
     with pytest.raises(InvalidInput, match="samples >= 1"):
-        build_catalogue(MODEL, samples=0)
+        build_action_set(MODEL, samples=0)
 
 
-def test_a_cost_model_without_the_usual_members_has_a_catalogue() -> None:
-    """A catalogue can be built if none of the required members exists."""
+def test_a_cost_model_without_the_usual_members_has_a_action_set() -> None:
+    """An action set can be built if none of the required members exists."""
     remote = MODEL.restrict([d for d in MODEL.decisions if d.variant == "int8" and d.cuts[0] < MODEL.exit_ends[d.exit]][:20])
-    catalogue = build_catalogue(remote, limit=4, samples=500)
-    assert 1 <= len(catalogue.decisions) <= 4
+    action_set = build_action_set(remote, limit=4, samples=500)
+    assert 1 <= len(action_set.decisions) <= 4
 
 
 @pytest.mark.slow
@@ -201,9 +201,9 @@ def test_thousands_of_decisions_are_few_enough() -> None:
     profile = make_deep_profile(42)
     assert len(list_valid_decisions(profile)) == 1892
     model = build_cost_model(profile, make_fixed_scenario())
-    catalogue = build_catalogue(model, samples=2000)
-    assert len(catalogue.decisions) <= MAX_DECISIONS
-    assert regret(model, [model.find(one) for one in catalogue.decisions], 2000, seed=1_000_003)[0] <= 0.005
+    action_set = build_action_set(model, samples=2000)
+    assert len(action_set.decisions) <= MAX_DECISIONS
+    assert regret(model, [model.find(one) for one in action_set.decisions], 2000, seed=1_000_003)[0] <= 0.005
     assert model.num_decisions == 1892
 
 
@@ -211,6 +211,6 @@ def test_thousands_of_decisions_are_few_enough() -> None:
 def test_degradation_keeps_each_variant_and_exact_partitions_although_losses_seem_free() -> None:
     scenario, profile = resolve("congested", None)
     every = build_cost_model(profile, msgspec.structs.replace(scenario, lossy=LossyConfig(under_pressure=("all",))))
-    chosen = build_general_catalogue(msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths), 10).decisions
+    chosen = build_general_action_set(msgspec.structs.replace(every, expected_error=(0.0,) * every.num_exit_paths), 10).decisions
     assert {each.variant for each in chosen if each.cuts == (0, profile.num_stages)} == set(profile.variants)
     assert sum(not find_techniques(profile, each) for each in chosen) > 3

@@ -1,6 +1,6 @@
-"""The catalogue: at most 64 of the valid decisions, chosen for low regret over many sampled states.
+"""The action set: at most 64 of the valid decisions, chosen for low regret over many sampled states.
 
-The catalogue is the action space of a learned policy.  A decision's regret in a state is its cost / the least cost there - 1.
+The action set is the action space of a learned policy.  A decision's regret in a state is its cost / the least cost there - 1.
 
 The sampled states cover many link rates, queues, ages of reports, and deadlines.  Sampled factors scale the terms of the price.  Sampled
 prices per second of device, uplink and edge stand for the delay of later requests, which a learned policy takes into account.
@@ -49,13 +49,13 @@ _MAX_PAIRS = 20_000_000
 """Largest number of (state, decision) pairs in the greedy choice.  With very many decisions it uses fewer states."""
 _NUM_DRAWN_FIRST = 7
 """The factors of the first 7 terms are drawn before the prices, and those of later terms after them.  So a new term changes no other
-random number, and no catalogue of a scenario in which it has no weight."""
+random number, and no action set of a scenario in which it has no weight."""
 _SYSTEMS = tuple(itertools.product((0.02, 0.1, 0.5), (2.0, 6.0, 20.0), (1.0, 4.0)))
 """The systems for which actions are chosen: the device's time in seconds, the edge's speed-up, and the deadline relative to that time."""
 _CLOUD_SPEEDUP = 3.0
 """Relative to the edge."""
 _SLOWDOWNS = ((0.1, 1.0, 5.0, 30.0), (0.05, 1.0, 5.0), (0.05, 1.0))
-"""Slowdown factors of device, edge and cloud that a catalogue for unknown machines covers."""
+"""Slowdown factors of device, edge and cloud that an action set for unknown machines covers."""
 _LARGER_FILES = (1.0, 10.0, 100.0)
 """Factors by which an application's image files may be larger than the model's examples."""
 _FEW_JOULES = 0.1
@@ -69,10 +69,10 @@ def hash_decisions(decisions: Sequence[Decision]) -> str:
     return hashlib.sha256(msgspec.json.encode(tuple(decisions))).hexdigest()
 
 
-def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000) -> CostModel:
+def build_action_set(cost_model_all: CostModel, limit: int = MAX_DECISIONS, samples: int = 10_000) -> CostModel:
     """The cost model of at most `limit` of the decisions, in their order.  Load, links, speeds and deadline have no influence.
 
-    The catalogue always contains the decisions from `list_always_included`.  Raises InvalidInput if `limit` is smaller than their number.
+    The action set always contains the decisions from `list_always_included`.  Raises InvalidInput if `limit` is smaller than their number.
     """
     always = list_always_included(cost_model_all)
     if limit < max(1, len(always)) or samples < 1:
@@ -82,7 +82,7 @@ def build_catalogue(cost_model_all: CostModel, limit: int = MAX_DECISIONS, sampl
 
 @functools.lru_cache(maxsize=16)
 def _choose_decisions(cost_model: CostModel, limit: int, samples: int) -> tuple[Decision, ...]:
-    """The catalogue's decisions.  Choosing takes up to seconds, and each simulator and policy of a run asks again."""
+    """The action set's decisions.  Choosing takes up to seconds, and each simulator and policy of a run asks again."""
     num = max(1, min(samples, _MAX_PAIRS // cost_model.num_decisions) // len(_SYSTEMS))
     regrets = [_sample_regrets(_move_to_system(cost_model, *system), num, seed) for seed, system in enumerate(_SYSTEMS)]
     indices = _cover(np.hstack(regrets), list_always_included(cost_model), limit)
@@ -98,8 +98,8 @@ def _move_to_system(cost_model: CostModel, device_s: float, edge_speedup: float,
     return replace(moved, deadline_s=deadline_s, objective=objective)
 
 
-def build_general_catalogue(cost_model_all: CostModel, samples: int = 100) -> CostModel:
-    """Build a catalogue for unknown machine speeds and image sizes, from `samples` states for each of many combinations of them."""
+def build_general_action_set(cost_model_all: CostModel, samples: int = 100) -> CostModel:
+    """Build an action set for unknown machine speeds and image sizes, from `samples` states for each of many combinations of them."""
     if cost_model_all.num_decisions <= MAX_DECISIONS:
         return cost_model_all
     relative = [
@@ -110,21 +110,21 @@ def build_general_catalogue(cost_model_all: CostModel, samples: int = 100) -> Co
     return cost_model_all.restrict([cost_model_all.decisions[index] for index in indices])
 
 
-def build_catalogue_costs(
+def build_action_set_costs(
     scenario: Scenario, profile: Profile, split: str = "validation", decisions: Sequence[Decision] | None = None
 ) -> CostModel:
-    """The cost model of `decisions` (default: the scenario's catalogue), with accuracies on `split`.
+    """The cost model of `decisions` (default: the scenario's action set), with accuracies on `split`.
 
-    The catalogue is always chosen with accuracies on the validation split, so that an action is the same decision on every split.
+    The action set is always chosen with accuracies on the validation split, so that an action is the same decision on every split.
     Errors as for `build_cost_model`.
     """
     if decisions is None:
-        decisions = build_catalogue(build_cost_model(profile, scenario)).decisions
+        decisions = build_action_set(build_cost_model(profile, scenario)).decisions
     return build_cost_model(profile, scenario, decisions, split)
 
 
 def list_always_included(cost_model: CostModel) -> list[int]:
-    """Rising indices of the decisions that every catalogue contains, without codec and early exit.
+    """Rising indices of the decisions that every action set contains, without codec and early exit.
 
     These are the full reference model on each tier, and each of its early exits on the device.
     Graceful degradation adds each of its variants on each tier.
