@@ -11,11 +11,11 @@ from drlctl.agents.heuristics.bandits import LinUCB, MuLinUCB
 from drlctl.agents.heuristics.bandwidth_threshold import BandwidthThreshold
 from drlctl.agents.heuristics.dads import Dads
 from drlctl.agents.heuristics.edgent import Edgent, EdgentExtended
-from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
 from drlctl.agents.heuristics.neurosurgeon import Neurosurgeon, NeurosurgeonExtended
 from drlctl.agents.heuristics.one_tier import make_one_tier
 from drlctl.agents.heuristics.overflow import OffloadUnlessFull
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.random_choice import RandomChoice
 from drlctl.agents.heuristics.receding_horizon import RecedingHorizon
@@ -34,7 +34,7 @@ HEURISTICS: dict[str, HeuristicFactory] = {
     "edge-only": lambda decisions, _: make_one_tier(decisions, "edge"),
     "edgent": lambda decisions, _: Edgent(decisions),
     "edgent-extended": lambda _, action_set: EdgentExtended(action_set),
-    "generalist": lambda _, action_set: make_generalist(action_set),
+    "pretrained": lambda _, action_set: make_pretrained_policy(action_set),
     "greedy": lambda _, action_set: Greedy(action_set),
     "linucb": lambda _, action_set: LinUCB(action_set),
     "mu-linucb": lambda decisions, _: MuLinUCB(decisions),

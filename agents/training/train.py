@@ -25,7 +25,7 @@ from stable_baselines3 import PPO
 from stable_baselines3.common.base_class import BaseAlgorithm
 from stable_baselines3.common.logger import Logger, configure
 
-from drlctl.agents.heuristics.generalist import load_generalist_network
+from drlctl.agents.heuristics.pretrained import load_pretrained_network
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.learned.bundle import TAU_PREFIX, Bundle, BundleManifest, Provenance
@@ -166,7 +166,7 @@ def train(
     usual_cost = scores["queue-price"]
     if scenario.job is not None:  # that score includes the training job, so measure the requests without it
         usual_cost = float(held_out.evaluate_policy(QueuePrice(cost_model), with_job=False).mean())
-    start = load_generalist_network(cost_model) if fine_tune else None
+    start = load_pretrained_network(cost_model) if fine_tune else None
     agent = make_agent(_wrap(env, settings, usual_cost), settings, seed, start)
     job = cost_model.job
     fixed_tau = make_fixed_tau_network(cost_model) if job is not None else None

@@ -9,8 +9,8 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
-from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.heuristics.tau_rules import TauControl
 from drlctl.agents.policy import BatchPolicy
@@ -131,8 +131,8 @@ def evaluate_fixed_taus(held_out: HeldOut) -> dict[int, float]:
 def evaluate_references(held_out: HeldOut) -> dict[str, float]:
     """Mean cost per request on the held-out episodes.
 
-    The policies are greedy, the queue price and the generalist.  With a training job, they keep its initial tau.
+    The policies are greedy, the queue price and the pretrained policy.  With a training job, they keep its initial tau.
     """
     model = held_out.cost_model
-    policies: list[BatchPolicy] = [Greedy(model), QueuePrice(model), make_generalist(model)]
+    policies: list[BatchPolicy] = [Greedy(model), QueuePrice(model), make_pretrained_policy(model)]
     return {policy.name: float(held_out.evaluate_policy(policy).mean()) for policy in policies}

@@ -1,6 +1,6 @@
 """One controller with 1,000 devices: whether it follows all of them, and its processor time and memory.
 
-The controller is a real `drlctl serve --site` with the generalist.  The devices are simulated in this process.  As on a site, each has its
+The controller is a real `drlctl serve --site` with the pretrained policy.  The devices are simulated in this process.  As on a site, each has its
 own key and speed, and two real connections.  They fetch releases and report, but compute nothing: their times are the cost model's.
 The last ones become slower and report that as drift, and one of them cannot load the second release.
 """
@@ -29,8 +29,8 @@ from drlctl.agents.learned.bundle import Bundle
 from drlctl.envs.cost.model import CostModel
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
-from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import pack_pretrained_bundle
 from drlctl.runtime import messages
 from drlctl.runtime.artifacts.release import Release, read_release
 from drlctl.runtime.host.child import Process
@@ -242,7 +242,7 @@ def main() -> None:
     options = parser.parse_args()
     with resources.as_file(resources.files("drlctl.envs") / "profiles" / "digits-cnn.json") as path:
         profile = replace(load_profile(path), speeds=(messages.Speed(),) * 3)
-    first, second = (pack_generalist(profile, created_at=f"{year}-01-01T00:00:00+00:00") for year in (2025, 2026))
+    first, second = (pack_pretrained_bundle(profile, created_at=f"{year}-01-01T00:00:00+00:00") for year in (2025, 2026))
     keys = {f"device-{number}": OwnKey(generate_seed()) for number in range(options.devices)}
     with contextlib.ExitStack() as stack:
         site = Path(stack.enter_context(tempfile.TemporaryDirectory()))

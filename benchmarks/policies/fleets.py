@@ -2,7 +2,7 @@
 
     python -m benchmarks.policies.fleets [SCENARIO] [--devices 1 16 64] [--edges 1 4] [--loads 0.5 1 2] [--trainings 5] [--traces KNOWN OTHERS]
     python -m benchmarks.policies.fleets congested --table FILE MODEL        the same with a measured table, which has no codecs
-    python -m benchmarks.policies.fleets --routings          compare the rules that choose a route, each with the generalist
+    python -m benchmarks.policies.fleets --routings          compare the rules that choose a route, each with the pretrained policy
 
 There is a row for each combination.  In a fleet, the other devices take the place of the scenario's background load.  With --traces,
 which have lines with the direction `up`, rules are tuned and policies are trained on the first file, and all are judged on the second.
@@ -20,8 +20,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.greedy import Greedy
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import Policy
@@ -85,7 +85,7 @@ def policies_for(scenario: Scenario, profile: Profile, num_trainings: int, *, fi
         "with the extended rule": [QueuePrice(build_action_set_costs(extend_rule(known, profile, decisions), profile))],
         "greedy": [Greedy(model)],
         "ignores the others": [IgnoresOthers(replace(model, queue_factors=USUAL_QUEUE_FACTORS))],
-        "generalist": [make_generalist(model)],
+        "pretrained": [make_pretrained_policy(model)],
     }
     if num_trainings:
         with tempfile.TemporaryDirectory() as folder:
@@ -103,7 +103,7 @@ def compare(world: Pair, given: argparse.Namespace) -> Mapping[str, str]:
     seeds = range(FIRST_SEED, FIRST_SEED + (given.episodes or scenario.scale_episodes(200)))
     began_at_s = time.process_time()
     if given.routings:
-        policy = make_generalist(build_action_set_costs(scenario, profile))
+        policy = make_pretrained_policy(build_action_set_costs(scenario, profile))
         routed = {rule: replace(judged, topology=replace(judged.topology, routing=rule)) for rule in reversed(ROUTINGS)}
         results: Mapping[str, Results] = {
             rule: simulate(each, profile, {rule: [policy]}, seeds, policy).results[rule] for rule, each in routed.items()

@@ -19,7 +19,7 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import make_generalist
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import BatchPolicy
 from drlctl.agents.tuning.goal_prices import GoalRun, run_goals
@@ -102,14 +102,14 @@ def compare(name: str, world: Pair, budget: str) -> None:
         scenario = replace(short, goals=goals, workload=replace(short.workload, num_requests=NUM_REQUESTS))
         return run_goals(scenario, profile, policy, FIRST_SEED)
 
-    today = run(replace(Goals(period_s=period_s), **{budget: 1e15}), make_generalist(build_action_set_costs(short, profile)))
+    today = run(replace(Goals(period_s=period_s), **{budget: 1e15}), make_pretrained_policy(build_action_set_costs(short, profile)))
     limit = NUM_REQUESTS * BUDGETS[name][budget]
     goals = replace(Goals(in_time=0.99, period_s=period_s), **{budget: limit})
     assert isinstance(short.topology.uplink.rate, TraceRate)
     anywhere = on_uplink(world, replace(short.topology.uplink.rate, from_start=False)).scenario
     action_set = build_action_set_costs(add_queue_factors(replace(anywhere, goals=goals), profile), profile)
-    runs = {"generalist": run(goals, make_generalist(action_set)), "tuned rule": run(goals, QueuePrice(action_set))}
-    runs["generalist without prices"] = run(goals, hide_prices(make_generalist(action_set)))
+    runs = {"pretrained": run(goals, make_pretrained_policy(action_set)), "tuned rule": run(goals, QueuePrice(action_set))}
+    runs["pretrained policy without prices"] = run(goals, hide_prices(make_pretrained_policy(action_set)))
     fixed = []
     weight = "uplink_per_byte" if budget == "traffic_bytes" else "energy_per_joule"
     for miss, cost in itertools.product((30.0, 300.0, 3000.0), (0.1, 1.0, 10.0, 100.0)):
@@ -117,7 +117,7 @@ def compare(name: str, world: Pair, budget: str) -> None:
         fixed.append(run(goals, hide_prices(QueuePrice(replace(action_set, objective=objective)))))
     possible = np.any([find_meeting(each) for each in (*runs.values(), *fixed)], axis=0)
     runs["best weights"] = max(fixed, key=lambda each: find_meeting(each).sum())
-    print(f"| {name} | none | generalist | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | |")
+    print(f"| {name} | none | pretrained policy | {today.in_time:.2%} | {1e3 * today.latency_s:.0f} | | | | |")
     for policy, found in runs.items():
         used = [view.value / view.limit for _, view in found.devices]
         missed = [time.state for (time, _), meets in zip(found.devices, find_meeting(found), strict=True) if not meets]

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import numpy as np
 
-from drlctl.agents.heuristics.generalist import make_generalist
 from drlctl.agents.heuristics.overflow import OffloadUnlessFull
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.policy import BatchPolicy
@@ -47,7 +47,7 @@ def compare(part: Part, progress: Progress) -> dict[str, float]:
     plain = tune_plain_rule(scenario, profile, decisions)
     extended = plain if is_slow else extend_rule(plain, profile, decisions)
     policies: dict[str, BatchPolicy] = {
-        "pretrained": make_generalist(action_set),
+        "pretrained": make_pretrained_policy(action_set),
         "`queue-price-tuned`, with the extended rule": QueuePrice(build_cost_model(profile, extended, decisions)),
         "`queue-price`, untuned": QueuePrice(action_set),
         "`offload-unless-full`": OffloadUnlessFull(action_set),
@@ -73,7 +73,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=50_000, help="of the first scenario; training uses those from 0 and from 1,000,000 on")
     parser.add_argument("--fine-tune", type=int, default=0, metavar="STEPS", help="also fine-tune the policy with PPO in each scenario")
     parser.add_argument("--ray", default="", help="address of a Ray cluster")
-    parser.add_argument("--out", type=Path, default=Path("runs/generalist"))
+    parser.add_argument("--out", type=Path, default=Path("runs/pretrained"))
     given = parser.parse_args()
     given.out.mkdir(parents=True, exist_ok=True)
     measured = write_uplinks(given.traces, given.out.resolve() / "uplinks.jsonl") if given.traces else None

@@ -43,7 +43,7 @@ def command(
     policy: Annotated[
         str,
         typer.Option(
-            help="Policy for each MODEL, or for all: generalist (pretrained), a heuristic, or a module:Class, FILE.py:Class or AGENT.zip"
+            help="Policy for each MODEL, or for all: pretrained, a heuristic, or a module:Class, FILE.py:Class or AGENT.zip"
             " that the devices allow with `drlctl join --allow-policy` [default: the current one].",
             autocompletion=complete_policy,
         ),

@@ -95,7 +95,7 @@ def command(
     require("train", *(extra for extra, wanted in {"tensorboard": tensorboard, "ray": ray}.items() if wanted))
     # These imports follow `require`, which explains a missing package.
     from drlctl.envs.simulation.supported import describe_training_gaps
-    from drlctl.policy.generalist import pack_generalist
+    from drlctl.policy.pretrained import pack_pretrained_bundle
     from drlctl.workflows.profiles.profiling import ensure_pair
     from drlctl.workflows.profiles.recorded_world import keep_world
     from drlctl.workflows.site_tau import train_tau
@@ -111,8 +111,8 @@ def command(
         next_command = f"{simulation if chosen_profile.table else 'up'} {scenario or 'congested'}{as_options(settings)}"
     else:
         chosen, chosen_profile = keep_world(measured_site.pair, folder)
-        # On a site, the candidates are those of the pretrained agent (the generalist) that the site's limits allow.
-        decisions = tuple(measured_site.keep_allowed(pack_generalist(measured_site.reference, chosen)))
+        # On a site, the candidates are those of the pretrained agent that the site's limits allow.
+        decisions = tuple(measured_site.keep_allowed(pack_pretrained_bundle(measured_site.reference, chosen)))
         next_command = f"release --site {scenario}" if scenario else "release"
     note(*describe_training_gaps(chosen), "-n sets the length of the training, and --seeds 5 shows its variance")
     with ProgressLine() as progress:
@@ -207,6 +207,6 @@ def _print_results(best: Trained, results: list[Trained], *, fine_tune: bool) ->
     else:
         print_text("mean cost per request in the simulator")
         print_grid(tabulate_seeds(results))
-    if best.scores["learned"] >= best.scores["generalist"]:
+    if best.scores["learned"] >= best.scores["pretrained"]:
         advice = "a larger -n" if fine_tune else "--fine-tune or a larger -n"
-        print_text(f"That is no better than the pretrained policy, which costs {best.scores['generalist']:.4f}; try {advice}.")
+        print_text(f"That is no better than the pretrained policy, which costs {best.scores['pretrained']:.4f}; try {advice}.")

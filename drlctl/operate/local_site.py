@@ -68,7 +68,7 @@ def launch_site(
 ) -> RunningNodes:
     """Start a new site whose description is the scenario.  The controller is among the result's `processes`.
 
-    `chooser`: a rule, class or agent for each model without one of `policies`; empty: the generalist.
+    `chooser`: a rule, class or agent for each model without one of `policies`; empty: the pretrained policy.
     `http`: HOST:PORT at which the first device takes requests and shows the live page; empty for none.
     `controls`: the URL of a Playground, for that page; empty for none.
     `folder` and `logs`: the folders of the site and of the logs; None: temporary ones.

@@ -8,7 +8,7 @@
     5. sign and write the release, and write the order that the controller takes up
 
 An order tells the controller which release to bring into use, and in which mode: after a `trial`, `direct`, or `back` as a rollback.
-A move sends the devices of one edge to another edge.  The generalist is the pretrained agent that comes with drlctl.
+A move sends the devices of one edge to another edge.  The pretrained policy is the pretrained agent that comes with drlctl.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from drlctl.agents.heuristics.tuned import TUNED_NAMES
 from drlctl.agents.own_policies import find_factory, find_rule
 from drlctl.envs.scenario import Scenario
 from drlctl.policy.choosers import Chooser
-from drlctl.policy.generalist import follow_description, follow_prices, make_general_policy, measure_reference
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import follow_description, follow_prices, make_general_policy, measure_reference
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
 from drlctl.runtime.config.factories import identify_code
@@ -88,7 +88,7 @@ def publish(
 
     The models in `model_dirs` are added or replace other versions, and the `removed` ones go.  `description` replaces the site's, and
     `settings` then change keys as in `apply_settings`.  A model without one of `policies` keeps its policy, which follows the new version
-    and description.  `choosers` gives models a rule, class or agent by name; "" is the generalist.  `tell` gets lines for the owner.
+    and description.  `choosers` gives models a rule, class or agent by name; "" is the pretrained policy.  `tell` gets lines for the owner.
 
     Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and NotStored.
     """
@@ -127,7 +127,7 @@ def assign_chooser(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[
     if not target:
         return {}
     chooser = identify_code(target)
-    if chooser == "generalist":
+    if chooser == "pretrained":
         chooser = ""
     elif chooser == target and ":" not in target and target not in TUNED_NAMES:
         find_factory(target)  # only to raise for an unknown name
@@ -356,4 +356,4 @@ def _check_rule(policy: ModelPolicy) -> None:
     try:
         Chooser(policy.chooser, policy.cost_model, policy.bundle.manifest.cost_model)
     except InvalidInput as exc:
-        raise InvalidRelease(f"{exc.__cause__}; give another policy, such as `--policy generalist --no-canary`") from exc
+        raise InvalidRelease(f"{exc.__cause__}; give another policy, such as `--policy pretrained --no-canary`") from exc

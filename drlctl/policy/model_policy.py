@@ -18,12 +18,12 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import build_generalist
+from drlctl.agents.heuristics.pretrained import build_pretrained_bundle
 from drlctl.agents.learned.bundle import Bundle, BundleFiles, OutdatedBundle, find_outdated, open_bundle, pack_bundle
 from drlctl.envs.cost.model import CostModel
 from drlctl.runtime.errors import InvalidBundle
 
-PRETRAINED = "generalist"
+PRETRAINED = "pretrained"
 REFUSAL = "the own policy"
 """The start of the error of a device that may not or cannot run a chooser.  Waiting does not help then."""
 
@@ -48,7 +48,7 @@ class ModelPolicy(NamedTuple):
         return (
             f"the policy for {self.cost_model.model} was trained by an older drlctl, so the"
             " pretrained policy decides in its place; run `drlctl train --site --release`,"
-            " or accept that with `drlctl release --policy generalist --no-canary`"
+            " or accept that with `drlctl release --policy pretrained --no-canary`"
         )
 
     @property
@@ -115,5 +115,5 @@ def _substitute_pretrained(outdated: OutdatedBundle, files: BundleFiles) -> Bund
     """
     # The pretrained network decides no tau, and no link or load counts as drift for it.
     action_set = replace(outdated.cost_model, job=None, link_ranges=(), shortest_gap_s=0.0)
-    bundle = build_generalist(action_set, replace(outdated.provenance, timesteps=0))
+    bundle = build_pretrained_bundle(action_set, replace(outdated.provenance, timesteps=0))
     return replace(bundle, manifest=replace(bundle.manifest, digest=outdated.digest), files=files)

@@ -131,7 +131,7 @@ class ReleaseFolder:
                 self.manifest(each)
             raise InvalidRelease(
                 f"the policy for {model} in release {release.number} does not load ({exc});"
-                " `drlctl release --policy generalist` replaces it"
+                " `drlctl release --policy pretrained` replaces it"
             ) from exc
 
     def manifest(self, model: ReleasedModel) -> Manifest:

@@ -1,1 +1,1 @@
-"""The training of the generalist, in random worlds."""
+"""The training of the pretrained policy, in random worlds."""

@@ -1,4 +1,4 @@
-"""Train the generalist (agents/heuristics/generalist.py): python -m drlctl.experiments.pretraining [--traces FOLDER] [--rounds N]
+"""Train the pretrained policy (agents/heuristics/pretrained.py): python -m drlctl.experiments.pretraining [--traces FOLDER] [--rounds N]
 
 The network first imitates the queue price. Then PPO improves it in ever new random worlds.
 The shipped weights come from three runs, each with --start from the last: 15, 12 and 36 million decisions. The worlds and the
@@ -25,7 +25,7 @@ import numpy as np
 import torch
 from safetensors.numpy import load_file, save_file
 
-from drlctl.agents.heuristics.generalist import WEIGHTS
+from drlctl.agents.heuristics.pretrained import WEIGHTS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import NetworkShape, ScoringNetwork
 from drlctl.agents.training.configs import NetworkConfig
@@ -89,7 +89,7 @@ def describe_progress(scorer: CandidateScorer, judged: Sequence[Judged]) -> str:
     )
 
 
-def train_generalist(
+def pretrain(
     profiles: Sequence[Profile],
     *,
     num_rounds: int,
@@ -149,7 +149,7 @@ def main() -> None:
     profiles = [*map(load_shipped_profile, BASE_MODELS), *map(load_profile, given.profile)]
     with tempfile.TemporaryDirectory() as folder:
         measured = write_uplinks(given.traces, Path(folder, "uplinks")) if given.traces else None
-        train_generalist(
+        pretrain(
             profiles,
             num_rounds=given.rounds,
             num_shown=given.shown,

@@ -29,7 +29,7 @@ MIN_AGREEMENT = 1 / 3
 CODEC_SUFFIX = "-codec"
 """Suffix that distinguishes the tensor codecs `int8` and `fp16` from the model variants of the same names."""
 IMAGE_CODECS = ("jpeg75", "webp30")
-"""The codecs for images that a build tests, and that the generalist can choose."""
+"""The codecs for images that a build tests, and that the pretrained policy can choose."""
 MIN_EXAMPLES = 10
 """Graceful degradation never uses a technique for which fewer examples count, because it may be blind."""
 

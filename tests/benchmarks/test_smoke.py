@@ -159,7 +159,7 @@ def test_exits(run: Run) -> None:
 
 
 def test_fleets(run: Run) -> None:
-    assert "generalist" in run("fleets tiny.toml --devices 2 --episodes 2")
+    assert "pretrained" in run("fleets tiny.toml --devices 2 --episodes 2")
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, get_schema, list_state_fields
 from drlctl.envs.features.job import TAU_FIELDS
 from drlctl.envs.scenario import Scenario, load_scenario
-from drlctl.policy.generalist import measure_reference, pack_generalist
+from drlctl.policy.pretrained import measure_reference, pack_pretrained_bundle
 from tests.envs.profiles import make_profile, make_scenario
 
 HIDDEN_SIZE = 32
@@ -66,7 +66,7 @@ def make_bundle(seed: int = 0, cost_model: CostModel | None = None, scale: float
     return Bundle(manifest=manifest, arrays=arrays)
 
 
-def generalist_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bundle:
-    """The generalist for a built model, as a site with this description makes it."""
+def pretrained_bundle(model_dir: Path, scenario: Scenario | None = None) -> Bundle:
+    """The pretrained policy for a built model, as a site with this description makes it."""
     scenario = scenario or load_scenario("local")
-    return pack_generalist(measure_reference(model_dir, scenario), scenario)
+    return pack_pretrained_bundle(measure_reference(model_dir, scenario), scenario)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from drlctl.agents.heuristics.generalist import make_generalist
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.policy import BatchPolicy
 from drlctl.envs.make import resolve
@@ -72,7 +72,7 @@ def score_episodes() -> Iterator[tuple[str, Score]]:
 
         for kind, simulator in simulators.items():
             costs = simulator.cost_model
-            yield f"{row} / {kind} / pretrained", play(simulator, make_generalist(costs))
+            yield f"{row} / {kind} / pretrained", play(simulator, make_pretrained_policy(costs))
             yield f"{row} / {kind} / queue-price", play(simulator, QueuePrice(costs))
 
 

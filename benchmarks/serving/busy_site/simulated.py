@@ -27,8 +27,8 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.event_driven.clock import Clock
 from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.generalist import SCENARIO, make_general_policy, measure_reference
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import SCENARIO, make_general_policy, measure_reference
 from drlctl.runtime.artifacts.losses import EXITS, estimate_agreement, find_techniques, name_choice
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.core.events import CancelRun, Computed, ConnectionChanged, Event, Instruction, Note, Run, Send, Tick

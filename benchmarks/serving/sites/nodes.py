@@ -20,8 +20,8 @@ from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.node import VirtualNode
 from drlctl.fronts.http.api import MAX_UNANSWERED
 from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.generalist import SCENARIO, make_general_policy
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import SCENARIO, make_general_policy
 from drlctl.runtime.artifacts.manifest import ImageInput, Manifest, SegmentFile, VariantInfo, name_segment
 from drlctl.runtime.core import events
 from drlctl.runtime.core.node_spec import HostedModels

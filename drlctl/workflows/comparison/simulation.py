@@ -18,7 +18,7 @@ from types import MappingProxyType
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import make_generalist
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import Bundle, load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
@@ -38,7 +38,7 @@ from drlctl.experiments.studies.policies.simulated import FIRST_SEED, Clairvoyan
 from drlctl.experiments.studies.policies.summarise import summarise
 from drlctl.experiments.studies.policies.summary import CLAIRVOYANT, Summary
 from drlctl.experiments.studies.policies.traces import collect_traces
-from drlctl.policy.generalist import keep_learned
+from drlctl.policy.pretrained import keep_learned
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.runtime.profiling.profile import Profile, save_profile
@@ -145,9 +145,9 @@ def _list_training_seeds(whole: SimulatedPart) -> dict[str, Sequence[int]]:
 
 
 def _make_released_policy(bundle: Bundle | None, profile: Profile, scenario: Scenario) -> BundlePolicy:
-    """The bundle, or else the generalist, as it decides after a release with the scenario's goals."""
+    """The bundle, or else the pretrained policy, as it decides after a release with the scenario's goals."""
     action_set = build_action_set_costs(scenario, profile)
-    bundle = bundle or make_generalist(action_set).bundle
+    bundle = bundle or make_pretrained_policy(action_set).bundle
     return BundlePolicy(bundle.replace_cost_model(keep_learned(bundle.manifest.cost_model, action_set)))
 
 

@@ -21,7 +21,7 @@ from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed, fit_profile_to_speeds
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.simulation.calibration import FEWEST_SAMPLES, fit_speeds_and_links
-from drlctl.policy.generalist import restrict_to_profile
+from drlctl.policy.pretrained import restrict_to_profile
 from drlctl.runtime.core.latency import STALL_S
 from drlctl.runtime.inference.speed import slow_down
 from drlctl.runtime.messages import ANSWERED, TIERS

@@ -41,8 +41,8 @@ from drlctl.envs.scenario import Scenario, override_settings
 from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import compute_mean_rate_per_s
 from drlctl.experiments.running.rollout import run_episode
-from drlctl.policy.generalist import measure_reference, restrict_to_profile
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import measure_reference, restrict_to_profile
 from drlctl.runtime.errors import InvalidInput, InvalidRelease, SystemFailure, describe_unknown_name
 from drlctl.runtime.messages import TIERS, Decision
 from drlctl.runtime.node.features.reports import summarise_outcome

@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from drlctl.agents.heuristics.generalist import make_generalist
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.bundle import load_bundle
 from drlctl.agents.learned.policy import BundlePolicy
@@ -103,9 +103,9 @@ def _held_out() -> HeldOut:
 
 
 @pytest.mark.slow
-def test_only_fine_tuning_starts_as_the_generalist(run: Run, tmp_path: Path) -> None:
+def test_only_fine_tuning_starts_as_the_pretrained(run: Run, tmp_path: Path) -> None:
     held_out = _held_out()
-    pretrained = pytest.approx(held_out.evaluate_policy(make_generalist(held_out.cost_model)).mean())
+    pretrained = pytest.approx(held_out.evaluate_policy(make_pretrained_policy(held_out.cost_model)).mean())
     assert _train(tmp_path, run.algo, timesteps=128, fine_tune=True).curve[0].learned_cost == pretrained
     assert run.result.curve[0].learned_cost != pretrained
 
@@ -116,7 +116,7 @@ def test_fine_tuning_first_fits_the_prices_of_a_fleet(tmp_path: Path) -> None:
     settings = ["topology.num_devices=16", "workload.num_requests=30", "workload.rate_per_s=12", "training.varied_share=0"]
     scenario, profile = resolve(load_scenario("grocery", settings=settings), None)
     result = train(scenario, profile, timesteps=4096, fine_tune=True, num_held_out=8, num_evaluations=1, out_dir=tmp_path)
-    assert result.curve[0].learned_cost < 0.99 * result.bundle.manifest.scores["generalist"]
+    assert result.curve[0].learned_cost < 0.99 * result.bundle.manifest.scores["pretrained"]
 
 
 @pytest.mark.slow
@@ -135,7 +135,7 @@ def test_the_bundle_is_the_network_that_was_scored(run: Run) -> None:
 def test_scores_name_the_static_policies(run: Run) -> None:
     """A bundle has the held-out costs of the learned policy, the rules and the static policies."""
     scores = run.result.bundle.manifest.scores
-    assert scores.keys() == {"generalist", "greedy", "learned", "queue-price", "learned, varied", "queue-price, varied"}
+    assert scores.keys() == {"pretrained", "greedy", "learned", "queue-price", "learned, varied", "queue-price, varied"}
     assert np.isfinite(list(scores.values())).all()
 
 

@@ -52,7 +52,7 @@ from drlctl.runtime.transport.sockets import Context
 from drlctl.site.description import read_site_scenario
 from drlctl.site.members import edit_members
 from drlctl.site.releases import NUM_KEPT, Order, ReleaseFolder, RolloutState, order_rollback
-from tests.drlctl.bundles import generalist_bundle
+from tests.drlctl.bundles import pretrained_bundle
 from tests.drlctl.conftest import RunHere
 from tests.drlctl.processes import daemon, run_joined, until
 from tests.drlctl.site.test_site import NO_IMAGE_CODECS
@@ -81,7 +81,7 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> tuple[Built, Built]:
         file = write(folder, f"(float[1,3,{side},{side}] x) => (float[1,3] y) {{ {COLOURS}  y = MatMul(rgb, head) }}", head=head.copy())
         options = ModelOptions(data=paint(folder, **colours), variants=("fp32",), settings=Settings(**PLAIN))
         model = build_spec(add_spec(str(file), options), folder)
-        built.append(Built(model, load_manifest(model).version, generalist_bundle(model)))
+        built.append(Built(model, load_manifest(model).version, pretrained_bundle(model)))
     return built[0], built[1]
 
 
@@ -172,7 +172,7 @@ def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp
         joined(site, "device", controller.address) as device,
         Client(device.address, keys=site / "keys") as client,
     ):
-        _, order = publish(site, [broken], [ModelPolicy(generalist_bundle(broken))], "trial")
+        _, order = publish(site, [broken], [ModelPolicy(pretrained_bundle(broken))], "trial")
 
         def ask() -> RolloutEnd | None:
             with contextlib.suppress(DrlctlError):
@@ -333,7 +333,7 @@ def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path
     assert "did you mean 'greedy'" in release("--policy", "gredy")
     assert "cannot read the policy" in release("--policy", "absent.zip")
     assert "give another policy" in release("--set", "workload.max_similarity=0")
-    assert release("--policy", "generalist") == ""
+    assert release("--policy", "pretrained") == ""
 
 
 @pytest.mark.long

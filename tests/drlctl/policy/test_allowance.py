@@ -15,8 +15,8 @@ from drlctl.envs.make import resolve
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.operate.joined_node import SiteConfigurator
 from drlctl.policy.device_policy import PolicyLoader, RunningPolicy
-from drlctl.policy.generalist import make_general_policy, pack_generalist
 from drlctl.policy.model_policy import ModelPolicy, pack_policy
+from drlctl.policy.pretrained import make_general_policy, pack_pretrained_bundle
 from drlctl.runtime.artifacts.losses import Allowance, Evidence, estimate_agreement, find_techniques, name_choice
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.policy import RequestLimits
@@ -101,7 +101,7 @@ def test_it_binds_a_hedge(allowance: Allowance, variant: str) -> None:
 @pytest.mark.parametrize(("allowance", "variant"), ALLOWED_VARIANTS)
 def test_a_policy_that_knows_more_losses_chooses_among_the_allowed_ones(allowance: Allowance, variant: str) -> None:
     """The device would also replace its decisions, but it could then no longer offload."""
-    bundle = pack_generalist(build_manifest_profile(OWN), load_scenario("local", settings=['lossy.always=["all"]']))
+    bundle = pack_pretrained_bundle(build_manifest_profile(OWN), load_scenario("local", settings=['lossy.always=["all"]']))
     loader = PolicyLoader(NodeConfig(name="device", tier="device"))
     for policy in (RunningPolicy(ModelPolicy(bundle)), loader.load("", bundle.files, OWN, 2.0, allowance)):
         device = start_device(allowance, policy=policy, upstream=False)
@@ -127,13 +127,15 @@ def test_the_switch_for_confident_exits_allows_only_those(settings: list[str], i
     profile = build_manifest_profile(OWN)
     variants = {name: replace(info, exit_taken=dict.fromkeys(info.accuracy, "01" * 50)) for name, info in profile.variants.items()}
     evidence = dict.fromkeys(("exit 0", "exits 0-1"), EVIDENCE)
-    decisions = pack_generalist(replace(profile, variants=variants, evidence=evidence), scenario_of(settings)).manifest.cost_model.decisions
+    decisions = pack_pretrained_bundle(
+        replace(profile, variants=variants, evidence=evidence), scenario_of(settings)
+    ).manifest.cost_model.decisions
     assert any(each.early_exit for each in decisions) == is_allowed
     assert {each.exit for each in decisions} == {1}
 
 
 def test_a_named_technique_that_the_model_lacks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    pack_generalist(build_manifest_profile(OWN), scenario_of(['lossy.always=["int8", "pruned"]']))
+    pack_pretrained_bundle(build_manifest_profile(OWN), scenario_of(['lossy.always=["int8", "pruned"]']))
     (warning,) = caplog.messages
     assert "'pruned'" in warning
 

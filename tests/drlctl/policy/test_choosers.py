@@ -20,8 +20,8 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.policy import choosers
 from drlctl.policy.choosers import allow_policy
 from drlctl.policy.device_policy import MAX_FAILED, NUM_RECENT, PolicyLoader, RunningPolicy
-from drlctl.policy.generalist import make_general_policy
 from drlctl.policy.model_policy import open_policy, pack_policy
+from drlctl.policy.pretrained import make_general_policy
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.topology import Topology
 from drlctl.runtime.errors import InvalidInput, NotAllowed
@@ -29,7 +29,7 @@ from drlctl.runtime.messages import DeviceReport, NodeTelemetry, Outcome
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.site.player import _AllowedPolicy
-from tests.drlctl.policy.test_generalist import MANIFEST, speeds
+from tests.drlctl.policy.test_pretrained import MANIFEST, speeds
 from tests.drlctl.processes import until
 from tests.envs.profiles import make_observation
 

@@ -14,8 +14,8 @@ from drlctl.envs.cost.degradation import DegradationMask
 from drlctl.envs.cost.latency import INPUT, Inputs
 from drlctl.envs.cost.predictor import Predictor
 from drlctl.policy.device_policy import PolicyLoader
-from drlctl.policy.generalist import build_all_decisions, make_general_policy
 from drlctl.policy.model_policy import pack_policy
+from drlctl.policy.pretrained import build_all_decisions, make_general_policy
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.core.device.failover import list_backup_decisions
 from drlctl.runtime.core.device.outcomes import name_losses

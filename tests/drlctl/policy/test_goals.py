@@ -14,8 +14,8 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.policy.device_policy import RunningPolicy
-from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import pack_pretrained_bundle
 from drlctl.runtime.artifacts.losses import Allowance
 from drlctl.runtime.core.events import CancelRun, Instruction, Tick
 from drlctl.runtime.core.policy import RequestLimits
@@ -42,7 +42,7 @@ class Camera:
         scenario = scenario_of(list(settings))
         limits = RequestLimits(0.0, scenario.workload.max_similarity, scenario.allowance, scenario.device_goals)
         without_privacy = replace(scenario, workload=replace(scenario.workload, max_similarity=1.0))
-        policy = RunningPolicy(ModelPolicy(pack_generalist(build_manifest_profile(OWN), without_privacy)))
+        policy = RunningPolicy(ModelPolicy(pack_pretrained_bundle(build_manifest_profile(OWN), without_privacy)))
         self.device = make_device(manifest=OWN, limits=limits, policy=policy, controller=True, **options)
         self.auditor = self.device.node.get_feature(Auditor)
         self.auditor.random.seed(0)

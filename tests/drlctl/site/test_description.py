@@ -30,8 +30,8 @@ from drlctl.operate.founding import plan_release, prepare_site, read_change
 from drlctl.operate.joined_node import SiteConfigurator, make_node_config
 from drlctl.operate.publishing import change_description, publish
 from drlctl.operate.releasing import release_trained
-from drlctl.policy.generalist import make_general_policy, measure_reference
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import make_general_policy, measure_reference
 from drlctl.runtime.artifacts.manifest import MANIFEST_NAME, load_manifest
 from drlctl.runtime.artifacts.release import Release
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidRelease
@@ -90,7 +90,7 @@ def measuring_once(monkeypatch: pytest.MonkeyPatch) -> None:
             known[key] = build_reference_profile(model_dir, codecs)
         return known[key]
 
-    monkeypatch.setattr("drlctl.policy.generalist.build_reference_profile", measure)
+    monkeypatch.setattr("drlctl.policy.pretrained.build_reference_profile", measure)
 
 
 def found_site(folder: Path, model_dir: Path) -> Path:

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import make_generalist
+from drlctl.agents.heuristics.pretrained import make_pretrained_policy
 from drlctl.agents.learned import bundle as bundles
 from drlctl.agents.learned.bundle import BundleFiles, load_bundle, pack_bundle, read_bundle, save_bundle
 from drlctl.controller.release_source import ReleaseSource
@@ -24,7 +24,7 @@ from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedPol
 from drlctl.runtime.errors import DrlctlError, InvalidBundle
 from drlctl.site.description import read_site_scenario
 from drlctl.site.releases import ReleaseFolder, RolloutState, read_site_key
-from tests.drlctl.bundles import generalist_bundle, make_bundle, make_cost_model
+from tests.drlctl.bundles import make_bundle, make_cost_model, pretrained_bundle
 from tests.drlctl.policy.test_device_policy import DEVICE, MANIFEST, TRAITS
 from tests.envs.profiles import make_observation
 from tests.kept.contents import KEPT, PRESENT
@@ -61,7 +61,7 @@ def test_a_device_decides_with_the_pretrained_policy_and_warns(
     assert policy.digest == trained.manifest.digest
     for rate in (1e3, 1e5, 1e7):
         seen = make_observation(uplink__rate_bytes_per_s=rate)
-        assert policy.decide(seen)[:2] == (make_generalist(make_cost_model()).decide(seen), "policy")
+        assert policy.decide(seen)[:2] == (make_pretrained_policy(make_cost_model()).decide(seen), "policy")
 
 
 def test_only_a_trained_network_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,7 +85,7 @@ def test_a_newer_policy_is_refused_because_its_canary_would_test_another_one(mon
 def site(tmp_path: Path) -> Path:
     """A site with a trained policy, whose bundle is in `tmp_path/bundle`."""
     prepare_site(tmp_path / "site")
-    trained = save_bundle(mark_as_trained(generalist_bundle(MODEL)), tmp_path / "bundle")
+    trained = save_bundle(mark_as_trained(pretrained_bundle(MODEL)), tmp_path / "bundle")
     publish(tmp_path / "site", [MODEL], [ModelPolicy(trained)], settings=["workload.deadline_s=0.4"])
     return tmp_path / "site"
 
@@ -151,7 +151,7 @@ def test_the_advice_for_a_site_of_version_0_2_0_works(site: Path) -> None:
     with pytest.raises(DrlctlError, match="changed_answers is gone"):
         publish(site, [MODEL])
     publish(site, [MODEL], mode="direct", settings=["goals.changed_answers="])
-    assert start_controller(site)["net"].name == "generalist"
+    assert start_controller(site)["net"].name == "pretrained"
     assert read_site_scenario(site).workload.deadline_s == 0.4
 
 
@@ -159,7 +159,7 @@ def test_the_advice_for_a_site_of_version_0_2_0_works(site: Path) -> None:
 def test_the_advice_for_an_unreadable_policy_works(site: Path) -> None:
     files = load_bundle(site.with_name("bundle")).files
     put_into_use(site, policies=store_policy(site, files._replace(manifest=b"{}")))
-    with pytest.raises(DrlctlError, match="`drlctl release --policy generalist` replaces it"):
+    with pytest.raises(DrlctlError, match="`drlctl release --policy pretrained` replaces it"):
         start_controller(site)
     publish(site, choosers={"net": ""})
-    assert start_controller(site)["net"].name == "generalist"
+    assert start_controller(site)["net"].name == "pretrained"

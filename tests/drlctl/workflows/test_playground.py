@@ -17,8 +17,8 @@ from drlctl.monitoring.http_status import HttpStatus, PagesConfig
 from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
-from drlctl.policy.generalist import make_general_policy, measure_reference
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import make_general_policy, measure_reference
 from drlctl.site.releases import ReleaseFolder
 from drlctl.workflows.playground import Controls, Playground
 from tests.drlctl.controller.test_page import browser  # noqa: F401  # a fixture

@@ -17,7 +17,7 @@ RECORDED = {
     "7": [167.43163, 15419.82, 324.28533],
     "7+job": [223.24054, 15419.82, 324.28533, 101.55345, 27.974076],
 }
-"""Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py, and measure the generalist again."""
+"""Schema -> a checksum of each array.  If one changes, raise SCHEMA in envs/features/encoder.py, and measure the pretrained policy again."""
 NUM_STATES = 16
 PLAIN = build_cost_model(make_profile(), make_fixed_scenario())
 RADIO = RadioPower(states=RadioStates(tail_s=0.1))

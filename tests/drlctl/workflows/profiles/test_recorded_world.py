@@ -18,7 +18,7 @@ from drlctl.envs.scenario import load_scenario
 from drlctl.envs.simulation.compiled.simulator import VectorSim
 from drlctl.envs.simulation.variation import scale_background
 from drlctl.envs.workload import draw_requests
-from drlctl.policy.generalist import restrict_to_profile
+from drlctl.policy.pretrained import restrict_to_profile
 from drlctl.runtime.artifacts.manifest import ImageInput
 from drlctl.runtime.core.topology import LinkConfig
 from drlctl.runtime.messages import Outcome, RouteView, Speed, Tier

@@ -13,7 +13,7 @@ from drlctl.controller.recorder import Recorded
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed
 from drlctl.envs.scenario import load_scenario
-from drlctl.policy.generalist import measure_reference, restrict_to_profile
+from drlctl.policy.pretrained import measure_reference, restrict_to_profile
 from drlctl.runtime.artifacts.losses import Evidence
 from drlctl.runtime.artifacts.manifest import ImageInput, load_manifest, write_manifest
 from drlctl.runtime.messages import Breakdown, Outcome, Speed

@@ -64,7 +64,7 @@ def test_settings_are_checked() -> None:
 
 @pytest.mark.slow
 def test_a_training_without_release_only_names_the_next_command(tmp_path: Path, run_here: RunHere, monkeypatch: pytest.MonkeyPatch) -> None:
-    scores = {"learned": 1.0, "queue-price": 2.0, "greedy": 3.0, "generalist": 2.0}
+    scores = {"learned": 1.0, "queue-price": 2.0, "greedy": 3.0, "pretrained": 2.0}
     trained = Trained(seed=0, bundle="best", scores=scores, seconds=1.0, gain_fraction=0.5)
     monkeypatch.setattr("drlctl.agents.tuning.queue_factors.add_queue_factors", lambda scenario, *_: scenario)
     monkeypatch.setattr("drlctl.workflows.training.policy_training.train_seeds", lambda *_: [trained])

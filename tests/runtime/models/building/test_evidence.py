@@ -25,7 +25,7 @@ from drlctl.runtime.models.graph.staged_graph import StagedGraph
 from drlctl.runtime.models.quantise import layer_choice
 from drlctl.runtime.models.quantise.graph_variants import VARIANTS
 from drlctl.workflows.modelling.building import report
-from tests.drlctl.bundles import generalist_bundle
+from tests.drlctl.bundles import pretrained_bundle
 from tests.runtime.models.onnx_files import EYE, PLAIN, add, answers, arrays, write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_small_layers_gain_time")]
@@ -102,7 +102,7 @@ def list_choices(folder: Path, *settings: str) -> set[str]:
     scenario = load_scenario("local", settings=settings)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(action_set, "MAX_DECISIONS", sys.maxsize)  # a selection would depend on the measured times
-        policy = RunningPolicy(ModelPolicy(generalist_bundle(find_model(folder), scenario)))
+        policy = RunningPolicy(ModelPolicy(pretrained_bundle(find_model(folder), scenario)))
     policy.keep_to(manifest, scenario.allowance)
     return {name_choice(find_techniques(manifest, each)) for each in policy.fallback.cost_model.decisions} - {""}
 

@@ -1,4 +1,4 @@
-"""Tests of the generalist's bundle for a built model, and of its fit to the speeds of machines."""
+"""Tests of the pretrained policy's bundle for a built model, and of its fit to the speeds of machines."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from drlctl.agents.learned.bundle import Bundle, load_bundle, save_bundle
 from drlctl.envs.cost.model import build_cost_model
 from drlctl.envs.cost.speeds import TierSpeed, fit_to_speeds
 from drlctl.envs.scenario import load_scenario
-from drlctl.policy.generalist import pack_generalist, restrict_to_profile
+from drlctl.policy.pretrained import pack_pretrained_bundle, restrict_to_profile
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.messages import Speed
 from drlctl.runtime.profiling.profile import Cores
 from drlctl.runtime.profiling.reference import build_manifest_profile
 from tests.conftest import built_model
-from tests.drlctl.bundles import generalist_bundle
+from tests.drlctl.bundles import pretrained_bundle
 
 
 @pytest.fixture(scope="module")
 def bundle() -> Bundle:
-    return generalist_bundle(built_model())
+    return pretrained_bundle(built_model())
 
 
 def test_the_bundle_is_valid_for_the_built_model(digits_model: Path, bundle: Bundle, tmp_path: Path) -> None:
@@ -43,7 +43,7 @@ def test_a_lossy_codec_never_counts_as_harmless(digits_model: Path, bundle: Bund
 def test_without_accuracies_only_the_full_model_answers(digits_model: Path) -> None:
     manifest = load_manifest(digits_model)
     unknown = replace(manifest, variants={name: replace(info, accuracy={}) for name, info in manifest.variants.items()})
-    model = pack_generalist(build_manifest_profile(unknown)).manifest.cost_model
+    model = pack_pretrained_bundle(build_manifest_profile(unknown)).manifest.cost_model
     assert {(each.variant, each.exit) for each in model.decisions} == {("fp32", len(manifest.exit_ends) - 1)}
 
 

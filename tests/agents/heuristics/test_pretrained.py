@@ -1,4 +1,4 @@
-"""Tests of the generalist and of the random worlds in which it learns."""
+"""Tests of the pretrained policy and of the random worlds in which it learns."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from drlctl.agents.heuristics.generalist import WEIGHTS, make_generalist
+from drlctl.agents.heuristics.pretrained import WEIGHTS, make_pretrained_policy
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import ScoringNetwork, price_first_feature
 from drlctl.agents.tuning.held_out import HeldOut
@@ -19,7 +19,7 @@ from drlctl.envs.cost.action_set import build_action_set_costs, sample_states
 from drlctl.envs.features.encoder import CANDIDATE, STATE_FIELDS
 from drlctl.envs.make import load_shipped_profile, resolve
 from drlctl.envs.scenario import load_scenario
-from drlctl.experiments.pretraining.__main__ import IGNORED, SHAPE, train_generalist
+from drlctl.experiments.pretraining.__main__ import IGNORED, SHAPE, pretrain
 from drlctl.experiments.pretraining.experience import vary_prices
 from drlctl.experiments.pretraining.worlds import BASE_MODELS, World, draw_worlds
 
@@ -80,7 +80,7 @@ def test_varied_prices_lead_a_fleet_towards_the_best_use_of_its_edge(log_price: 
 @pytest.mark.long
 def test_a_training_writes_weights_like_the_installed_ones(tmp_path: Path) -> None:
     """Both have the same shapes, and give no weight to the ignored features."""
-    train_generalist([load_shipped_profile("digits-cnn")], num_rounds=1, num_shown=2, num_judged=1, seed=0, path=tmp_path / "weights")
+    pretrain([load_shipped_profile("digits-cnn")], num_rounds=1, num_shown=2, num_judged=1, seed=0, path=tmp_path / "weights")
     trained, installed = load_file(tmp_path / "weights"), load_file(WEIGHTS)
     assert {name: array.shape for name, array in trained.items()} == {name: array.shape for name, array in installed.items()}
     for arrays in (trained, installed):
@@ -94,7 +94,7 @@ def test_prices_in_other_units_change_no_decision() -> None:
     dearer = {name: 7 * getattr(model.objective, name) for name in model.objective.__struct_fields__}
     other = msgspec.structs.replace(model, objective=msgspec.structs.replace(model.objective, **dearer))
     states = sample_states(model, 200, np.random.default_rng(0))
-    np.testing.assert_array_equal(make_generalist(model).choose(states), make_generalist(other).choose(states))
+    np.testing.assert_array_equal(make_pretrained_policy(model).choose(states), make_pretrained_policy(other).choose(states))
 
 
 @pytest.mark.long
@@ -103,5 +103,5 @@ def test_it_is_about_as_good_as_the_rule_anywhere(name: str) -> None:
     """Where it was never trained, it costs at most 2 % more than the queue price with its usual factors."""
     scenario, profile = resolve(name, None)
     held_out = HeldOut(scenario, profile, None, 48)
-    rule, learned = (held_out.evaluate_policy(policy(held_out.cost_model)).mean() for policy in (QueuePrice, make_generalist))
+    rule, learned = (held_out.evaluate_policy(policy(held_out.cost_model)).mean() for policy in (QueuePrice, make_pretrained_policy))
     assert learned < 1.02 * rule

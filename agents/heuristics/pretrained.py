@@ -1,4 +1,4 @@
-"""The generalist: a pretrained policy for scenarios that have no policy of their own.
+"""The pretrained policy: a pretrained policy for scenarios that have no policy of their own.
 
 It is one network that scores each candidate decision by its features (agents/learned/network.py), so it fits any model.  This module loads
 its weights, and pairs them with an action set: the cost model of the candidates.  The pair is a bundle, like the result of any training.
@@ -25,12 +25,12 @@ from drlctl.envs.features.encoder import (
     list_state_fields,
 )
 
-WEIGHTS = Path(__file__).parents[1] / "generalist.safetensors"
+WEIGHTS = Path(__file__).parents[1] / "pretrained.safetensors"
 
 
-def build_generalist(action_set: CostModel, provenance: Provenance) -> Bundle:
-    """The generalist as a bundle that chooses from this action set.  It decides no tau."""
-    shape, arrays = load_generalist_network(action_set)
+def build_pretrained_bundle(action_set: CostModel, provenance: Provenance) -> Bundle:
+    """The pretrained policy as a bundle that chooses from this action set.  It decides no tau."""
+    shape, arrays = load_pretrained_network(action_set)
     manifest = BundleManifest(
         algorithm="ppo",
         network=shape,
@@ -42,14 +42,14 @@ def build_generalist(action_set: CostModel, provenance: Provenance) -> Bundle:
     return Bundle(manifest=manifest, arrays=dict(arrays))
 
 
-def make_generalist(action_set: CostModel) -> BundlePolicy:
-    """The generalist as a policy for this action set."""
+def make_pretrained_policy(action_set: CostModel) -> BundlePolicy:
+    """The pretrained policy as a policy for this action set."""
     provenance = Provenance(scenario="", seed=0, timesteps=0, profile_digest="", created_at="")
-    return BundlePolicy(build_generalist(action_set, provenance), "generalist")
+    return BundlePolicy(build_pretrained_bundle(action_set, provenance), "pretrained")
 
 
-def load_generalist_network(cost_model: CostModel) -> Weights:
-    """Shape and weights of the scorer for this cost model.  Features that the generalist does not know have the weight 0."""
+def load_pretrained_network(cost_model: CostModel) -> Weights:
+    """Shape and weights of the scorer for this cost model.  Features that the pretrained policy does not know have the weight 0."""
     arrays = dict(_load_weights())
     # A scenario can add state features after the usual ones, as a training job does.
     arrays["state_weight"] = _widen(arrays["state_weight"], len(list_state_fields(cost_model)))

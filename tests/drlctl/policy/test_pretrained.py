@@ -1,4 +1,4 @@
-"""Tests of the generalist on machines that nobody has profiled: a device and its controller follow the reported speeds."""
+"""Tests of the pretrained policy on machines that nobody has profiled: a device and its controller follow the reported speeds."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.drift import PROBE_EVERY, PROBE_S
-from drlctl.policy.generalist import pack_generalist
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.pretrained import pack_pretrained_bundle
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Tick
@@ -36,7 +36,7 @@ MANIFEST: Manifest = tiny_manifest()
 
 @cache
 def bundle() -> Bundle:
-    return pack_generalist(build_manifest_profile(MANIFEST))
+    return pack_pretrained_bundle(build_manifest_profile(MANIFEST))
 
 
 def speeds(slowdown: float, version: str = MANIFEST.version) -> dict[str, Speed]:

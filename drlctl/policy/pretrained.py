@@ -1,8 +1,8 @@
-"""Makes the policies of releases from the generalist, the pretrained agent for models and machines that nobody has profiled.
+"""Makes the policies of releases from the pretrained policy, the pretrained agent for models and machines that nobody has profiled.
 
 `publish` (operate/publishing.py) calls `make_general_policy` for a model without a policy.  It calls `follow_description` to adapt
 a released policy to a new description or version, and `follow_prices` to give a supplied policy the site's weights.
-The generalist's bundle has the model's reference times.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
+The pretrained policy's bundle has the model's reference times.  Each device fits them to the speeds that the nodes report (envs/cost/speeds.py).
 
 A reference profile has those times, which the host that built the model has measured.  A bundle is a network with the cost model of its
 candidate decisions, the action set.  So this module trains nothing: it combines the shipped weights with an action set for the model.
@@ -19,7 +19,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from drlctl.agents.heuristics.generalist import build_generalist
+from drlctl.agents.heuristics.pretrained import build_pretrained_bundle
 from drlctl.agents.learned.bundle import Bundle, Provenance, pack_bundle
 from drlctl.agents.own_policies import find_rule
 from drlctl.envs.cost.action_set import build_general_action_set
@@ -55,8 +55,8 @@ def measure_reference(model_dir: Path, scenario: Scenario, chooser: str = "") ->
     return build_reference_profile(model_dir, sorted({*codecs, *scenario.techniques.codecs, *named}))
 
 
-def pack_generalist(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
-    """The generalist with a reference profile (runtime/profiling/reference.py), packed.
+def pack_pretrained_bundle(profile: Profile, scenario: Scenario | None = None, created_at: str = "") -> Bundle:
+    """The pretrained policy with a reference profile (runtime/profiling/reference.py), packed.
 
     From the scenario it takes the objective, the deadline, the energy model, the limits for privacy and losses, and the profile's codecs.
     Links and load never count as drift for it.  `created_at` is stored in its Provenance.
@@ -65,12 +65,12 @@ def pack_generalist(profile: Profile, scenario: Scenario | None = None, created_
     cost_model = build_general_action_set(build_all_decisions(profile, chosen))
     digest = hashlib.sha256(msgspec.json.encode(profile, order="deterministic")).hexdigest()
     provenance = Provenance(scenario=chosen.name, seed=0, timesteps=0, profile_digest=digest, created_at=created_at)
-    return pack_bundle(build_generalist(cost_model, provenance))
+    return pack_bundle(build_pretrained_bundle(cost_model, provenance))
 
 
 def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:
-    """The generalist for a reference profile, or a chooser with the generalist's action set and all allowed decisions."""
-    bundle = pack_generalist(profile, scenario)
+    """The pretrained policy for a reference profile, or a chooser with the pretrained policy's action set and all allowed decisions."""
+    bundle = pack_pretrained_bundle(profile, scenario)
     if not chooser:
         return ModelPolicy(bundle)
     return ModelPolicy(bundle, chooser, build_all_decisions(profile, scenario))
