@@ -20,7 +20,7 @@ from drlctl.agents.learned.bundle import VARIED, Bundle, BundleManifest, load_bu
 from drlctl.agents.learned.network import Float32, ScoringNetwork, Weights
 from drlctl.agents.training.algorithms import get_scorer
 from drlctl.agents.training.folder import CHECKPOINT_NAME, CurvePoint, TrainingFolder
-from drlctl.agents.tuning.held_out import Chooser, HeldOut
+from drlctl.agents.tuning.held_out import ActionSelector, HeldOut
 from drlctl.envs.features.encoder import Features
 from drlctl.runtime.host.progress import Progress
 
@@ -106,7 +106,7 @@ class EvalCallback(BaseCallback):
 
     def compute_relative_cost(self, weights: Weights) -> float:
         """The cost of a network for requests, in the measure by which the best bundle is chosen."""
-        choose = make_network_chooser(ScoringNetwork(*weights))
+        choose = make_action_selector(ScoringNetwork(*weights))
         return self._weight_costs([each.held_out.costs(choose) for each in self._episodes])
 
     def _on_training_start(self) -> None:
@@ -148,7 +148,7 @@ class EvalCallback(BaseCallback):
         learned = {self.phase.prefix + name: array for name, array in get_scorer(self.model).arrays().items()}
         arrays = learned | self.phase.others
         bundle = Bundle(manifest=self._manifest, arrays=arrays)
-        choose = make_network_chooser(bundle.build_network(), bundle.build_tau_network())
+        choose = make_action_selector(bundle.build_network(), bundle.build_tau_network())
         costs = [each.held_out.costs(choose) for each in self._episodes]
         best_scores = self.best.manifest.scores if self.best else {}
         best_costs = [best_scores.get(f"learned{each.suffix}", 0.0) for each in self._episodes]
@@ -178,7 +178,7 @@ class EvalCallback(BaseCallback):
         return save_bundle(Bundle(manifest=manifest, arrays=bundle.arrays), self._folder.bundle_path)
 
 
-def make_network_chooser(network: ScoringNetwork, tau_network: ScoringNetwork | None = None) -> Chooser:
+def make_action_selector(network: ScoringNetwork, tau_network: ScoringNetwork | None = None) -> ActionSelector:
     """Choose the decisions with the highest scores, and with `tau_network` also the values of tau."""
 
     def choose(features: Features) -> NDArray[Any]:

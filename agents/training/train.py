@@ -33,7 +33,7 @@ from drlctl.agents.learned.hardware import derive_hardware
 from drlctl.agents.learned.network import NetworkShape, Weights, price_first_feature
 from drlctl.agents.training.algorithms import ExploringDQN, PairedPPO, fit_inputs, get_scorer, make_dqn, make_ppo
 from drlctl.agents.training.configs import TAU_PPO_CONFIG, Algorithm, DQNConfig, PPOConfig, build_config
-from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, make_network_chooser
+from drlctl.agents.training.eval_callback import EvalCallback, TrainingPhase, make_action_selector
 from drlctl.agents.training.folder import CHECKPOINT_NAME, TAUS_NAME, CurvePoint, RunRequest, TrainingFolder
 from drlctl.agents.training.scoring import CandidateScorer
 from drlctl.agents.training.tau_agents import make_tau_agent
@@ -219,7 +219,7 @@ def _make_tau_env(held_out: HeldOut, profile: Profile, num_envs: int, requests: 
         varied_share=TAU_VARIED_SHARE,
     )
     assert imitated.rule is not None
-    return TauEnv(runs, make_network_chooser(requests.build_network()), imitated.rule)
+    return TauEnv(runs, make_action_selector(requests.build_network()), imitated.rule)
 
 
 def _tune_tau_rule(scenario: Scenario, profile: Profile, num_episodes: int) -> TauControl:

@@ -23,7 +23,7 @@ from drlctl.envs.simulation.choose import choose_simulator
 from drlctl.runtime.messages import Decision, TauSpec
 from drlctl.runtime.profiling.profile import Profile
 
-Chooser = Callable[[Features], NDArray[Any]]
+ActionSelector = Callable[[Features], NDArray[Any]]
 """A policy on batches: features of N requests -> actions [N].  With a training job, actions are [N, 2]: decision, index of tau."""
 
 FIRST_SEED = 900_000
@@ -66,7 +66,7 @@ class HeldOut:
         """The cost model of the candidates."""
         return self._sim.cost_model
 
-    def costs(self, choose: Chooser) -> NDArray[np.float64]:
+    def costs(self, choose: ActionSelector) -> NDArray[np.float64]:
         """Mean cost per request of each episode, [episodes].  Wrong answers count by their measured probability.
 
         The reward for a training job's progress is subtracted, which can make a cost negative.

@@ -14,7 +14,7 @@ from gymnasium.vector.utils import batch_space
 from numpy.typing import NDArray
 
 from drlctl.agents.policy import TauRule
-from drlctl.agents.tuning.held_out import Chooser
+from drlctl.agents.tuning.held_out import ActionSelector
 from drlctl.agents.wrappers.groups import GROUP_SIZE, draw_group_seeds
 from drlctl.envs.features.encoder import Features
 from drlctl.envs.observation_batch import JOB_ROW
@@ -33,7 +33,7 @@ class TauEnv(OffloadWrapper):
     Raises InvalidConfig unless the number of environments is a multiple of GROUP_SIZE.
     """
 
-    def __init__(self, env: OffloadVectorEnv, choose: Chooser, adviser: TauRule) -> None:
+    def __init__(self, env: OffloadVectorEnv, choose: ActionSelector, adviser: TauRule) -> None:
         super().__init__(env)
         if self.num_envs % GROUP_SIZE:
             raise InvalidConfig(f"tau is learned in groups of {GROUP_SIZE} environments, expected a multiple of it, got {self.num_envs}")

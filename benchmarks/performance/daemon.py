@@ -19,9 +19,9 @@ from drlctl.envs.cost.action_set import build_action_set, hash_decisions
 from drlctl.envs.cost.model import CostModel, build_cost_model
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, SCHEMA, STATE_FIELDS
 from drlctl.envs.scenario import load_scenario
-from drlctl.policy.choosers import Chooser, ChooserProcess
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.named_policies import NamedPolicy, NamedPolicyProcess
 from drlctl.runtime.messages import LinkView, NodeView, Observation
 from drlctl.runtime.profiling.profile import load_profile
 
@@ -71,13 +71,13 @@ def busy_observation() -> Observation:
 def main() -> None:
     policy = ModelPolicy(random_bundle())
     action_set = policy.cost_model
-    choosers = {
+    policy_specs = {
         "bundle": None,
-        "named rule (queue-price)": Chooser("queue-price", action_set, action_set),
-        "class, in this process": Chooser(OWN_CLASS, action_set, action_set),
-        "class, in its own process": ChooserProcess(OWN_CLASS, action_set, action_set, budget_s=10.0),
+        "named rule (queue-price)": NamedPolicy("queue-price", action_set, action_set),
+        "class, in this process": NamedPolicy(OWN_CLASS, action_set, action_set),
+        "class, in its own process": NamedPolicyProcess(OWN_CLASS, action_set, action_set, budget_s=10.0),
     }
-    running = {name: RunningPolicy(policy, chooser=chooser) for name, chooser in choosers.items()}
+    running = {name: RunningPolicy(policy, policy_spec=policy_spec) for name, policy_spec in policy_specs.items()}
     rounds: dict[str, list[list[float]]] = {name: [] for name in running}
     observation = busy_observation()
     for _ in range(ROUNDS):

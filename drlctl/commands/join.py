@@ -144,7 +144,7 @@ def read_policies(targets: list[str] | None) -> tuple[str, ...] | None:
     """The values of --allow-policy, with absolute paths."""
     if not targets:
         return None
-    from drlctl.policy.choosers import allow_policy
+    from drlctl.policy.named_policies import allow_policy
 
     return tuple(allow_policy(target) for target in targets if target)
 

@@ -78,7 +78,7 @@ def command(
     from drlctl.agents.heuristics.tuned import TUNED_NAMES
     from drlctl.agents.learned.bundle import load_bundle
     from drlctl.operate.founding import read_change
-    from drlctl.operate.publishing import assign_chooser, publish
+    from drlctl.operate.publishing import assign_policy_spec, publish
     from drlctl.policy.model_policy import ModelPolicy
     from drlctl.runtime.artifacts.manifest import MANIFEST_NAME
     from drlctl.runtime.models.build import ensure_trained_model
@@ -108,12 +108,12 @@ def command(
         Path(name) if (Path(name) / MANIFEST_NAME).is_file() else ensure_trained_model(name) for name in resolve_models(change.models)
     ]
     policies = [ModelPolicy(load_bundle(bundle))] if bundle is not None else []
-    choosers = assign_chooser(policy, site, folders)
+    policy_specs = assign_policy_spec(policy, site, folders)
     if policy in TUNED_NAMES:
         from drlctl.workflows.training.measured_site import tune_rule
 
         note(f"tuning {policy} in a simulation of the site")
-        choosers = {model: tune_rule(policy, site, model) for model in choosers}
+        policy_specs = {model: tune_rule(policy, site, model) for model in policy_specs}
     release, order = publish(
         site,
         folders,
@@ -122,7 +122,7 @@ def command(
         remove or (),
         description=change.scenario,
         settings=change.settings,
-        choosers=choosers,
+        policy_specs=policy_specs,
         tell=note,
     )
     note(f"release {release.number}: {release.label}")

@@ -113,7 +113,9 @@ def command(
         note(f"decisions by {bundle or policy or 'the pretrained policy'}; logs in {logs}")
         playground = Playground(chosen, folder, policies, policy)
         controls = stack.enter_context(playground.serve())
-        nodes = stack.enter_context(launch_site(chosen, policies, chooser=policy, http=http, controls=controls, folder=folder, logs=logs))
+        nodes = stack.enter_context(
+            launch_site(chosen, policies, policy_spec=policy, http=http, controls=controls, folder=folder, logs=logs)
+        )
         note(*chosen.topology.describe_emulation())
         note(*fetch_slo_warnings(nodes.device_address, nodes.keys))
         if find_site_dir().absolute() != folder:

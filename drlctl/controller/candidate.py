@@ -61,8 +61,8 @@ class Candidate:
         self.name = f"release {self.number}"
         before = present.release.versions
         after = loaded.release.versions
-        # A chooser is a rule, class or agent that decides in place of the policy's network.  A device may refuse to run it.
-        self.needs_fetching = not after.items() <= before.items() or any(policy.chooser for policy in loaded.policies.values())
+        # A named policy is a rule, class or agent that decides in place of the policy's network.  A device may refuse to run it.
+        self.needs_fetching = not after.items() <= before.items() or any(policy.policy_spec for policy in loaded.policies.values())
         """Whether nodes may need a long time to prepare the release, or may refuse it."""
         self._tested: dict[str, RequestComparer] = {}
         """The models whose policy or version changes.  Each has a comparer with the present cost model and the candidate's objective."""

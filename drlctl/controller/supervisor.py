@@ -5,7 +5,7 @@
 The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick` once a second.
 A release is a numbered set of model versions, policies and settings.  A new one is called the candidate, and takes these steps:
     1. the operator orders it, as with `drlctl release` or `drlctl rollback`, and the ReleaseKeeper passes it to `offer`
-    2. the nodes fetch it, if it has new models or a chooser: a rule, class or agent in place of a network (holdings.py)
+    2. the nodes fetch it, if it has new models or a named policy: a rule, class or agent in place of a network (holdings.py)
     3. it has a trial against the release in use, if its mode asks for one (trial.py)
     4. it comes into use, or is rolled back or withdrawn
 
@@ -280,7 +280,7 @@ class Supervisor:
             del self.devices[device_id]
 
     def _advance(self, at_s: float) -> None:
-        """Take the candidate's next step if it is due.  While it is being fetched, it fails if half of the devices refuse its chooser."""
+        """Take the candidate's next step if it is due.  While it is being fetched, it fails if half of the devices refuse its named policy."""
         if (candidate := self._candidate) is None or (len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S):
             return
         self._advanced_at_s = at_s

@@ -25,8 +25,8 @@ from drlctl.envs.scenario import Scenario
 from drlctl.operate.founding import prepare_node, prepare_site
 from drlctl.operate.publishing import publish
 from drlctl.operate.services import make_controller_unit, make_node_unit, start_unit
-from drlctl.policy.choosers import allow_policy
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.named_policies import allow_policy
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.config.parsing import list_named_files
 from drlctl.runtime.messages import TIERS
@@ -59,7 +59,7 @@ def launch_site(
     scenario: Scenario,
     policies: Sequence[ModelPolicy] = (),
     *,
-    chooser: str = "",
+    policy_spec: str = "",
     http: str = "",
     controls: str = "",
     folder: Path | None = None,
@@ -68,7 +68,7 @@ def launch_site(
 ) -> RunningNodes:
     """Start a new site whose description is the scenario.  The controller is among the result's `processes`.
 
-    `chooser`: a rule, class or agent for each model without one of `policies`; empty: the pretrained policy.
+    `policy_spec`: a rule, class or agent for each model without one of `policies`; empty: the pretrained policy.
     `http`: HOST:PORT at which the first device takes requests and shows the live page; empty for none.
     `controls`: the URL of a Playground, for that page; empty for none.
     `folder` and `logs`: the folders of the site and of the logs; None: temporary ones.
@@ -83,11 +83,11 @@ def launch_site(
         prepare_site(folder, f"tcp://127.0.0.1:{find_free_port()}", f"127.0.0.1:{find_free_port()}")
         with edit_members(folder) as members:
             members.has_open_pages = True
-        choosers = dict.fromkeys(scenario.models, identify_code(chooser))
-        publish(folder, ensure_emulated_models(scenario, profile), policies, description=scenario, choosers=choosers, tell=note)
+        policy_specs = dict.fromkeys(scenario.models, identify_code(policy_spec))
+        publish(folder, ensure_emulated_models(scenario, profile), policies, description=scenario, policy_specs=policy_specs, tell=note)
         nodes.processes["controller"] = start_unit(make_controller_unit(folder), logs or folder)
 
-        options = _allow_scenario(scenario, chooser)
+        options = _allow_scenario(scenario, policy_spec)
         first_device = scenario.topology.list_names("device")[0]
         # The servers come first, so their addresses are known when a device starts.
         for planned in make_node_configs(NodeConfig(name="device", tier="device", topology=scenario.topology), scenario.num_devices):
@@ -95,8 +95,8 @@ def launch_site(
             own = replace(options, listen=f"tcp://127.0.0.1:{find_free_port()}")
             if planned.tier == "device" and scenario.topology.num_edges > 1:
                 own = replace(own, servers=tuple(nodes.addresses[name] for name in planned.above))
-            if planned.tier == "device" and chooser:
-                own = replace(own, allowed_policies=(allow_policy(chooser),))
+            if planned.tier == "device" and policy_spec:
+                own = replace(own, allowed_policies=(allow_policy(policy_spec),))
             if planned.name == first_device:
                 home = folder / NODE_NAME
                 own = replace(own, http=http, live_page=f"http://{members.http}", controls=controls)
@@ -117,12 +117,12 @@ def launch_live_site(scenario: Scenario, bundle: Bundle, profile: Profile, split
     return connect_live(scenario, nodes, profile, split, keys=str(edge / "keys"))  # only a node may send the background load
 
 
-def _allow_scenario(scenario: Scenario, chooser: str) -> NodeOptions:
+def _allow_scenario(scenario: Scenario, policy_spec: str) -> NodeOptions:
     """Allow the nodes to use the scenario's code, data and traces.  The user who named them operates all machines of this site."""
     os.environ[ALLOW_VARIABLE] = ",".join(list_allowed_names(list_named_files(scenario.topology)))
     access = build_job_access(scenario)
     options = NodeOptions(http="", networks=access.networks, data=access.data)
-    if chooser or access.networks:
+    if policy_spec or access.networks:
         options = replace(options, code_dir=str(Path.cwd()))
     return options
 

@@ -24,8 +24,8 @@ from msgspec.structs import asdict, replace
 from drlctl.agents.heuristics.tuned import TUNED_NAMES
 from drlctl.agents.own_policies import find_factory, find_rule
 from drlctl.envs.scenario import Scenario
-from drlctl.policy.choosers import Chooser
 from drlctl.policy.model_policy import ModelPolicy
+from drlctl.policy.named_policies import NamedPolicy
 from drlctl.policy.pretrained import follow_description, follow_prices, make_general_policy, measure_reference
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.artifacts.release import Release, ReleasedModel, ReleasedMove
@@ -80,7 +80,7 @@ def publish(
     *,
     description: Scenario | None = None,
     settings: Sequence[str] = (),
-    choosers: Mapping[str, str] | None = None,
+    policy_specs: Mapping[str, str] | None = None,
     move: ReleasedMove | None = None,
     tell: Callable[[str], None] = log.info,
 ) -> tuple[Release, Order]:
@@ -88,7 +88,7 @@ def publish(
 
     The models in `model_dirs` are added or replace other versions, and the `removed` ones go.  `description` replaces the site's, and
     `settings` then change keys as in `apply_settings`.  A model without one of `policies` keeps its policy, which follows the new version
-    and description.  `choosers` gives models a rule, class or agent by name; "" is the pretrained policy.  `tell` gets lines for the owner.
+    and description.  `policy_specs` gives models a rule, class or agent by name; "" is the pretrained policy.  `tell` gets lines for the owner.
 
     Raises InvalidConfig, UnknownModel, InvalidBundle if a policy does not fit, InvalidRelease and NotStored.
     """
@@ -98,7 +98,7 @@ def publish(
         base = _find_base(folder, tell, may_replace=move is None)
         before = read_description(site)
         text = change_description(before, description, settings)
-        mode = _choose_mode(folder, list_changes(before, text), mode, has_more=bool(model_dirs or policies or choosers))
+        mode = _choose_mode(folder, list_changes(before, text), mode, has_more=bool(model_dirs or policies or policy_specs))
         if description is None:
             text = _adopt_training(text, policies)
         models = _merge_models(base.models, [folder.add_model(model_dir) for model_dir in model_dirs], removed)
@@ -111,7 +111,7 @@ def publish(
         models = tuple(_ensure_privacy(folder, model, base, parse_description(text), tell) for model in models)
         draft = replace(base, models=models, description=name_models(text, [one.model for one in models]), moves=_merge_moves(base, move))
         _check_speeds(parse_description(text).topology, folder.manifest(models[0]).full_reference_s)
-        chosen = _choose_policies(folder, base, draft, policies, choosers or {}, tell)
+        chosen = _choose_policies(folder, base, draft, policies, policy_specs or {}, tell)
         release = folder.add(replace(draft, policies={name: folder.add_policy(policy) for name, policy in chosen.items()}), key).release
         if before:
             for line in list_changes(before, release.description).values():
@@ -119,20 +119,20 @@ def publish(
         return release, folder.order(release.number, mode)
 
 
-def assign_chooser(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
-    """Turn the value of --policy into the `choosers` of `publish`: for these models, or else for all models of the site.
+def assign_policy_spec(target: str, site: Path, model_dirs: Sequence[Path]) -> dict[str, str]:
+    """Turn the value of --policy into the `policy_specs` of `publish`: for these models, or else for all models of the site.
 
     A tuned rule does not get its constants here.  No file of the user is run.  Raises InvalidInput for an unknown name or a missing file.
     """
     if not target:
         return {}
-    chooser = identify_code(target)
-    if chooser == "pretrained":
-        chooser = ""
-    elif chooser == target and ":" not in target and target not in TUNED_NAMES:
+    policy_spec = identify_code(target)
+    if policy_spec == "pretrained":
+        policy_spec = ""
+    elif policy_spec == target and ":" not in target and target not in TUNED_NAMES:
         find_factory(target)  # only to raise for an unknown name
     models = [load_manifest(model_dir).model for model_dir in model_dirs]
-    return dict.fromkeys(models or parse_description(read_description(site)).models, chooser)
+    return dict.fromkeys(models or parse_description(read_description(site)).models, policy_spec)
 
 
 def change_description(before: str, description: Scenario | None, settings: Sequence[str]) -> str:
@@ -304,12 +304,12 @@ def _choose_policies(
     base: Release,
     draft: Release,
     policies: Sequence[ModelPolicy],
-    choosers: Mapping[str, str],
+    policy_specs: Mapping[str, str],
     tell: Callable[[str], None],
 ) -> dict[str, ModelPolicy]:
     """A policy for each model of the draft, which keeps to the draft's description."""
     given = {policy.cost_model.model: policy for policy in policies}
-    if unknown := {*given, *choosers} - draft.versions.keys():
+    if unknown := {*given, *policy_specs} - draft.versions.keys():
         raise InvalidRelease(f"the policy is for model {min(unknown)!r}, but the release has {', '.join(draft.versions)}")
     scenario = parse_description(draft.description)
     scenario.lossy.check_techniques({name for model in draft.models for name in folder.manifest(model).variants})
@@ -322,14 +322,14 @@ def _choose_policies(
             policy = follow_prices(given[name], scenario, tell)
             if not all(scenario.allowance.allows(manifest, decision) for decision in policy.cost_model.decisions):
                 tell(f"the policy for {name} has lossy actions that the site's configuration does not allow, so devices leave them out")
-        elif name in choosers or (kept := _find_kept_policy(folder, base, name, tell)) is None:
-            chooser = choosers.get(name, base.policies[name].chooser if name in base.policies else "")
-            policy = make_general_policy(measure_reference(folder.get_model_dir(model), scenario, chooser), scenario, chooser)
+        elif name in policy_specs or (kept := _find_kept_policy(folder, base, name, tell)) is None:
+            policy_spec = policy_specs.get(name, base.policies[name].policy_spec if name in base.policies else "")
+            policy = make_general_policy(measure_reference(folder.get_model_dir(model), scenario, policy_spec), scenario, policy_spec)
         else:
             policy = kept
             if is_outdated or (model not in base.models and policy.cost_model.model_version):  # without a version it fits all
                 policy = follow_description(
-                    policy, measure_reference(folder.get_model_dir(model), scenario, policy.chooser), scenario, tell
+                    policy, measure_reference(folder.get_model_dir(model), scenario, policy.policy_spec), scenario, tell
                 )
         policy.bundle.check_built(manifest)
         _check_rule(policy)
@@ -344,16 +344,16 @@ def _find_kept_policy(folder: ReleaseFolder, base: Release, model: str, tell: Ca
     try:
         return folder.policy(base, model)
     except DrlctlError:
-        successor = base.policies[model].chooser or "the pretrained policy"
+        successor = base.policies[model].policy_spec or "the pretrained policy"
         tell(f"warning: the released policy for {model} no longer loads, so {successor} is set up anew")
         return None
 
 
 def _check_rule(policy: ModelPolicy) -> None:
     """Raise InvalidRelease if the site's limits leave a named rule no decision.  Only devices run a class or an agent."""
-    if find_rule(policy.chooser) is None:
+    if find_rule(policy.policy_spec) is None:
         return
     try:
-        Chooser(policy.chooser, policy.cost_model, policy.bundle.manifest.cost_model)
+        NamedPolicy(policy.policy_spec, policy.cost_model, policy.bundle.manifest.cost_model)
     except InvalidInput as exc:
         raise InvalidRelease(f"{exc.__cause__}; give another policy, such as `--policy pretrained --no-canary`") from exc

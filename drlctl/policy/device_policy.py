@@ -1,11 +1,11 @@
 """The policies on a device, one for each model.  `PolicyLoader` makes a `RunningPolicy` from a release's files, and the node calls it.
 
-A bundle is a trained network with the cost model of its candidate decisions, the action set.  A chooser is a rule, class or agent that
+A bundle is a trained network with the cost model of its candidate decisions, the action set.  A named policy is a rule, class or agent that
 decides in place of that network.  Drift means that the measured times or loads are far from those that the policy expects.
 
     a bundle's network            decides in the node's process; during drift the fallback decides in its place
     a named rule                  decides in the node's process, also during drift
-    a class or agent (choosers)   decides in a process of its own, also during drift
+    a class or agent (named policies)   decides in a process of its own, also during drift
 
 The fallback decides a request for which a policy fails, is late, or chooses what is not allowed.
 The fallback is a DriftWatch.  It compares the device's reports with the cost model, and decides by the queue price when it is called.
@@ -30,9 +30,9 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.own_policies import find_rule
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.observation_batch import RawState
-from drlctl.policy.choosers import Chooser, ChooserProcess, find_allowed
 from drlctl.policy.drift import MAX_ADJUSTED, MAX_DRIFT, DriftWatch
 from drlctl.policy.model_policy import ModelPolicy, open_policy
+from drlctl.policy.named_policies import NamedPolicy, NamedPolicyProcess, find_allowed
 from drlctl.runtime.artifacts.losses import DEFAULT_ALLOWANCE, Allowance
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.policy import OwnDecision
@@ -53,8 +53,10 @@ NUM_RECENT, MAX_FAILED = 50, 4
 class RunningPolicy:
     """The policy of one model, with its fallback.  It implements DevicePolicy (runtime/core/policy.py)."""
 
-    def __init__(self, policy: ModelPolicy, max_drift: float = MAX_DRIFT, chooser: Chooser | ChooserProcess | None = None) -> None:
-        """`chooser`: None if the bundle's network chooses.  Raises InvalidProfile if every decision uses the edge."""
+    def __init__(
+        self, policy: ModelPolicy, max_drift: float = MAX_DRIFT, named_policy: NamedPolicy | NamedPolicyProcess | None = None
+    ) -> None:
+        """`named_policy`: None if the bundle's network chooses.  Raises InvalidProfile if every decision uses the edge."""
         self.digest = policy.digest
         self.decisions = policy.bundle.manifest.cost_model.decisions
         self.fallback = DriftWatch(policy.bundle.manifest.cost_model, max_drift)
@@ -65,7 +67,7 @@ class RunningPolicy:
         """The expected error of each degraded decision."""
         self._network = BundlePolicy(policy.bundle)
         self._recent_networks: deque[BundlePolicy] = deque(maxlen=MAX_ADJUSTED)
-        self._chooser = chooser
+        self._named_policy = named_policy
         self._errors: deque[str] = deque(maxlen=NUM_RECENT)
         """For each of the last requests, why the policy failed; empty if it did not."""
 
@@ -80,7 +82,7 @@ class RunningPolicy:
     def keep_to(self, manifest: Manifest, allowance: Allowance, rates: EscalationRates = ()) -> None:
         """Choose only what `allowance` permits.  A class or agent keeps its action set; the fallback replaces forbidden choices.
 
-        The network and the fallback also assume `rates`. A chooser keeps those of the build.
+        The network and the fallback also assume `rates`. A named policy keeps those of the build.
         """
         if allowance != self._allowance:
             self._follow_allowance(manifest, allowance)
@@ -95,8 +97,8 @@ class RunningPolicy:
             present = self.fallback.given
             if (action_set.decisions, action_set.loss_levels) != (present.decisions, present.loss_levels):
                 self.fallback = DriftWatch(action_set, self._max_drift)
-                if isinstance(self._chooser, Chooser):
-                    self._chooser = Chooser(self._policy.chooser, *_list_for_chooser(self._policy, manifest, allowance))
+                if isinstance(self._named_policy, NamedPolicy):
+                    self._named_policy = NamedPolicy(self._policy.policy_spec, *_list_for_named_policy(self._policy, manifest, allowance))
 
     def decide(self, observation: Observation) -> OwnDecision:
         """Decide one request.  Raises nothing."""
@@ -116,23 +118,23 @@ class RunningPolicy:
         self.fallback.read(report, at_s)
         if self.fallback.speeds != speeds:
             try:
-                if self._chooser is None:
+                if self._named_policy is None:
                     self._refit_network()
                 else:
-                    self._chooser.follow(self.fallback.speeds)
+                    self._named_policy.follow(self.fallback.speeds)
             except Exception as exc:  # noqa: BLE001  # the next decision tries it again
                 self._count_error(exc)
 
     def observe(self, request_id: int, outcome: Outcome) -> None:
-        """Keep an outcome for the chooser, which gets it before its next decision."""
-        if self._chooser is not None:
-            self._chooser.outcomes.append(replace(outcome, request_id=request_id))
+        """Keep an outcome for the named policy, which gets it before its next decision."""
+        if self._named_policy is not None:
+            self._named_policy.outcomes.append(replace(outcome, request_id=request_id))
 
     @np.errstate(all="ignore")  # policies check their results
     def _choose(self, observation: Observation) -> tuple[Decision, Reason]:
         watch = self.fallback
-        if self._chooser is not None:
-            decision = self._chooser.decide(observation, watch.speeds)
+        if self._named_policy is not None:
+            decision = self._named_policy.decide(observation, watch.speeds)
             error = self._degraded.get(decision.to_candidate())
             if error is not None and error > self._find_max_error(observation):
                 raise InvalidDecision(f"{decision.label()} degrades this request further than graceful degradation allows")
@@ -180,7 +182,7 @@ class PolicyLoader:
 
     def load(
         self,
-        chooser: str,
+        policy_spec: str,
         files: Sequence[bytes],
         manifest: Manifest,
         max_drift: float,
@@ -188,8 +190,8 @@ class PolicyLoader:
         measured_power: ComputePower | None = None,
     ) -> RunningPolicy:
         """Make a released policy ready.  One that runs already keeps its state.  Raises DrlctlError."""
-        key = (chooser, *files, manifest.version, max_drift, allowance)
-        policy = open_policy(chooser, files)
+        key = (policy_spec, *files, manifest.version, max_drift, allowance)
+        policy = open_policy(policy_spec, files)
         if measured_power is not None:
             policy = policy.change_costs(compute_power=measured_power)
         running = self._running.get(key) or self._start(policy, manifest, max_drift, allowance)
@@ -202,19 +204,19 @@ class PolicyLoader:
         policy.bundle.check_built(manifest)
         if policy.warning:
             log.warning("%s", policy.warning)
-        all_decisions, action_set = _list_for_chooser(policy, manifest, allowance)
-        chooser: Chooser | ChooserProcess | None = None
-        if find_rule(policy.chooser):
-            chooser = Chooser(policy.chooser, all_decisions, action_set)
-        elif policy.chooser:
-            target = find_allowed(policy.chooser, self._config.allowed_policies)
-            chooser = ChooserProcess(target, all_decisions, action_set, self._config.topology.decision_budget_s)
-        running = RunningPolicy(policy, max_drift, chooser)
+        all_decisions, action_set = _list_for_named_policy(policy, manifest, allowance)
+        named_policy: NamedPolicy | NamedPolicyProcess | None = None
+        if find_rule(policy.policy_spec):
+            named_policy = NamedPolicy(policy.policy_spec, all_decisions, action_set)
+        elif policy.policy_spec:
+            target = find_allowed(policy.policy_spec, self._config.allowed_policies)
+            named_policy = NamedPolicyProcess(target, all_decisions, action_set, self._config.topology.decision_budget_s)
+        running = RunningPolicy(policy, max_drift, named_policy)
         running.keep_to(manifest, allowance)
         return running
 
 
-def _list_for_chooser(policy: ModelPolicy, manifest: Manifest, allowance: Allowance) -> tuple[CostModel, CostModel]:
+def _list_for_named_policy(policy: ModelPolicy, manifest: Manifest, allowance: Allowance) -> tuple[CostModel, CostModel]:
     """The cost models of all allowed decisions, and of those in the action set."""
     return _keep_allowed(policy.cost_model, manifest, allowance), _keep_allowed(policy.bundle.manifest.cost_model, manifest, allowance)
 

@@ -1,7 +1,7 @@
-"""The policy of one model, as a release carries it.  It is only data: the code or the pickle of a chooser never travels.
+"""The policy of one model, as a release carries it.  It is only data: the code or the pickle of a named policy never travels.
 
 A release brings models and their policies to the nodes of a site.  A bundle is a trained network with the cost model of its candidate
-decisions, the action set.  A chooser is a rule, class or agent that decides in place of that network, and a release has only its name.
+decisions, the action set.  A named policy is a rule, class or agent that decides in place of that network, and a release has only its name.
 `pack_policy` turns a policy into files for a release, and `open_policy` reads them back.
 
 An upgrade rewrites no release. If this version cannot run a released network, each process puts the
@@ -25,7 +25,7 @@ from drlctl.runtime.errors import InvalidBundle
 
 PRETRAINED = "pretrained"
 REFUSAL = "the own policy"
-"""The start of the error of a device that may not or cannot run a chooser.  Waiting does not help then."""
+"""The start of the error of a device that may not or cannot run a named policy.  Waiting does not help then."""
 
 
 class ModelPolicy(NamedTuple):
@@ -33,10 +33,10 @@ class ModelPolicy(NamedTuple):
 
     bundle: Bundle
     """Its cost model is the action set, with which the fallback decides too."""
-    chooser: str = ""
+    policy_spec: str = ""
     """The name of the rule, class or agent, from `identify_code` (runtime/config/factories.py); empty if the bundle's network chooses."""
     all_decisions: CostModel | None = None
-    """With a chooser: the cost model of all allowed decisions, because it may choose outside of the action set."""
+    """With a named policy: the cost model of all allowed decisions, because it may choose outside of the action set."""
     is_substitute: bool = False
     """Whether the pretrained network stands in for one that an older drlctl has trained."""
 
@@ -59,15 +59,15 @@ class ModelPolicy(NamedTuple):
     @property
     def name(self) -> str:
         """Its name on the dashboard."""
-        return self.chooser or ("trained agent" if self.bundle.manifest.provenance.timesteps else PRETRAINED)
+        return self.policy_spec or ("trained agent" if self.bundle.manifest.provenance.timesteps else PRETRAINED)
 
     @property
     def digest(self) -> str:
-        """A hash that identifies a packed policy.  Without a chooser, it is the digest of the bundle."""
+        """A hash that identifies a packed policy.  Without a named policy, it is the digest of the bundle."""
         digest = self.bundle.manifest.digest
-        if not self.chooser:
+        if not self.policy_spec:
             return digest
-        return hashlib.sha256(f"{digest} {self.chooser}".encode()).hexdigest()
+        return hashlib.sha256(f"{digest} {self.policy_spec}".encode()).hexdigest()
 
     def change_costs(self, **fields: object) -> ModelPolicy:
         """The same policy with other values in these fields of its cost models.  It keeps its digest until it is packed again."""
@@ -81,15 +81,15 @@ def pack_policy(policy: ModelPolicy) -> tuple[str, list[bytes]]:
     if policy.bundle.files is None:
         policy = policy._replace(bundle=pack_bundle(policy.bundle))
     files = list(policy.bundle.files or ())
-    if policy.chooser:
+    if policy.policy_spec:
         files.append(msgspec.json.encode(policy.cost_model))
     return policy.digest, files
 
 
-def open_policy(chooser: str, files: Sequence[bytes]) -> ModelPolicy:
+def open_policy(policy_spec: str, files: Sequence[bytes]) -> ModelPolicy:
     """Verify the files that `pack_policy` has made.  Raises InvalidBundle and InvalidProfile."""
     num_of_bundle = len(BundleFiles._fields)
-    num_expected = num_of_bundle + bool(chooser)
+    num_expected = num_of_bundle + bool(policy_spec)
     if len(files) != num_expected:
         raise InvalidBundle(f"expected the {num_expected} files of a policy, got {len(files)}")
 
@@ -99,13 +99,13 @@ def open_policy(chooser: str, files: Sequence[bytes]) -> ModelPolicy:
     else:
         bundle = open_bundle(bundle_files, Path("BUNDLE"))
 
-    if not chooser:
+    if not policy_spec:
         was_trained = outdated is not None and outdated.provenance.timesteps > 0
         return ModelPolicy(bundle, is_substitute=was_trained)
     try:
-        return ModelPolicy(bundle, chooser, msgspec.json.decode(files[-1], type=CostModel))
+        return ModelPolicy(bundle, policy_spec, msgspec.json.decode(files[-1], type=CostModel))
     except (msgspec.MsgspecError, RecursionError) as exc:
-        raise InvalidBundle(f"the decisions for {chooser} are no cost model: {exc}") from exc
+        raise InvalidBundle(f"the decisions for {policy_spec} are no cost model: {exc}") from exc
 
 
 def _substitute_pretrained(outdated: OutdatedBundle, files: BundleFiles) -> Bundle:

@@ -6,7 +6,7 @@ The pretrained policy's bundle has the model's reference times.  Each device fit
 
 A reference profile has those times, which the host that built the model has measured.  A bundle is a network with the cost model of its
 candidate decisions, the action set.  So this module trains nothing: it combines the shipped weights with an action set for the model.
-A chooser is a rule, class or agent that decides in place of the network.
+A named policy is a rule, class or agent that decides in place of the network.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ LEARNED_FIELDS = ("job", "queue_factors", "fleet_factors", "load_factors", "link
 """The fields of a cost model that a training has tuned, or that say what its networks were trained on."""
 
 
-def measure_reference(model_dir: Path, scenario: Scenario, chooser: str = "") -> Profile:
+def measure_reference(model_dir: Path, scenario: Scenario, policy_spec: str = "") -> Profile:
     """The reference profile of a built model, with the codecs that the scenario names or allows.  Raises UnknownModel.
 
     If the scenario names no codecs for images, the profile has those that a model's build measures.
-    For a `chooser` that is a class or an agent, it also has the default ones of the Gymnasium environments, which may be among its actions.
+    For a `policy_spec` that is a class or an agent, it also has the default ones of the Gymnasium environments, which may be among its actions.
     """
     codecs = scenario.techniques.image_codecs
     if codecs == NO_TECHNIQUES.image_codecs:
         codecs = IMAGE_CODECS
-        if chooser and not find_rule(chooser):
+        if policy_spec and not find_rule(policy_spec):
             codecs += NO_TECHNIQUES.image_codecs
     named = filter(is_for_images, scenario.lossy.named)
     return build_reference_profile(model_dir, sorted({*codecs, *scenario.techniques.codecs, *named}))
@@ -68,12 +68,12 @@ def pack_pretrained_bundle(profile: Profile, scenario: Scenario | None = None, c
     return pack_bundle(build_pretrained_bundle(cost_model, provenance))
 
 
-def make_general_policy(profile: Profile, scenario: Scenario, chooser: str = "") -> ModelPolicy:
-    """The pretrained policy for a reference profile, or a chooser with the pretrained policy's action set and all allowed decisions."""
+def make_general_policy(profile: Profile, scenario: Scenario, policy_spec: str = "") -> ModelPolicy:
+    """The pretrained policy for a reference profile, or a named policy with the pretrained policy's action set and all allowed decisions."""
     bundle = pack_pretrained_bundle(profile, scenario)
-    if not chooser:
+    if not policy_spec:
         return ModelPolicy(bundle)
-    return ModelPolicy(bundle, chooser, build_all_decisions(profile, scenario))
+    return ModelPolicy(bundle, policy_spec, build_all_decisions(profile, scenario))
 
 
 def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario, tell: Callable[[str], None]) -> ModelPolicy:
@@ -81,7 +81,7 @@ def follow_description(policy: ModelPolicy, profile: Profile, scenario: Scenario
 
     Trained networks stay.  They score each candidate by its predicted costs, so they fit any action set.
     """
-    general = make_general_policy(profile, scenario, policy.chooser)
+    general = make_general_policy(profile, scenario, policy.policy_spec)
     trained = policy.bundle.manifest
     if policy.is_substitute:
         tell(f"warning: the pretrained policy replaces the one that an older drlctl has trained for {profile.model}")

@@ -38,7 +38,7 @@ from drlctl.envs.live.system import LiveSystem
 from drlctl.envs.scenario import Scenario
 from drlctl.envs.workload import DrawnRequests
 from drlctl.experiments.running.rollout import PlayedEpisode, run_episode
-from drlctl.policy.choosers import PATIENCE_S, ChooserProcess
+from drlctl.policy.named_policies import PATIENCE_S, NamedPolicyProcess
 from drlctl.runtime.artifacts.examples import EXAMPLES_NAME, load_examples
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.config.factories import identify_code
@@ -110,7 +110,7 @@ class _AllowedPolicy(msgspec.Struct):
     """A class or an agent in a process of its own, as in a release.  Each episode has a new one."""
 
     name: str
-    process: ChooserProcess
+    process: NamedPolicyProcess
 
     def reset(self, seed: int) -> None:
         """Does nothing."""
@@ -195,7 +195,7 @@ class EpisodePlayer:
             case str(name) if rule := find_rule(name):
                 policy = rule(decisions, action_set)
             case str(name) if name in self._allowed:
-                policy = _AllowedPolicy(name, ChooserProcess(self._allowed[name], decisions, action_set, PATIENCE_S))
+                policy = _AllowedPolicy(name, NamedPolicyProcess(self._allowed[name], decisions, action_set, PATIENCE_S))
             case str():  # a class or an agent that the operator has not allowed
                 return None
             case Decision() as decision:

@@ -125,7 +125,7 @@ class ReleaseFolder:
             raise InvalidRelease(describe_unknown_name("model of the site", model, list(release.policies)))
         released = release.policies[model]
         try:
-            return open_policy(released.chooser, [self._read_content(file) for file in released.files])
+            return open_policy(released.policy_spec, [self._read_content(file) for file in released.files])
         except InvalidBundle as exc:
             for each in release.models:  # if these are too old as well, their advice comes first
                 self.manifest(each)
@@ -216,7 +216,7 @@ class ReleaseFolder:
     def add_policy(self, policy: ModelPolicy) -> ReleasedPolicy:
         """Copy the files of a policy, within `hold_lock`.  Raises NotStored."""
         digest, files = pack_policy(policy)
-        return ReleasedPolicy(digest=digest, files=tuple(self._keep("policy", data) for data in files), chooser=policy.chooser)
+        return ReleasedPolicy(digest=digest, files=tuple(self._keep("policy", data) for data in files), policy_spec=policy.policy_spec)
 
     def add(self, draft: Release, key: OwnKey) -> StoredRelease:
         """Write a release under the next number, within `hold_lock`.  It is signed with `key`.  Raises NotStored."""

@@ -49,13 +49,13 @@ class Controls(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Playground:
-    """Controls the first model of the site in a folder.  `trained` and `chooser` are the --bundle and --policy of `drlctl up`."""
+    """Controls the first model of the site in a folder.  `trained` and `policy_spec` are the --bundle and --policy of `drlctl up`."""
 
-    def __init__(self, scenario: Scenario, site: Path, trained: Sequence[ModelPolicy], chooser: str) -> None:
+    def __init__(self, scenario: Scenario, site: Path, trained: Sequence[ModelPolicy], policy_spec: str) -> None:
         self.controls = Controls()
         self._scenario = scenario
         self._site = site
-        self._policies: dict[str, Sequence[ModelPolicy]] = dict.fromkeys([identify_code(chooser) or PRETRAINED, *HEURISTICS], ())
+        self._policies: dict[str, Sequence[ModelPolicy]] = dict.fromkeys([identify_code(policy_spec) or PRETRAINED, *HEURISTICS], ())
         """Each name that a query may choose -> its bundle, if it has one."""
         if trained:
             self._policies[trained[0].name] = trained
@@ -86,7 +86,9 @@ class Playground:
     def _release(self, policy: str) -> None:
         if policy not in self._policies:
             raise InvalidInput(describe_unknown_name("policy", policy[:100], self._policies))
-        publish(self._site, (), self._policies[policy], "direct", choosers={self._scenario.model: "" if policy == PRETRAINED else policy})
+        publish(
+            self._site, (), self._policies[policy], "direct", policy_specs={self._scenario.model: "" if policy == PRETRAINED else policy}
+        )
 
     @contextmanager
     def generate_load(self, device: str) -> Iterator[None]:

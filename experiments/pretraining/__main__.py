@@ -29,7 +29,7 @@ from drlctl.agents.heuristics.pretrained import WEIGHTS
 from drlctl.agents.heuristics.queue_price import QueuePrice
 from drlctl.agents.learned.network import NetworkShape, ScoringNetwork
 from drlctl.agents.training.configs import NetworkConfig
-from drlctl.agents.training.eval_callback import make_network_chooser
+from drlctl.agents.training.eval_callback import make_action_selector
 from drlctl.agents.training.scoring import CandidateScorer, standardise
 from drlctl.agents.tuning.held_out import HeldOut
 from drlctl.envs.features.encoder import CANDIDATE_FIELDS, STATE_FIELDS
@@ -80,7 +80,7 @@ def select_judged(worlds: Iterable[World]) -> Iterator[Judged]:
 
 def describe_progress(scorer: CandidateScorer, judged: Sequence[Judged]) -> str:
     """The scorer's cost against the untuned queue price."""
-    choose = make_network_chooser(ScoringNetwork(scorer.shape, scorer.arrays()))
+    choose = make_action_selector(ScoringNetwork(scorer.shape, scorer.arrays()))
     changes = np.array([100 * (each.held_out.costs(choose).mean() / each.rule_cost - 1) for each in judged])
     in_fleets = changes[[each.world.scenario.topology.num_devices > 1 for each in judged]]
     return (

@@ -31,8 +31,8 @@ class ReleasedPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     digest: Digest
     files: tuple[StoredFile, ...]
-    """The files of the policy's bundle.  With a chooser, they are followed by the cost model of all decisions."""
-    chooser: str = ""
+    """The files of the policy's bundle.  With a named policy, they are followed by the cost model of all decisions."""
+    policy_spec: str = msgspec.field(name="chooser", default="")
     """The name of a rule, class or agent that chooses in place of the bundle's network."""
 
 
@@ -77,7 +77,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         """Its models with their versions, their policies, and its moves."""
         models = [f"{one.model} {one.version}" for one in self.models]
         moves = [f"{move.source} moved to {move.target}" for move in self.moves]
-        policies = [f"policy {policy.chooser or policy.digest[:12]} for {model}" for model, policy in self.policies.items()]
+        policies = [f"policy {policy.policy_spec or policy.digest[:12]} for {model}" for model, policy in self.policies.items()]
         return ", ".join([*models, *policies, *moves])
 
 

@@ -136,7 +136,7 @@ class PolicyStore(Protocol):
 
     def load(
         self,
-        chooser: str,
+        policy_spec: str,
         files: Sequence[bytes],
         manifest: Manifest,
         max_drift: float,
@@ -145,7 +145,7 @@ class PolicyStore(Protocol):
     ) -> DevicePolicy:
         """Make a released policy ready. Raises DrlctlError unless it is intact, allowed on this device, and made for this model.
 
-        `chooser`: the rule, class or agent that decides; empty for the bundle in `files`.
+        `policy_spec`: the rule, class or agent that decides; empty for the bundle in `files`.
         `max_drift`: the factor between measured and expected times from which the queue price decides in place of a bundle.
         `measured_power`: if given, it replaces the power of computing in the policy's cost model.
         """

@@ -64,7 +64,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     ledger: FilePath = ""
     """Device only: the file that keeps the accounts of its goals."""
     allowed_policies: tuple[str, ...] = ()
-    """Device only: the classes and agents that a release may name (drlctl/policy/choosers.py)."""
+    """Device only: the classes and agents that a release may name (drlctl/policy/named_policies.py)."""
     topology: Topology = Topology()
     backend: BackendConfig = BackendConfig()
     training: TrainingAccess = TrainingAccess()

@@ -21,9 +21,9 @@ from drlctl.envs.cost.action_set import build_action_set_costs
 from drlctl.envs.cost.model import CostModel
 from drlctl.envs.pairing import Pair
 from drlctl.envs.scenario import Scenario, TrainingConfig
-from drlctl.policy.choosers import Chooser
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy, open_policy, pack_policy
+from drlctl.policy.named_policies import NamedPolicy
 from drlctl.runtime.artifacts.manifest import StoredFile
 from drlctl.runtime.artifacts.release import (
     Release,
@@ -103,18 +103,18 @@ _NUMBERS = itertools.count(1)
 MODELS = HostedModels([replace(tiny_manifest(), model="digits-cnn")]).in_use
 
 
-def released(bundle: Bundle, version: str = "", chooser: str = "") -> LoadedRelease:
+def released(bundle: Bundle, version: str = "", policy_spec: str = "") -> LoadedRelease:
     """The bundle in a new release.  `version`: of its model; empty for a release without models."""
 
     def keep(data: bytes) -> StoredFile:
         FILES[sha256 := hashlib.sha256(data).hexdigest()] = data
         return StoredFile(path="file", sha256=sha256, num_bytes=len(data))
 
-    policy = ModelPolicy(bundle, chooser)
+    policy = ModelPolicy(bundle, policy_spec)
     name = policy.cost_model.model
     digest, files = pack_policy(policy)
     models = (ReleasedModel(model=name, version=version, manifest=keep(b"")),) if version else ()
-    stored = ReleasedPolicy(digest=digest, files=tuple(map(keep, files)), chooser=chooser)
+    stored = ReleasedPolicy(digest=digest, files=tuple(map(keep, files)), policy_spec=policy_spec)
     release = Release(number=next(_NUMBERS), models=models, policies={name: stored})
     return LoadedRelease(StoredRelease(release, keep(write_release(release, OwnKey(bytes(32))))), {name: policy})
 
@@ -186,9 +186,9 @@ class World:
     def _perform(self, instructions: list[Instruction]) -> None:
         for ref in (instruction.ref for instruction in instructions if isinstance(instruction, LoadRelease)):
             stored = read_release(self._fetch(ref.sha256, ref.num_bytes)).policies["digits-cnn"]
-            policy = open_policy(stored.chooser, [self._fetch(file.sha256, file.num_bytes) for file in stored.files])
-            chooser = Chooser(policy.chooser, policy.cost_model, policy.cost_model) if policy.chooser else None
-            policies = {"digits-cnn": RunningPolicy(policy, ref.max_drift, chooser)}
+            policy = open_policy(stored.policy_spec, [self._fetch(file.sha256, file.num_bytes) for file in stored.files])
+            policy_spec = NamedPolicy(policy.policy_spec, policy.cost_model, policy.cost_model) if policy.policy_spec else None
+            policies = {"digits-cnn": RunningPolicy(policy, ref.max_drift, policy_spec)}
             self._perform(self.releases.on_loaded(ReleaseLoaded(ref=ref, policies=policies, at_s=self.now_s), MODELS))
 
     def _decide(self, seen: Observation) -> tuple[Decision, DecidedBy, DecisionOrigin]:

@@ -5,7 +5,7 @@ A device reports no predictions, so the controller computes them again from two 
     basis     the policy, and the speeds and the drift of the device
 Drift means that measured times differ from those that the policy expects.  If it is large, the queue price decides: a rule that counts
 a request's cost and the delay of later ones.  Only the reasons "policy" and "drift" get candidates.
-A policy may have a chooser: a rule, class or agent that decides in place of its network.
+A policy may have a named policy: a rule, class or agent that decides in place of its network.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def explain(request: Request, policies: Mapping[str, ModelPolicy]) -> Explanatio
 
 
 def _fit_cost_model(origin: DecisionOrigin, basis: DecisionBasis, taken: Decision | None) -> CostModel:
-    """The cost model of the candidates, with the device's speeds.  If a chooser took a decision outside of it, that one is added."""
+    """The cost model of the candidates, with the device's speeds.  If a named policy took a decision outside of it, that one is added."""
     model = basis.policy.bundle.manifest.cost_model
     if taken is not None and taken.to_candidate() not in model and taken.to_candidate() in basis.policy.cost_model:
         model = basis.policy.cost_model.restrict([*model.decisions, taken.to_candidate()])
@@ -99,7 +99,7 @@ def _list_candidates(origin: DecisionOrigin, basis: DecisionBasis, taken: Decisi
     relaxed = replace(origin.observation, prices=NO_PRICES, deadline_s=MAX_AMOUNT)
     costs = predictor.predict_one(relaxed).cost + model.objective.miss * predicted.miss[0]
     preferences = None
-    if origin.reason == "policy" and not basis.policy.chooser:
+    if origin.reason == "policy" and not basis.policy.policy_spec:
         scores = BundlePolicy(basis.policy.bundle.replace_cost_model(model)).compute_scores(origin.observation)
         weights = np.exp(scores - scores.max())
         preferences = weights / weights.sum()

@@ -319,11 +319,11 @@ function drawTraining({ training }) {
   const { job, rounds } = training;
   const latest = (name) => rounds.findLast((each) => each[name] !== null)?.[name] ?? null;
   const size = (bytes) => (bytes >= 1e6 ? `${short(bytes / 1e6)} MB` : `${short(bytes / 1e3)} kB`);
-  const chooser = { policy: "policy", adaptive: "adaptive heuristic", configuration: "configuration" }[last.tau_by] ?? "job";
+  const decider = { policy: "policy", adaptive: "adaptive heuristic", configuration: "configuration" }[last.tau_by] ?? "job";
   fill("#job", `${job.model}, rounds 1 to ${last.round} of at most ${job.rounds}`);
   figure("loss", latest("test_loss")?.toFixed(3), `test; training ${price(last.loss)} (pale)`);
   figure("accuracy", latest("accuracy") !== null && percent(latest("accuracy")), "on held-out data");
-  figure("tau", `${last.tau} steps`, `set by the ${chooser}`);
+  figure("tau", `${last.tau} steps`, `set by the ${decider}`);
   figure("traffic", size(last.up_bytes[0]), `sent; received ${size(last.down_bytes[0])} (pale)`);
   figure("serving", last.serving_s && time(last.serving_s), last.serving_s && "p95 on the slowest device");
   const axis = { points: rounds, place: ({ round }) => round, gap: 3, left: 54, span: last.round - 1 || 1, end: last.round, labels: ["round 1", last.round] };

@@ -6,14 +6,14 @@ import { html } from "./elements.js";
 const SHOWN_OBJECTS = 5;
 
 const percent = (share) => `${(share * 100).toFixed(1)}%`;
-const chooser = Object.assign(html("input", ""), { type: "file", accept: "image/*" });
+const picker = Object.assign(html("input", ""), { type: "file", accept: "image/*" });
 const models = Object.assign(html("select", ""), { ariaLabel: "Model", hidden: true });
 const canvas = Object.assign(html("canvas", ""), { hidden: true });
 const result = Object.assign(html("div", ""), { id: "answer", role: "status" });
 const command = html("code", "soft");
 const section = Object.assign(
   html("section", "", html("div", "heading", html("h2", "", "Try an image"), models),
-    html("div", "try", html("label", "drop", canvas, "Drop an image here, or choose one", chooser), result), command),
+    html("div", "try", html("label", "drop", canvas, "Drop an image here, or choose one", picker), result), command),
   { id: "try" });
 let latest = null;
 
@@ -84,7 +84,7 @@ async function listModels() {
   document.querySelector("#notices").after(section);
 }
 
-chooser.onchange = () => send(chooser.files[0]);
+picker.onchange = () => send(picker.files[0]);
 models.onchange = () => { showCommand(); send(latest); };
 addEventListener("dragover", (event) => event.preventDefault());
 addEventListener("drop", (event) => { event.preventDefault(); send(event.dataTransfer.files[0]); });

@@ -86,9 +86,9 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
     absent = set() if profile.has_cloud else {"cloud-only"}
     if absent.intersection(names):
         raise InvalidInput("the policy cloud-only needs a cloud, and the site reaches none; leave it out")
-    subject = LEARNED  # the policy to be judged: the bundle's network, or the chooser that the site runs in its place
-    if bundle is None and site.policy.chooser:
-        subject = _find_chooser(site.policy.chooser, names)
+    subject = LEARNED  # the policy to be judged: the bundle's network, or the named policy that the site runs in its place
+    if bundle is None and site.policy.policy_spec:
+        subject = _find_policy_spec(site.policy.policy_spec, names)
         site = site._replace(notices=[*site.notices, f"the site runs {subject}; {LEARNED} is the network that it replaces"])
     elif bundle is None and not site.policy.bundle.manifest.provenance.timesteps:
         site = site._replace(notices=[*site.notices, f"{LEARNED} is the pretrained policy, which the site runs"])
@@ -103,19 +103,19 @@ def plan_comparison(site: MeasuredSite, bundle: Path | None, names: Sequence[str
     return SiteComparison(site, site.scratch / "bundle", all_names, live_names, reference)
 
 
-def _find_chooser(chooser: str, names: Sequence[str]) -> str:
-    """The name or file on this host of the rule, class or agent that a release calls `chooser`.
+def _find_policy_spec(policy_spec: str, names: Sequence[str]) -> str:
+    """The name or file on this host of the rule, class or agent that a release calls `policy_spec`.
 
     A release has only the name and the hash of a file.  So the file must be among `names`, or in the current folder.
     """
-    if chooser in ONE_SERVER:
-        return f"{chooser} edge"  # by its name alone, a comparison would choose the server
-    name = chooser.rpartition("@")[0] or chooser
-    is_here = name == chooser or Path(name.partition(":")[0]).is_file()
+    if policy_spec in ONE_SERVER:
+        return f"{policy_spec} edge"  # by its name alone, a comparison would choose the server
+    name = policy_spec.rpartition("@")[0] or policy_spec
+    is_here = name == policy_spec or Path(name.partition(":")[0]).is_file()
     for target in [*names, name] if is_here else names:
-        if identify_code(target) == chooser:
+        if identify_code(target) == policy_spec:
             return target
-    raise InvalidInput(f"the site runs {chooser}, and the simulator needs that same file; give it as --policy FOLDER/{name}")
+    raise InvalidInput(f"the site runs {policy_spec}, and the simulator needs that same file; give it as --policy FOLDER/{name}")
 
 
 def simulate_site(
@@ -151,7 +151,7 @@ def evaluate_site(
     live = _make_live_world(site, num_requests)
     scenario, profile = live
     reference = choose_reference(plan.names, plan.reference, ())  # raises for CLAIRVOYANT, which cannot run live
-    # `learned` is the policy to be judged.  If the site runs a chooser, that is by default the reference.
+    # `learned` is the policy to be judged.  If the site runs a named policy, that is by default the reference.
     learned = LEARNED if LEARNED in plan.live_names else reference
     folder = create_run(
         root, scenario, seeds=scenario.evaluation.seeds, learned=learned, reference=reference, name=name, nodes=site.notices

@@ -77,9 +77,9 @@ def hand_tau_to_policy(site: Path, job: FitJob, given: Sequence[str]) -> FitJob:
     release = releases.read(releases.find_present()).release
     if job.model in release.policies and job.architecture == "federated" and job.privacy is None:
         policy = releases.policy(release, job.model)
-        if policy.cost_model.job is not None and not policy.chooser:
+        if policy.cost_model.job is not None and not policy.policy_spec:
             return _begin_with_tau(site, job, policy.cost_model.job.tau, given)
-        if policy.chooser and find_rule(policy.chooser) is None:  # an own class may decide tau
+        if policy.policy_spec and find_rule(policy.policy_spec) is None:  # an own class may decide tau
             return job
     if demands_policy:
         raise InvalidConfig(NOBODY_DECIDES)

@@ -136,7 +136,7 @@ def fit_site_world(site: Path, model: str = "", settings: Sequence[str] | None =
     model_dir = releases.get_model_dir(released)
     described = read_site_scenario(site)
     wanted = override_settings(described, settings)
-    reference = measure_reference(model_dir, wanted, release.policies[released.model].chooser)
+    reference = measure_reference(model_dir, wanted, release.policies[released.model].policy_spec)
     scenario = replace(
         leave_out_reuse(restrict_to_profile(wanted, reference)), background=replace(wanted.background, variant=reference.full_variant)
     )

@@ -41,13 +41,13 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
         ModelPolicy(site.fit_bundle(bundle)).change_costs(objective=scenario.objective).bundle for bundle in (trained, site.policy.bundle)
     )
     in_use: Rule | BundlePolicy = BundlePolicy(released)
-    if chooser := site.policy.chooser:
-        if factory := find_rule(chooser):
+    if policy_spec := site.policy.policy_spec:
+        if factory := find_rule(policy_spec):
             rule = factory(build_cost_model(profile, scenario), released.manifest.cost_model)
         else:
             rule = None
         if not isinstance(rule, Rule):
-            note(f"the site runs {chooser}; only `drlctl evaluate --site` and a release's canary can compare with that")
+            note(f"the site runs {policy_spec}; only `drlctl evaluate --site` and a release's canary can compare with that")
             return True
         in_use = rule
     policies = BundlePolicy(offered), in_use
@@ -59,7 +59,7 @@ def may_offer(site: MeasuredSite, path: Path) -> bool:
         new, old = map(world.evaluate_policy, policies)
         note(f"{name}, the trained policy costs {new.mean():.4f}, and the one in use {old.mean():.4f}")
         is_better &= is_clearly_less(new, old) if world is recorded else not is_clearly_less(old, new)
-    if not is_better and trained.manifest.tau_network is not None and not chooser:
+    if not is_better and trained.manifest.tau_network is not None and not policy_spec:
         note("the bundle keeps the released network for requests, and has the new one for tau")
         merged = site.policy.bundle.take_tau_network(trained)
         save_bundle(replace(merged, manifest=replace(merged.manifest, provenance=trained.manifest.provenance)), path)

@@ -13,7 +13,7 @@ from drlctl.runtime.messages import AirSpec, RoundRecord
 from drlctl.runtime.training.aggregation.over_the_air import compute_upload_cost, fade
 
 LINES = ((INK, "-"), (SOFT, ":"), (OTHER_POLICIES[1], "-."), (OTHER_POLICIES[2], "--"), (INK, ":"))
-TAU_CHOOSERS = {"configuration": "the configuration", "adaptive": "the adaptive rule", "policy": "the policy", "": "the job"}
+TAU_DECIDERS = {"configuration": "the configuration", "adaptive": "the adaptive rule", "policy": "the policy", "": "the job"}
 Curves = dict[str, Sequence[float | None]]
 """Label -> a value for each round."""
 CLIENTS = (2, 4, 8, 16, 32, 64)
@@ -24,7 +24,7 @@ NUM_DRAWS = 200
 def draw_curves(job: FitSummary, records: Sequence[RoundRecord]) -> Figure:
     """Loss, accuracy, aggregation frequency, traffic and serving latency over the rounds of one job."""
     frequency: Curves = {
-        f"set by {chooser}": [record.tau if record.tau_by == by else None for record in records] for by, chooser in TAU_CHOOSERS.items()
+        f"set by {decider}": [record.tau if record.tau_by == by else None for record in records] for by, decider in TAU_DECIDERS.items()
     }
     unit = "local steps"
     if "epoch" in job.tau:

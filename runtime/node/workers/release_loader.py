@@ -330,7 +330,7 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             for file in (file for manifest, plan in plans for file in list_files(manifest, self._config.tier, plan.absent)):
                 fetch_parts(session, file, self._store)
         has_new_model = not all(self._provision.is_loaded(manifest, plan) for manifest, plan in plans)
-        if has_new_model or any(policy.chooser for policy in release.policies.values()):
+        if has_new_model or any(policy.policy_spec for policy in release.policies.values()):
             self._risky.add(ref)
             self.record.begin_probation(ref)
         prepared = []
@@ -396,13 +396,13 @@ class ReleaseLoader(JobThread[Job, ReleaseLoaded]):
             if self._policies is None or released is None:
                 continue
 
-            choices = [(released.chooser, released.files)]
-            if released.chooser:
+            choices = [(released.policy_spec, released.files)]
+            if released.policy_spec:
                 choices.append(("", released.files[:-1]))
-            for chooser, stored in choices:
+            for policy_spec, stored in choices:
                 with self._optional():
                     files = [fetch_small(session, file, self._store) for file in stored]
-                    policies[manifest.model] = self._policies.load(chooser, files, manifest, max_drift, allowance, self.power)
+                    policies[manifest.model] = self._policies.load(policy_spec, files, manifest, max_drift, allowance, self.power)
                     break
         return policies
 

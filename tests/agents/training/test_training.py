@@ -22,7 +22,7 @@ from drlctl.agents.learned.policy import BundlePolicy
 from drlctl.agents.training.configs import Algorithm, DQNConfig, NetworkConfig, PPOConfig
 from drlctl.agents.training.folder import BUNDLE_NAME, CHECKPOINT_NAME, CURVE_NAME, CurvePoint
 from drlctl.agents.training.train import TrainResult, train
-from drlctl.agents.tuning.held_out import Chooser, HeldOut
+from drlctl.agents.tuning.held_out import ActionSelector, HeldOut
 from drlctl.envs.cost.action_set import hash_decisions
 from drlctl.envs.make import resolve
 from drlctl.envs.scenario import load_scenario
@@ -155,14 +155,14 @@ def test_the_best_network_is_kept_even_if_the_heuristic_is_better(tmp_path: Path
     savings = iter([each for pair in zip(own, varied, strict=True) for each in pair])
     costs = HeldOut.costs
 
-    def scripted(held_out: HeldOut, choose: Chooser | None) -> np.ndarray:
+    def scripted(held_out: HeldOut, choose: ActionSelector | None) -> np.ndarray:
         return (
             costs(held_out, choose)
             if choose
             else held_out.evaluate_policy(QueuePrice(held_out.cost_model)) - np.array(next(savings)) / 1000
         )
 
-    monkeypatch.setattr("drlctl.agents.training.eval_callback.make_network_chooser", lambda *_: None)
+    monkeypatch.setattr("drlctl.agents.training.eval_callback.make_action_selector", lambda *_: None)
     monkeypatch.setattr(HeldOut, "costs", scripted)
     result = _train(tmp_path, num_evaluations=4)
     assert [point.is_best for point in result.curve] == [True, True, True, False, False]

@@ -154,7 +154,7 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
 def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_trial() -> None:
     supervisor = started(old := version("old"))
     hear(supervisor, 0.0, camera=old)
-    supervisor.offer(released(rule_bundle(), "old", chooser="own:Rule"), "direct")
+    supervisor.offer(released(rule_bundle(), "old", policy_spec="own:Rule"), "direct")
     view = ReleaseView(present=number_of(old), held=(number_of(old),), error=f"{REFUSAL} own:Rule is not allowed")
     supervisor.read(Sender(b"camera"), DeviceReport(name="camera", emulated=False, nodes=(), links=(), ended=(), release=view), 1.0)
     assert supervisor.loaded is old

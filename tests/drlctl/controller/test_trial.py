@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from drlctl.controller.candidate import Candidate
 from drlctl.controller.holdings import GATHER_S
-from drlctl.policy.choosers import Chooser
+from drlctl.policy.named_policies import NamedPolicy
 from tests.drlctl.world import digest_of, released, rule_bundle, supervised, true_model
 
 pytestmark = pytest.mark.slow
@@ -30,7 +30,7 @@ def test_a_candidate_that_fits_ends_the_drift() -> None:
 
 def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
     supervisor, world = supervised()
-    before, candidate = supervisor.loaded, released(rule_bundle(), chooser="greedy")
+    before, candidate = supervisor.loaded, released(rule_bundle(), policy_spec="greedy")
     world.hidden_joules = lambda origin: 5.0 if origin.digest == digest_of(candidate) else 0.0
     supervisor.holdings.tick(-GATHER_S)  # the controller has run for a while
     supervisor.offer(candidate)
@@ -41,10 +41,10 @@ def test_a_candidate_that_costs_more_than_predicted_is_rolled_back() -> None:
 
 
 def test_a_candidate_does_not_pass_by_the_good_decisions_of_its_fallback(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Chooser, "decide", lambda *_: 1 / 0)
+    monkeypatch.setattr(NamedPolicy, "decide", lambda *_: 1 / 0)
     supervisor, world = supervised()
     supervisor.holdings.tick(-GATHER_S)  # the controller has run for a while
-    supervisor.offer(released(rule_bundle(), chooser="greedy"))
+    supervisor.offer(released(rule_bundle(), policy_spec="greedy"))
     world.run(20)
     assert "rolled back: its policy fails" in supervisor.view.news
 
@@ -63,7 +63,7 @@ def test_a_late_response_costs_a_miss_and_an_unfit_input_is_a_failure() -> None:
     supervisor, world = supervised()
     world.run(0.25)
     request = supervisor.history.latest[0]
-    candidate = Candidate(released(rule_bundle(), chooser="greedy"), supervisor.loaded, "trial")
+    candidate = Candidate(released(rule_bundle(), policy_spec="greedy"), supervisor.loaded, "trial")
     candidate.trial = Mock()
     for status, is_unfit in (("ok", False), ("late", False), ("ok", True)):
         candidate.count("door", replace(request.ended, status=status), replace(request.origin, is_unfit=is_unfit), 0.0)

@@ -317,7 +317,7 @@ def test_a_changed_release_is_refused(site: Path) -> None:
     path = site / "releases" / "1.json"
     signers = Keyring(site / "keys").read_signers()
     assert ReleaseFolder(site).read(1, signers).release.number == 1
-    path.write_bytes(path.read_bytes().replace(b'"chooser":""', b'"chooser":"random"'))
+    path.write_bytes(path.read_bytes().replace(b'"policy_spec":""', b'"policy_spec":"random"'))
     (site / "releases/1.spare").unlink()
     with pytest.raises(InvalidRelease, match="was changed"):
         ReleaseFolder(site).read(1, signers)
@@ -327,7 +327,7 @@ def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path
     def release(*arguments: str) -> str:
         done = run_here("release", *arguments, "--no-wait", "--site", str(site), cwd=site)
         folder = ReleaseFolder(site)
-        return done.stderr if done.returncode else folder.read(folder.find_present()).release.policies["net"].chooser
+        return done.stderr if done.returncode else folder.read(folder.find_present()).release.policies["net"].policy_spec
 
     assert release("--policy", "edge-only") == release(str(versions[1].folder)) == "edge-only"
     assert "did you mean 'greedy'" in release("--policy", "gredy")
@@ -341,8 +341,8 @@ def test_a_rule_stays_for_a_new_version_until_the_owner_names_another(site: Path
 def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Path, digits_model: Path) -> None:
     (site.parent / "own.py").write_text("from drlctl.agents.heuristics import HEURISTICS\nmake = HEURISTICS['edge-only']")
     own = f"{site.parent}/own.py:make"
-    choosers = {"net": "device-only", "digits-cnn": identify_code(own)}
-    publish(site, [digits_model], choosers=choosers, settings=["topology.decision_budget_s=10", NO_IMAGE_CODECS])
+    policy_specs = {"net": "device-only", "digits-cnn": identify_code(own)}
+    publish(site, [digits_model], policy_specs=policy_specs, settings=["topology.decision_budget_s=10", NO_IMAGE_CODECS])
     with (
         daemon(site) as controller,
         run_joined(controller, "edge"),
@@ -356,14 +356,14 @@ def test_each_model_is_decided_by_its_own_policy_without_the_controller(site: Pa
 
         until(lambda: ask("digits-cnn") == ("policy", True), 60.0)
         controller.close()
-        assert [ask(model) for model in choosers] == [("policy", False), ("policy", True)]
+        assert [ask(model) for model in policy_specs] == [("policy", False), ("policy", True)]
 
 
 @pytest.mark.live
 def test_a_custom_policy_that_no_longer_starts_gives_way_to_the_pretrained_one(site: Path) -> None:
     (site.parent / "own.py").write_text("from drlctl import a_name_that_an_upgrade_has_removed as make")
     own = f"{site.parent}/own.py:make"
-    publish(site, choosers={"net": identify_code(own)}, mode="direct")
+    publish(site, policy_specs={"net": identify_code(own)}, mode="direct")
     with (
         daemon(site) as controller,
         joined(site, "device", controller.address, allowed_policies=(own,)) as device,

@@ -43,10 +43,10 @@ DEGRADE = 'lossy.under_pressure=["all"]'
 
 
 class DegradingSite(ExactSite):
-    def __init__(self, *settings: str, chooser: str = "") -> None:
+    def __init__(self, *settings: str, policy_spec: str = "") -> None:
         scenario = scenario_of([DEGRADE, "workload.deadline_s=1", *settings])
-        files = pack_policy(make_general_policy(build_manifest_profile(LADDER), scenario, chooser))[1]
-        self.policy = PolicyLoader(NodeConfig(name="device", tier="device")).load(chooser, files, LADDER, 2.0, scenario.allowance)
+        files = pack_policy(make_general_policy(build_manifest_profile(LADDER), scenario, policy_spec))[1]
+        self.policy = PolicyLoader(NodeConfig(name="device", tier="device")).load(policy_spec, files, LADDER, 2.0, scenario.allowance)
         self._limits = RequestLimits(allowance=scenario.allowance, goals=scenario.device_goals)
         super().__init__(ON_EDGE, has_cloud=False, manifest=LADDER)
 
@@ -64,10 +64,10 @@ class DegradingSite(ExactSite):
         return self.finish()
 
 
-@pytest.mark.parametrize("chooser", ["", "greedy"])
+@pytest.mark.parametrize("policy_spec", ["", "greedy"])
 @pytest.mark.parametrize(("deadline_s", "losses"), [(10.0, ""), (0.13, ""), (0.09, "int8"), (0.04, "pruned")])
-def test_an_idle_site_serves_the_best_variant_that_meets_the_deadline(chooser: str, deadline_s: float, losses: str) -> None:
-    site = DegradingSite(chooser=chooser)
+def test_an_idle_site_serves_the_best_variant_that_meets_the_deadline(policy_spec: str, deadline_s: float, losses: str) -> None:
+    site = DegradingSite(policy_spec=policy_spec)
     site.request(deadline_s)
     assert [(each.status, each.losses, each.decided_by) for each in site.finish()] == [("ok", losses, "policy")]
 
@@ -113,8 +113,8 @@ def test_a_named_technique_is_used_at_any_time_and_outside_the_cap() -> None:
     [(10.0, "int8", ("", "fallback")), (0.09, "int8", ("int8", "policy")), (0.09, "pruned", ("int8", "fallback"))],
 )
 def test_a_custom_policy_degrades_no_further_than_needed(deadline_s: float, variant: str, served: tuple[str, str]) -> None:
-    site = DegradingSite(chooser="greedy")
-    site.policy._chooser.decide = lambda *_: replace(INT8, variant=variant)
+    site = DegradingSite(policy_spec="greedy")
+    site.policy._named_policy.decide = lambda *_: replace(INT8, variant=variant)
     site.request(deadline_s)
     assert [(each.losses, each.decided_by) for each in site.finish()] == [served]
 

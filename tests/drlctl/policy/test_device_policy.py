@@ -44,7 +44,7 @@ def test_the_device_decides_as_the_bundle_does() -> None:
 
 def test_damaged_policies_and_those_of_other_models_are_refused() -> None:
     good = pack_bundle(make_bundle()).files
-    for chooser, files, reason in (
+    for policy_spec, files, reason in (
         ("", good[:1], "files of a policy, got 1"),
         ("", good._replace(weights=good.weights[:-1]), "corrupt"),
         ("greedy", [*good, b"[]"], "no cost model"),
@@ -52,7 +52,7 @@ def test_damaged_policies_and_those_of_other_models_are_refused() -> None:
         ("", pack_bundle(make_bundle(cost_model=replace(make_cost_model(), model_version="old"))).files, "for version old"),
     ):
         with pytest.raises(InvalidBundle, match=reason):
-            PolicyLoader(DEVICE).load(chooser, files, MANIFEST, 2.0)
+            PolicyLoader(DEVICE).load(policy_spec, files, MANIFEST, 2.0)
 
 
 TRAITS = JobTraits(taus=(1, 5, 20), tau=5, step_s=0.1, up_bytes=300_000.0, initial_loss=2.0)

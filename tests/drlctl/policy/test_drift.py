@@ -169,7 +169,7 @@ def test_a_fast_device_is_found_although_the_policy_never_uses_it() -> None:
 
 
 def test_drift_is_reported_but_does_not_displace_a_rule() -> None:
-    supervisor = Supervisor(released(rule_bundle(), chooser="greedy"), Metrics(lambda: True))
+    supervisor = Supervisor(released(rule_bundle(), policy_spec="greedy"), Metrics(lambda: True))
     world = device_of(supervisor, b"first")
     world.slowdowns = {"edge": 8}
     assert {each.decided_by for each in world.run(5)} == {"policy"}

@@ -500,7 +500,7 @@ def test_a_site_allows_the_actions_of_an_agent_from_the_environment(tmp_path: Pa
     scenario, profile = resolve("congested", None)
     actions = set(build_action_set_costs(scenario, profile).decisions)
     prepare_site(tmp_path, "tcp://127.0.0.1:7003", "127.0.0.1:0")
-    first, _ = publish(tmp_path, [digits_model], description=scenario, choosers={"digits-cnn": "agent.zip@0123456789ab"})
+    first, _ = publish(tmp_path, [digits_model], description=scenario, policy_specs={"digits-cnn": "agent.zip@0123456789ab"})
     second, _ = publish(tmp_path, settings=["workload.deadline_s=0.3"])
     for release in (first, second):
         assert actions <= set(ReleaseFolder(tmp_path).policy(release, "digits-cnn").cost_model.decisions)

@@ -161,5 +161,5 @@ def test_the_advice_for_an_unreadable_policy_works(site: Path) -> None:
     put_into_use(site, policies=store_policy(site, files._replace(manifest=b"{}")))
     with pytest.raises(DrlctlError, match="`drlctl release --policy pretrained` replaces it"):
         start_controller(site)
-    publish(site, choosers={"net": ""})
+    publish(site, policy_specs={"net": ""})
     assert start_controller(site)["net"].name == "pretrained"

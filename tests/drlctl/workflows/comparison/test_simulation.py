@@ -26,7 +26,7 @@ from drlctl.experiments.studies.policies.summary import PolicySummary
 from drlctl.runtime.errors import InvalidInput
 from drlctl.runtime.host.progress import Progress, ignore_progress
 from drlctl.workflows.comparison import simulation
-from drlctl.workflows.comparison.on_site import _find_chooser
+from drlctl.workflows.comparison.on_site import _find_policy_spec
 from drlctl.workflows.comparison.simulation import evaluate_simulated
 from drlctl.workflows.comparison.sweep import parse_sweep
 from drlctl.workflows.spread import Function, Part
@@ -87,7 +87,7 @@ def test_a_published_baseline_gets_its_best_server(name: str, best: str, slow: s
 
 
 def test_a_site_is_evaluated_with_the_server_that_it_uses() -> None:
-    assert [_find_chooser(chooser, ()) for chooser in ("dads", "dads cloud")] == ["dads edge", "dads cloud"]
+    assert [_find_policy_spec(policy_spec, ()) for policy_spec in ("dads", "dads cloud")] == ["dads edge", "dads cloud"]
 
 
 def test_no_file_has_a_percentile_among_the_misses(run_here: RunHere, tmp_path: Path) -> None:

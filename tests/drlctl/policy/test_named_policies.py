@@ -17,10 +17,10 @@ from drlctl.agents.heuristics.tuned import format_tuned
 from drlctl.agents.own_policies import import_policies
 from drlctl.agents.policy import NoDecision
 from drlctl.envs.scenario import load_scenario
-from drlctl.policy import choosers
-from drlctl.policy.choosers import allow_policy
+from drlctl.policy import named_policies
 from drlctl.policy.device_policy import MAX_FAILED, NUM_RECENT, PolicyLoader, RunningPolicy
 from drlctl.policy.model_policy import open_policy, pack_policy
+from drlctl.policy.named_policies import allow_policy
 from drlctl.policy.pretrained import make_general_policy
 from drlctl.runtime.config.factories import identify_code
 from drlctl.runtime.core.topology import Topology
@@ -65,11 +65,11 @@ def pack_files() -> list[bytes]:
     return pack_policy(make_general_policy(build_manifest_profile(MANIFEST), load_scenario("local"), "any"))[1]
 
 
-def load(chooser: str, *allowed: str) -> RunningPolicy:
+def load(policy_spec: str, *allowed: str) -> RunningPolicy:
     config = NodeConfig(
         name="d", tier="device", allowed_policies=tuple(map(allow_policy, allowed)), topology=Topology(decision_budget_s=60)
     )
-    return PolicyLoader(config).load(chooser, pack_files(), MANIFEST, 2.0)
+    return PolicyLoader(config).load(policy_spec, pack_files(), MANIFEST, 2.0)
 
 
 def report_speeds(policy: RunningPolicy, **slowdowns: float) -> None:
@@ -102,9 +102,9 @@ def test_a_rule_follows_the_speeds(name: str) -> None:
 
 def test_nothing_runs_that_the_operator_has_not_allowed(target: str, tmp_path: Path) -> None:
     released = identify_code(target)
-    for chooser in (target, "own.py:Own", "os:abort", f"{tmp_path}/agent.zip", released.replace(":Own", ":Other"), released[:-1] + "x"):
+    for policy_spec in (target, "own.py:Own", "os:abort", f"{tmp_path}/agent.zip", released.replace(":Own", ":Other"), released[:-1] + "x"):
         with pytest.raises(NotAllowed, match="--allow-policy"):
-            load(chooser, target)
+            load(policy_spec, target)
     with pytest.raises(NotAllowed):
         load(released)
     assert not (tmp_path / "own.ran").exists()
@@ -143,13 +143,13 @@ def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: st
     assert not policy.failure
     assert {ask(CRASH) for _ in range(MAX_FAILED)} == {"no_decision"}
     assert policy.failure == "the policy for tiny fails: KeyError: 'oops'"
-    monkeypatch.setattr(choosers, "RESTART_S", 0.0)
+    monkeypatch.setattr(policy_specs, "RESTART_S", 0.0)
     assert ask(EXIT) == "no_decision"
     until(lambda: ask(1) == "policy")
     with monkeypatch.context() as patch:
-        patch.setattr(policy._chooser, "_budget_s", 0.01)
+        patch.setattr(policy._named_policy, "_budget_s", 0.01)
         assert [ask(HANG), ask(1)] == ["late_decision"] * 2
-        patch.setattr(choosers, "PATIENCE_S", 0.0)
+        patch.setattr(policy_specs, "PATIENCE_S", 0.0)
         assert ask(1) == "no_decision"
     assert {ask(1) for _ in range(NUM_RECENT)} == {"policy"}
     assert not policy.failure
@@ -157,7 +157,7 @@ def test_each_failure_of_a_class_ends_in_the_fallback_and_it_recovers(target: st
 
 def test_an_evaluated_class_falls_back_as_a_released_one_does(target: str) -> None:
     action_set = open_policy("any", pack_files()).bundle.manifest.cost_model
-    policy = _AllowedPolicy("own", choosers.ChooserProcess(target, action_set, action_set, 60.0))
+    policy = _AllowedPolicy("own", named_policies.NamedPolicyProcess(target, action_set, action_set, 60.0))
     with pytest.raises(NoDecision, match="needs the edge"):
         policy.decide(make_observation(model=MANIFEST.model, edge__reachable=False))
     policy.process._budget_s = 0.01

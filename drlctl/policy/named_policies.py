@@ -1,18 +1,18 @@
-"""Runs a chooser: a policy that decides a device's requests in place of drlctl's own trained network.
+"""Runs a named policy: a policy that decides a device's requests in place of drlctl's own trained network.
 
-A chooser is one of three things.  Its `target` is the text that names it on the command line:
+A named policy is one of three things.  Its `target` is the text that names it on the command line:
 
     a rule      a heuristic that comes with drlctl, such as `greedy`
     a class     the user's Python code: `module:Class` or `FILE.py:Class`
     an agent    the user's saved Stable-Baselines3 agent: `AGENT.zip`
 
-A release, which brings a policy to the devices, only names a chooser (`identify_code`).  The device compares that name with those of the
+A release, which brings a policy to the devices, only names a named policy (`identify_code`).  The device compares that name with those of the
 classes and agents that its operator has allowed (`find_allowed`), and runs its own copy.  So nothing that arrives is imported or unpickled.
 
-device_policy.py runs a rule as a `Chooser` in the node's process.  It runs a class or an agent as a `ChooserProcess`, whose child process
-has the `Chooser`.  So the user's code can neither stall nor end the node, which also stays free of torch.
+device_policy.py runs a rule as a `NamedPolicy` in the node's process.  It runs a class or an agent as a `NamedPolicyProcess`, whose child process
+has the `NamedPolicy`.  So the user's code can neither stall nor end the node, which also stays free of torch.
 
-A chooser gets two cost models, which are tables of each decision's times, bytes and errors.  `decisions` has all allowed decisions, and
+A named policy gets two cost models, which are tables of each decision's times, bytes and errors.  `decisions` has all allowed decisions, and
 `action_set` has the at most 64 that are the actions of a learned policy.
 """
 
@@ -44,11 +44,11 @@ from drlctl.runtime.errors import InvalidDecision, InvalidInput, NotAllowed
 from drlctl.runtime.messages import TIERS, Decision, Observation, Outcome, Tier
 
 PATIENCE_S = 120.0
-"""A chooser's process that is silent for this long counts as hung.  The time is enough to import torch on a small board."""
+"""A named policy's process that is silent for this long counts as hung.  The time is enough to import torch on a small board."""
 RESTART_S = 5.0
 """Least time between the last message to a process that has ended and its restart."""
 MAX_OUTCOMES = 1000
-"""Most outcomes that wait for a chooser that is busy."""
+"""Most outcomes that wait for a named policy that is busy."""
 
 
 def allow_policy(target: str) -> str:
@@ -58,16 +58,16 @@ def allow_policy(target: str) -> str:
     return str(Path(target).absolute())
 
 
-def find_allowed(chooser: str, allowed: Sequence[str]) -> str:
-    """The entry of `allowed` that a release calls `chooser`.  Raises NotAllowed if there is none, and InvalidInput for a missing file."""
-    if target := find_allowed_code(chooser, allowed):
+def find_allowed(policy_spec: str, allowed: Sequence[str]) -> str:
+    """The entry of `allowed` that a release calls `policy_spec`.  Raises NotAllowed if there is none, and InvalidInput for a missing file."""
+    if target := find_allowed_code(policy_spec, allowed):
         return target
     raise NotAllowed(
-        f"{REFUSAL} {chooser} is not allowed here, or its file differs: copy it to the device, and run `drlctl join --allow-policy`"
+        f"{REFUSAL} {policy_spec} is not allowed here, or its file differs: copy it to the device, and run `drlctl join --allow-policy`"
     )
 
 
-class Chooser:
+class NamedPolicy:
     """A rule, class or agent in this process, whose cost models have the speeds of the nodes.
 
     The policy is built anew when a tier reports its first speed.  From then on it keeps its state, and sees a change of a speed in the
@@ -132,15 +132,15 @@ def _sum_times_s(cost_model: CostModel) -> list[float]:
     return [sum(getattr(cost_model, f"{tier}_s")) or 1.0 for tier in TIERS]
 
 
-class ChooserProcess:
-    """A Chooser in a child process, which handles one message at a time.  The child ends with this object, or with this process."""
+class NamedPolicyProcess:
+    """A Named policy in a child process, which handles one message at a time.  The child ends with this object, or with this process."""
 
     _is_busy: bool
     """Whether the child has yet to answer the message of `_asked_at_s`."""
     _asked_at_s: float
 
     def __init__(self, target: str, decisions: CostModel, action_set: CostModel, budget_s: float) -> None:
-        """Wait until the chooser is ready.  `budget_s`: the longest wait for a decision.  Raises InvalidInput if it does not start."""
+        """Wait until the named policy is ready.  `budget_s`: the longest wait for a decision.  Raises InvalidInput if it does not start."""
         self._arguments = (target, decisions, action_set)
         self._budget_s = budget_s
         self.outcomes: deque[Outcome] = deque(maxlen=MAX_OUTCOMES)
@@ -153,7 +153,7 @@ class ChooserProcess:
             raise InvalidInput(f"{REFUSAL} {target} does not start: {str(exc) or 'its process has ended'}") from exc
 
     def decide(self, observation: Observation, speeds: dict[Tier, TierSpeed]) -> Decision:
-        """Decide one request.  Raises TimeoutError if the chooser is late or still busy, InvalidDecision, and NoDecision."""
+        """Decide one request.  Raises TimeoutError if the named policy is late or still busy, InvalidDecision, and NoDecision."""
         try:
             self._ask(observation, speeds)
             return msgspec.convert(self._receive(self._budget_s), Decision)
@@ -164,7 +164,7 @@ class ChooserProcess:
             raise NoDecision("its process has ended, and starts again") from None
 
     def follow(self, speeds: dict[Tier, TierSpeed]) -> None:
-        """Pass on the speeds of the tiers, and do not wait.  Raises if the chooser is busy or has ended."""
+        """Pass on the speeds of the tiers, and do not wait.  Raises if the named policy is busy or has ended."""
         self._ask(None, speeds)
 
     def _ask(self, observation: Observation | None, speeds: dict[Tier, TierSpeed]) -> None:
@@ -210,26 +210,26 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 
 
 def _serve(connection: Connection) -> None:
-    """The child's loop.  It answers with plain data or with one of two errors, so that the node imports nothing of the chooser."""
-    chooser = None
+    """The child's loop.  It answers with plain data or with one of two errors, so that the node imports nothing of the named policy."""
+    policy_spec = None
     while True:
         message = connection.recv()
         answer: object = None
         try:
-            if chooser is None:
-                chooser = Chooser(*message)  # the first message has the arguments
+            if policy_spec is None:
+                policy_spec = NamedPolicy(*message)  # the first message has the arguments
             else:
                 outcomes, observation, speeds = message
-                chooser.outcomes += outcomes
-                chooser.follow(speeds)
+                policy_spec.outcomes += outcomes
+                policy_spec.follow(speeds)
                 if observation is not None:
-                    answer = msgspec.to_builtins(chooser.decide(observation, speeds), enc_hook=lambda number: number.item())
+                    answer = msgspec.to_builtins(policy_spec.decide(observation, speeds), enc_hook=lambda number: number.item())
         except InvalidDecision as exc:
             answer = InvalidDecision(str(exc))
         except Exception as exc:  # noqa: BLE001  # the node reports it
             answer = NoDecision(f"{type(exc).__name__}: {exc}")
         connection.send(answer)
-        if chooser is None:  # it could not be made
+        if policy_spec is None:  # it could not be made
             return
 
 
