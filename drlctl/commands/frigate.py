@@ -38,8 +38,8 @@ def command(
     runs until SIGTERM.  Frigate gets no objects for a failed frame, and that is logged.
     """
     from drlctl.client.client import Client
-    from drlctl.fronts.frigate.detector import FrigateConfig
-    from drlctl.fronts.frigate.server import FrigateServer
+    from drlctl.frontends.frigate.detector import FrigateConfig
+    from drlctl.frontends.frigate.server import FrigateServer
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.host.signals import stop_on_signals
 

@@ -137,7 +137,7 @@ def command(
 
 def _print_frames(client: Client, source: str, options: RequestOptions, count: int | None, is_live: bool | None) -> NoReturn:
     """Print a line for each frame until the end or Ctrl-C, and then the totals to stderr."""
-    from drlctl.fronts.video import answer_frames
+    from drlctl.frontends.video import answer_frames
     from drlctl.runtime.host.logs import configure
     from drlctl.runtime.messages import ANSWERED
 

@@ -1,6 +1,6 @@
 """HTTP status pages of a node or the controller: /livez, /readyz, /metrics and /status.
 
-A device adds the addresses below /v2 (drlctl/fronts/http), which have the same protection.
+A device adds the addresses below /v2 (drlctl/frontends/http), which have the same protection.
 """
 
 from __future__ import annotations

@@ -203,17 +203,19 @@ class SiteConfigurator:
 
     def _serve(self, config: NodeConfig) -> int:
         pages = configure_pages(self._folder, self._machine)
-        make_front = None
+        make_frontend = None
         if config.tier == "device" and pages is not None:
-            from drlctl.fronts.http.front import HttpFront
+            from drlctl.frontends.http.frontend import HttpFrontend
 
-            make_front = partial(HttpFront, controller=self._machine.options.live_page or "", controls=self._machine.options.controls or "")
+            make_frontend = partial(
+                HttpFrontend, controller=self._machine.options.live_page or "", controls=self._machine.options.controls or ""
+            )
         if not config.traces_url:
-            return serve(config, pages, None, make_front, configurator=self)
+            return serve(config, pages, None, make_frontend, configurator=self)
         from drlctl.monitoring.traces import Traces
 
         with contextlib.closing(Traces(config.traces_url, config.name, config.max_traces_per_s)) as traces:
-            return serve(config, pages, traces.add, make_front, configurator=self)
+            return serve(config, pages, traces.add, make_frontend, configurator=self)
 
 
 def get_http_address(machine: Machine) -> str:

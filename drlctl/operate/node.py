@@ -30,12 +30,12 @@ def serve(
     config: NodeConfig,
     pages: PagesConfig | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
-    make_front: Callable[[PagesConfig, Health], Frontend] | None = None,
+    make_frontend: Callable[[PagesConfig, Health], Frontend] | None = None,
     configurator: Configurator | None = None,
 ) -> int:
     """Run one node until SIGTERM.  The fallback of a device is the queue price if it has a release or a cost model, otherwise device-only.
 
-    `pages`: its status pages; None for none.  `on_outcome` gets each request's outcome.  `make_front`: serves the pages, and requests too.
+    `pages`: its status pages; None for none.  `on_outcome` gets each request's outcome.  `make_frontend`: serves the pages, and requests too.
     `configurator`: on a site, it makes the node's configuration from the description in each release.
     """
     fallback = _make_fallback(config)
@@ -50,12 +50,12 @@ def serve(
 
     health = NodeHealth()
     with contextlib.ExitStack() as stack:
-        front: Frontend | None = None
+        frontend: Frontend | None = None
         if pages is not None:
-            front = pages.serve(health) if make_front is None else make_front(pages, health)
-            stack.callback(front.close)
+            frontend = pages.serve(health) if make_frontend is None else make_frontend(pages, health)
+            stack.callback(frontend.close)
         stack.enter_context(notify_systemd(health))
-        return run_node(config, fallback, health, front, on_outcome, policies, configurator)
+        return run_node(config, fallback, health, frontend, on_outcome, policies, configurator)
 
 
 def _make_fallback(config: NodeConfig) -> Fallback | None:

@@ -2,7 +2,7 @@
 
     browser --POST /controls?NAME=VALUE--> first device --secret loopback URL--> Playground, in the process of `drlctl up`
 
-The device checks token and origin, forwards the query, and applies the bandwidth in the response (drlctl/fronts/http/front.py).
+The device checks token and origin, forwards the query, and applies the bandwidth in the response (drlctl/frontends/http/frontend.py).
 """
 
 from __future__ import annotations

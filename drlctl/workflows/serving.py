@@ -16,7 +16,7 @@ from PIL import Image
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.console.output import ProgressLine
 from drlctl.envs.scenario import Scenario, list_shipped_scenarios, load_scenario
-from drlctl.fronts.inference_protocol import encode_outputs
+from drlctl.frontends.inference_protocol import encode_outputs
 from drlctl.runtime.artifacts.examples import load_examples
 from drlctl.runtime.artifacts.manifest import Manifest, load_manifest
 from drlctl.runtime.inference.own_inputs import OwnInputs

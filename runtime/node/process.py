@@ -148,7 +148,7 @@ class NodeLoop:
         self._has_worked = False
         """Whether a job has begun or ended since the speeds were read at `_speeds_at_s`."""
         self._timer: asyncio.Handle | None = None
-        self._front_peer = secrets.token_bytes(16)
+        self._frontend_peer = secrets.token_bytes(16)
         """The frontend's id among the peers. Peers on a socket may choose their own ids, but cannot guess this one."""
         self._request_ids = itertools.count()
         self._replies: dict[int, asyncio.Future[tuple[Outcome, Payload]]] = {}
@@ -285,11 +285,11 @@ class NodeLoop:
         self._num_stops += 1
         self._waker.wake()
 
-    def run(self, front: Frontend | None = None, on_ready: Callable[[], None] | None = None) -> None:
-        """Process events, and the requests of `front`, until `stop` is called. From the call of `on_ready` on, requests are accepted."""
+    def run(self, frontend: Frontend | None = None, on_ready: Callable[[], None] | None = None) -> None:
+        """Process events, and the requests of `frontend`, until `stop` is called. From the call of `on_ready` on, requests are accepted."""
         self._read_engines()
         self.machine.node.update_condition(self._read_condition(), time.perf_counter())
-        with closing(make_event_loop()) if front is None else front.attach(self) as loop:
+        with closing(make_event_loop()) if frontend is None else frontend.attach(self) as loop:
             if on_ready is not None:
                 on_ready()
             while self._parent is not None and self._parent in self._sockets.poller.wait(0.0):
@@ -323,18 +323,18 @@ class NodeLoop:
         reply = self._replies[request_id] = self._loop.create_future()
         try:
             waited_s = time.perf_counter() - began_at_s
-            self._take_from_front(replace(submit, request_id=request_id, waited_s=waited_s), payload, lag_s)
+            self._take_from_frontend(replace(submit, request_id=request_id, waited_s=waited_s), payload, lag_s)
             return await reply
         finally:
             del self._replies[request_id]
             if reply.cancelled():
-                self._take_from_front(Cancel(request_id=request_id), NO_PAYLOAD)
+                self._take_from_frontend(Cancel(request_id=request_id), NO_PAYLOAD)
 
     def make_room(self) -> bool:
         """End a request of the frontend that has waited too long. Returns whether there was one."""
         requests = self.machine.node.pipeline.requests
         num_before = len(requests)
-        self._step(events.FrontendFull(peer=self._front_peer, at_s=time.perf_counter()))
+        self._step(events.FrontendFull(peer=self._frontend_peer, at_s=time.perf_counter()))
         return len(requests) < num_before
 
     async def try_image(self, file: Payload, framing: tuple[int, Frame] | None) -> None:
@@ -363,10 +363,10 @@ class NodeLoop:
             self._delays.flush()
             self._waker.wake()
 
-    def _take_from_front(self, message: Submit | Cancel, payload: Payload, lag_s: float | None = None) -> None:
+    def _take_from_frontend(self, message: Submit | Cancel, payload: Payload, lag_s: float | None = None) -> None:
         event = events.Received(
             source="down",
-            peer=self._front_peer,
+            peer=self._frontend_peer,
             message=message,
             payload=payload,
             num_bytes=0,
@@ -557,7 +557,7 @@ class NodeLoop:
                 self._trainer.submit(instruction)
 
     def _send(self, send: events.Send) -> None:
-        if send.peer == self._front_peer and isinstance(send.message, Outcome):
+        if send.peer == self._frontend_peer and isinstance(send.message, Outcome):
             reply = self._replies.get(send.message.request_id)
             if reply is not None and not reply.done():
                 reply.set_result((send.message, send.payload))
@@ -574,7 +574,7 @@ def run_node(
     config: NodeConfig,
     fallback: Fallback | None = None,
     health: HealthObserver | None = None,
-    front: Frontend | None = None,
+    frontend: Frontend | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
     policies: PolicyStore | None = None,
     configurator: Configurator | None = None,
@@ -590,14 +590,14 @@ def run_node(
             "name": config.name,
             "tier": config.tier,
             "address": node.address,
-            "http": front.address if front is not None else None,
+            "http": frontend.address if frontend is not None else None,
             "pid": os.getpid(),
             "providers": node.list_providers(),
         }
         sys.setswitchinterval(SWITCH_INTERVAL_S)
         gc.collect()
         gc.freeze()  # objects that exist now live until the end, and the garbage collector can skip them
-        node.run(front, partial(_print_line, ready))
+        node.run(frontend, partial(_print_line, ready))
     gc.freeze()  # after a training job, collecting the objects of torch would delay the exit by a second
     return 0
 

@@ -12,8 +12,8 @@ from unittest.mock import Mock
 import pytest
 
 from drlctl.controller.daemon import STRANGER_BYTES
-from drlctl.fronts.frigate.server import MAX_OPEN_BYTES
-from drlctl.fronts.http.api import MAX_HELD_BYTES
+from drlctl.frontends.frigate.server import MAX_OPEN_BYTES
+from drlctl.frontends.http.api import MAX_HELD_BYTES
 from drlctl.http_server import connection as http_connection
 from drlctl.http_server import stranger_budget
 from drlctl.http_server.connection import HttpResponse

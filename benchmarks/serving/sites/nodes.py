@@ -18,7 +18,7 @@ from benchmarks.serving.sites.physics import Computation, SiteWorld
 from benchmarks.serving.sites.spec import VARIANT_TIMES, ModelSpec, SiteSpec
 from drlctl.envs.scenario import Scenario, load_scenario
 from drlctl.envs.simulation.event_driven.node import VirtualNode
-from drlctl.fronts.http.api import MAX_UNANSWERED
+from drlctl.frontends.http.api import MAX_UNANSWERED
 from drlctl.policy.device_policy import RunningPolicy
 from drlctl.policy.model_policy import ModelPolicy
 from drlctl.policy.pretrained import SCENARIO, make_general_policy

@@ -17,7 +17,7 @@ from PIL import Image
 
 from drlctl.agents.learned.bundle import Bundle
 from drlctl.client.client import Client
-from drlctl.fronts.http.front import HttpFront
+from drlctl.frontends.http.frontend import HttpFrontend
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.operate import site_move
@@ -93,7 +93,7 @@ def site(tmp_path: Path, versions: tuple[Built, Built]) -> Path:
 
 
 def joined(
-    site: Path, tier: str, controller: str, upstream: str = "", name: str = "", front: HttpFront | None = None, **more: Any
+    site: Path, tier: str, controller: str, upstream: str = "", name: str = "", frontend: HttpFrontend | None = None, **more: Any
 ) -> contextlib.AbstractContextManager[NodeLoop]:
     config = NodeConfig(
         name=name or tier,
@@ -104,7 +104,7 @@ def joined(
         store_dir=str(site.parent / tier),
         **more,
     )
-    return serving(config, PolicyLoader(config), front)
+    return serving(config, PolicyLoader(config), frontend)
 
 
 def red_image() -> bytes:
@@ -124,14 +124,14 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
     with contextlib.ExitStack() as stack:
         controller = stack.enter_context(daemon(site))
         edge = stack.enter_context(joined(site, "edge", controller.address))
-        front = stack.enter_context(contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), NodeHealth())))
-        device = stack.enter_context(joined(site, "device", controller.address, edge.address, front=front))
+        frontend = stack.enter_context(contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), NodeHealth())))
+        device = stack.enter_context(joined(site, "device", controller.address, edge.address, frontend=frontend))
         busy, idle = (stack.enter_context(Client(device.address, keys=keys)) for _ in range(2))
         answers: list[tuple[str, str | None]] = []
 
         def ask() -> None:
             answer = busy.infer(red_image(), deadline_s=30.0)
-            with urllib.request.urlopen(f"{front.address}/v2/models/net/infer?deadline_s=30", red_image()) as response:
+            with urllib.request.urlopen(f"{frontend.address}/v2/models/net/infer?deadline_s=30", red_image()) as response:
                 over_http = json.load(response)
             answers.extend([(answer.version, answer.answer), (over_http["model_version"], over_http["answer"])])
 
@@ -419,15 +419,15 @@ def test_the_trial_withdraws_a_model_that_does_not_take_the_clients_tensors(
     body = json.dumps({"inputs": [{"name": "x", "shape": [1, 3, 16, 16], "datatype": "FP32", "data": [0] * 768}]}).encode()
     with (
         daemon(site) as controller,
-        contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), NodeHealth())) as front,
-        joined(site, "device", controller.address, front=front) as device,
+        contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), NodeHealth())) as frontend,
+        joined(site, "device", controller.address, frontend=frontend) as device,
         Client(device.address, keys=site / "keys") as client,
     ):
         _, order = publish(site, [versions[1].folder], [ModelPolicy(versions[1].bundle)], "trial")
 
         def ask() -> RolloutEnd | None:
             if is_http:
-                urllib.request.urlopen(f"{front.address}/v2/models/net/infer", body).close()
+                urllib.request.urlopen(f"{frontend.address}/v2/models/net/infer", body).close()
             else:
                 client.infer(np.zeros((1, 3, 16, 16), np.float32))
             return find_rollout_end(order, ReleaseFolder(site).state(), is_patient=False)

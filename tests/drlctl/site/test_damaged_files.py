@@ -48,7 +48,7 @@ def run_command(log: Path, *arguments: str) -> None:
 def started(folder: Path, *arguments: str) -> Iterator[str]:
     """The output of a command until it is ready or ends.  A server with the imports forks it, which saves a second each time."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([__name__, "drlctl.cli", "drlctl.controller.daemon", "drlctl.fronts.http.front", *IMPORTED_LATE])
+    context.set_forkserver_preload([__name__, "drlctl.cli", "drlctl.controller.daemon", "drlctl.frontends.http.frontend", *IMPORTED_LATE])
     log = folder.with_suffix(".log")
     log.write_text("")
     process = context.Process(target=run_command, args=(log, *arguments, "--site" if arguments[0] == "init" else "--folder", str(folder)))

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.envs.scenario import load_scenario
-from drlctl.fronts.http.front import HttpFront
+from drlctl.frontends.http.frontend import HttpFrontend
 from drlctl.monitoring.http_status import HttpStatus, PagesConfig
 from drlctl.monitoring.node_metrics import NodeHealth
 from drlctl.operate.founding import prepare_site
@@ -40,23 +40,23 @@ def post(url: str, headers: dict[str, str] | None = None) -> tuple[int, str]:
 @pytest.mark.slow
 def test_the_controls_refuse_other_origins_and_hostile_values(tmp_path: Path) -> None:
     playground = Playground(load_scenario("local"), tmp_path, [], "")
-    with playground.serve() as secret, closing(HttpFront(LOCAL, NodeHealth(), controls=secret)) as front:
-        url = f"{front.address}/controls?rate_per_s=5"
+    with playground.serve() as secret, closing(HttpFrontend(LOCAL, NodeHealth(), controls=secret)) as frontend:
+        url = f"{frontend.address}/controls?rate_per_s=5"
         assert page(url)[0] == 405
         for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Sec-Fetch-Site": "same-site"}, {"Origin": "null"}):
             assert post(url, headers)[0] == 403
         assert post(url, {"Host": "evil.example"})[0] == 421
         assert post(f"{secret[:-1]}%ff?rate_per_s=5")[0] == 404
         for query in HOSTILE:
-            status, text = post(f"{front.address}/controls?{query}")
+            status, text = post(f"{frontend.address}/controls?{query}")
             assert (status, "unknown policy" in text) == (400, "policy" in query), query
         assert playground.controls == Controls()
-        assert json.loads(post(url, {"Origin": front.address})[1])["rate_per_s"] == 5
+        assert json.loads(post(url, {"Origin": frontend.address})[1])["rate_per_s"] == 5
 
 
 @pytest.mark.slow
 def test_only_the_device_of_up_has_controls_and_they_need_its_token() -> None:
-    with closing(HttpFront(LOCAL, NodeHealth())) as joined:
+    with closing(HttpFrontend(LOCAL, NodeHealth())) as joined:
         assert post(f"{joined.address}/controls")[0] == page(f"{joined.address}/controls.js")[0] == 404
         assert "controls" not in page(joined.address)[1]
     with closing(HttpStatus(LOCAL.address, NodeHealth(), "secret", more={"/controls": pytest.fail})) as public:

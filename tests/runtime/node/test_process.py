@@ -61,11 +61,11 @@ def test_paths_count_from_the_configuration_s_folder(tmp_path: Path) -> None:
 
 
 @contextmanager
-def serving(config: NodeConfig, policies: PolicyStore | None = None, front: Frontend | None = None) -> Iterator[NodeLoop]:
+def serving(config: NodeConfig, policies: PolicyStore | None = None, frontend: Frontend | None = None) -> Iterator[NodeLoop]:
     """A running node in its own thread."""
     with NodeLoop(config, policies=policies) as node:
         ready = threading.Event()
-        thread = threading.Thread(target=node.run, args=(front, ready.set), name="node")
+        thread = threading.Thread(target=node.run, args=(frontend, ready.set), name="node")
         thread.start()
         try:
             assert ready.wait(30.0)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from torch import nn
 
-from drlctl.fronts.inference_protocol import InferenceRequest, encode_outputs
+from drlctl.frontends.inference_protocol import InferenceRequest, encode_outputs
 from drlctl.runtime.artifacts.reading import CLASS
 from drlctl.runtime.errors import InvalidConfig, InvalidDataset, InvalidModel
 from drlctl.runtime.inference.answers import find_best_class

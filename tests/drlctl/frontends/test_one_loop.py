@@ -21,10 +21,10 @@ import pytest
 from PIL import Image, PngImagePlugin
 
 from drlctl.client.client import AsyncClient, Client
-from drlctl.fronts.frigate.detector import Detector, FrigateConfig
-from drlctl.fronts.frigate.protocol import Header
-from drlctl.fronts.http import api
-from drlctl.fronts.http.front import HttpFront
+from drlctl.frontends.frigate.detector import Detector, FrigateConfig
+from drlctl.frontends.frigate.protocol import Header
+from drlctl.frontends.http import api
+from drlctl.frontends.http.frontend import HttpFrontend
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.runtime.core.events import Event, Received
 from drlctl.runtime.core.policy import RequestLimits
@@ -32,9 +32,9 @@ from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.media.images import read_header
 from drlctl.runtime.messages import Cancel, Submit
 from drlctl.runtime.node.process import NodeLoop
-from tests.drlctl.fronts.conftest import device_config, serving_http
-from tests.drlctl.fronts.images import LIMIT_S, as_png, tomato
-from tests.drlctl.fronts.test_http import GOOD, IMAGES, NUMBERS, ask
+from tests.drlctl.frontends.conftest import device_config, serving_http
+from tests.drlctl.frontends.images import LIMIT_S, as_png, tomato
+from tests.drlctl.frontends.test_http import GOOD, IMAGES, NUMBERS, ask
 from tests.drlctl.monitoring.test_http_status import Healthy
 from tests.drlctl.processes import until
 from tests.runtime.node.test_process import serving
@@ -121,10 +121,10 @@ def test_no_request_waits_for_a_device_that_has_stopped(mute: MuteDevice) -> Non
 
 
 def test_probes_follow_a_device_that_starts_and_hangs(models: dict[str, Path]) -> None:
-    with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as front:
-        place = urlsplit(front.address).netloc
+    with contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), Healthy())) as frontend:
+        place = urlsplit(frontend.address).netloc
         assert [ask(place, f"/v2/health/{probe}")[0] for probe in ("live", "ready")] == [200, 503]
-        with serving(device_config(models), front=front) as node, contextlib.ExitStack() as stack:
+        with serving(device_config(models), frontend=frontend) as node, contextlib.ExitStack() as stack:
             assert ask(place, "/v2/health/ready")[0] == 200
             released = threading.Event()
             stack.callback(released.set)

@@ -1,4 +1,4 @@
-"""Small models for the fronts, and a device that serves them."""
+"""Small models for the frontends, and a device that serves them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 from msgspec.structs import replace
 
-from drlctl.fronts.http.front import HttpFront
+from drlctl.frontends.http.frontend import HttpFrontend
 from drlctl.monitoring.http_status import PagesConfig
 from drlctl.runtime.core.topology import TierConfig, Topology
 from drlctl.runtime.host.progress import ignore_progress
@@ -28,7 +28,7 @@ from tests.runtime.node.test_process import serving
 @pytest.fixture(scope="package")
 def models(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """The folders of `tomatoes`, which finds red pixels, and of `net`, whose class is the largest of three numbers."""
-    folder = tmp_path_factory.mktemp("fronts")
+    folder = tmp_path_factory.mktemp("frontends")
     with pytest.MonkeyPatch.context() as patch, contextlib.chdir(folder):
         patch.setenv("DRLCTL_MODELS", str(folder / "models"))
         write_detector(folder)
@@ -51,5 +51,8 @@ def device(models: dict[str, Path]) -> Iterator[str]:
 @contextlib.contextmanager
 def serving_http(config: NodeConfig) -> Iterator[tuple[str, NodeLoop]]:
     """HOST:PORT of a device's HTTP API, and the device."""
-    with contextlib.closing(HttpFront(PagesConfig(address="127.0.0.1:0"), Healthy())) as front, serving(config, front=front) as running:
-        yield urlsplit(front.address).netloc, running
+    with (
+        contextlib.closing(HttpFrontend(PagesConfig(address="127.0.0.1:0"), Healthy())) as frontend,
+        serving(config, frontend=frontend) as running,
+    ):
+        yield urlsplit(frontend.address).netloc, running

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from drlctl.client.answers import Answer
-from drlctl.fronts.inference_protocol import encode_outputs
+from drlctl.frontends.inference_protocol import encode_outputs
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.artifacts.reading import BOXES, CLASS, LABELS
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from drlctl.fronts.frigate.decoding import decode_outputs
+from drlctl.frontends.frigate.decoding import decode_outputs
 from drlctl.runtime.core.topology import TierConfig
 from drlctl.runtime.errors import InvalidModel
 from drlctl.runtime.host.limits import count_usable_cores

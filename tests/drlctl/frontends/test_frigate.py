@@ -18,14 +18,14 @@ import zmq
 from msgspec.structs import replace
 
 from drlctl.client.client import Client
-from drlctl.fronts.frigate.detector import FrigateConfig
-from drlctl.fronts.frigate.protocol import to_image
-from drlctl.fronts.frigate.server import FrigateServer
+from drlctl.frontends.frigate.detector import FrigateConfig
+from drlctl.frontends.frigate.protocol import to_image
+from drlctl.frontends.frigate.server import FrigateServer
 from drlctl.runtime.artifacts.manifest import load_manifest
 from drlctl.runtime.errors import InvalidConfig
 from drlctl.runtime.node.launch import launch_node
-from tests.drlctl.fronts.conftest import device_config
-from tests.drlctl.fronts.images import LIMIT_S, tomato
+from tests.drlctl.frontends.conftest import device_config
+from tests.drlctl.frontends.images import LIMIT_S, tomato
 from tests.drlctl.operate.test_own_models import node
 from tests.drlctl.processes import ENVIRONMENT, until
 from tests.runtime.node.test_process import serving
@@ -127,7 +127,7 @@ def test_broken_requests_get_no_objects(device: str, caplog: pytest.LogCaptureFi
 
 
 def test_frames_beyond_the_budget_are_refused(device: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    monkeypatch.setattr("drlctl.fronts.frigate.server.MAX_OPEN_BYTES", FLOATS.nbytes)
+    monkeypatch.setattr("drlctl.frontends.frigate.server.MAX_OPEN_BYTES", FLOATS.nbytes)
     with detector(device, model="tomatoes") as plugin:
         assert plugin.detect(FLOATS.repeat(2, 2)) == []
         assert plugin.detect() == plugin.detect() == [pytest.approx(FOUND)]
@@ -166,7 +166,7 @@ def test_a_file_runs_at_once_if_the_operator_allows_it(device: str, models: dict
 
 def test_the_file_is_taken_while_the_device_is_away(models: dict[str, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Frigate offers it only once, and the device may turn out to lack the model."""
-    monkeypatch.setattr("drlctl.fronts.frigate.server.HANDSHAKE_S", 0.01)
+    monkeypatch.setattr("drlctl.frontends.frigate.server.HANDSHAKE_S", 0.01)
     address = f"ipc://{tmp_path}/device"
     content = (models["net"].parents[1] / "tomatoes.onnx").read_bytes()
     with detector(address, received=tmp_path) as plugin:

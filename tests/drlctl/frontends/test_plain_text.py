@@ -25,8 +25,8 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.node.config import NodeConfig
-from tests.drlctl.fronts.conftest import serving_http
-from tests.drlctl.fronts.test_http import ask
+from tests.drlctl.frontends.conftest import serving_http
+from tests.drlctl.frontends.test_http import ask
 from tests.runtime.models.added.test_texts import declare
 from tests.runtime.models.onnx_files import arrays, write
 
@@ -67,7 +67,7 @@ def test_a_broken_tokenizer_is_a_typed_error(content: bytes) -> None:
 
 
 @pytest.fixture(scope="module")
-def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+def frontend(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Serves an embedder that returns the mean of the tokens' ids, and the mean of their types."""
     folder = tmp_path_factory.mktemp("text")
     declare(folder, {"pooling_mode": "mean"})
@@ -81,9 +81,9 @@ def front(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.mark.live
-def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(front: str) -> None:
+def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(frontend: str) -> None:
     def embed(body: Any, headers: dict[str, str] | None = None) -> tuple[Any, Any]:
-        status, reply = ask(front, "/v2/models/net/infer", body, headers)
+        status, reply = ask(frontend, "/v2/models/net/infer", body, headers)
         assert status == 200, reply
         (output,) = reply["outputs"]
         return pytest.approx(output["data"]), reply.get("notes")
@@ -97,11 +97,11 @@ def test_http_takes_a_text_or_a_pair_and_returns_only_the_embedding(front: str) 
     assert embed({"text": "red " * 10_000, "text_pair": "red " * 10_000})[1] == ["the text was truncated to 8 tokens"]
 
     for broken in (b"\xff\xd8\xff", b"a" * 100_001, b"{", {"text": ["red"]}, {"text": "red", "pair": "red"}, b'{"text": "\\ud800"}'):
-        assert ask(front, "/v2/models/net/infer", broken)[0] == 400
+        assert ask(frontend, "/v2/models/net/infer", broken)[0] == 400
 
 
 @pytest.mark.live
-def test_texts_and_tokenizers_that_would_exhaust_the_memory_are_refused(front: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_texts_and_tokenizers_that_would_exhaust_the_memory_are_refused(frontend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     text_input._load_tokenizer.cache_clear()
     for module in (text_input, limits):
         monkeypatch.setattr(module, "read_free_memory_bytes", lambda: 0)
@@ -113,7 +113,7 @@ def test_texts_and_tokenizers_that_would_exhaust_the_memory_are_refused(front: s
         (b"a" * 500_000, 400, "500000 bytes"),
         ("\ufdfa".encode() * 10_000, 400, "got 180000"),
     ):
-        status, reply = ask(front, "/v2/models/net/infer", body)
+        status, reply = ask(frontend, "/v2/models/net/infer", body)
         assert status == expected_status
         assert reason in reply["error"]
 

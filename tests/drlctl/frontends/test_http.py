@@ -1,4 +1,4 @@
-"""Tests of the HTTP front with Triton's client, curl, a browser and broken requests."""
+"""Tests of the HTTP frontend with Triton's client, curl, a browser and broken requests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from drlctl.fronts.http import api
+from drlctl.frontends.http import api
 from drlctl.http_server import connection as http_connection
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.local_site import find_free_port
@@ -29,8 +29,8 @@ from drlctl.operate.publishing import publish
 from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.keys.keyring import read_token
 from tests.drlctl.controller.test_page import browser  # noqa: F401  # a fixture
-from tests.drlctl.fronts.conftest import device_config, serving_http
-from tests.drlctl.fronts.images import CORNERS, LIMIT_S, as_png, tomato
+from tests.drlctl.frontends.conftest import device_config, serving_http
+from tests.drlctl.frontends.images import CORNERS, LIMIT_S, as_png, tomato
 from tests.drlctl.monitoring.test_http_status import Healthy, certificate  # noqa: F401  # a fixture
 from tests.drlctl.processes import daemon, run_joined, until, up
 
@@ -43,8 +43,8 @@ X = {"name": "x", "shape": [1, 3], "datatype": "FP32"}
 
 
 @pytest.fixture(scope="module")
-def front(models: dict[str, Path]) -> Iterator[str]:
-    """HOST:PORT of a front."""
+def frontend(models: dict[str, Path]) -> Iterator[str]:
+    """HOST:PORT of a frontend."""
     with serving_http(device_config(models)) as (place, _):
         yield place
 
@@ -70,10 +70,12 @@ def curl(*arguments: object) -> Any:
 
 
 @pytest.mark.parametrize("is_binary", [True, False])
-def test_tritons_client_gets_the_outputs_of_the_untouched_file(front: str, models: dict[str, Path], triton: Any, is_binary: bool) -> None:
+def test_tritons_client_gets_the_outputs_of_the_untouched_file(
+    frontend: str, models: dict[str, Path], triton: Any, is_binary: bool
+) -> None:
     values = (tomato().transpose(2, 0, 1)[None] / 255).astype(np.float32)
     (expected,) = ort.InferenceSession(models["net"].parents[1] / "tomatoes.onnx").run(None, {"x": values})
-    with triton.InferenceServerClient(front) as client:
+    with triton.InferenceServerClient(frontend) as client:
         assert (client.is_server_live(), client.is_server_ready(), client.is_model_ready("tomatoes", "1")) == (True, True, True)
         assert not client.is_model_ready("pears")
         assert "binary_tensor_data" in client.get_server_metadata()["extensions"]
@@ -89,10 +91,10 @@ def test_tritons_client_gets_the_outputs_of_the_untouched_file(front: str, model
     assert (response["parameters"]["computed_on"], response["parameters"]["variant"]) == ("device", "fp32")
 
 
-def test_tritons_client_sends_files_and_gets_classes_and_errors(front: str, triton: Any) -> None:
+def test_tritons_client_sends_files_and_gets_classes_and_errors(frontend: str, triton: Any) -> None:
     file = triton.InferInput("x", [1], "BYTES").set_data_from_numpy(np.array([as_png(tomato())], object))
     numbers = triton.InferInput("x", [1, 3], "FP32").set_data_from_numpy(np.float32([[1, 3, 2]]))
-    with triton.InferenceServerClient(front) as client:
+    with triton.InferenceServerClient(frontend) as client:
         assert client.infer("tomatoes", [file]).as_numpy("y").ravel()[:4].tolist() == [24, 24, 16, 32]
         classes = client.infer("net", [numbers], outputs=[triton.InferRequestedOutput("y", class_count=2)]).as_numpy("y")
         assert classes.tolist() == [b"15.000000:1:green", b"10.000000:2:blue"]
@@ -101,19 +103,19 @@ def test_tritons_client_sends_files_and_gets_classes_and_errors(front: str, trit
     assert late.value.status() == "504"
 
 
-def test_curl_gets_boxes_and_a_stream_repeats_them(front: str, tmp_path: Path) -> None:
+def test_curl_gets_boxes_and_a_stream_repeats_them(frontend: str, tmp_path: Path) -> None:
     (tmp_path / "a.png").write_bytes(as_png(tomato()))
-    first, second = (curl("--data-binary", f"@{tmp_path}/a.png", f"{front}{IMAGES}?stream=door&deadline_s=30") for _ in range(2))
+    first, second = (curl("--data-binary", f"@{tmp_path}/a.png", f"{frontend}{IMAGES}?stream=door&deadline_s=30") for _ in range(2))
     assert [(one["name"], one["corners"]) for one in first["objects"]] == [("tomato", list(CORNERS))]
     assert second["objects"] == first["objects"]
     assert [one["parameters"]["reused"] for one in (first, second)] == ["no", "filter-unchanged"]
 
 
-def test_json_may_be_nested_and_may_have_a_file(front: str) -> None:
-    status, answer = ask(front, NUMBERS, {"inputs": [X | {"data": [[1, 0.5, 2]]}], "parameters": {"for_another_server": 1}})
+def test_json_may_be_nested_and_may_have_a_file(frontend: str) -> None:
+    status, answer = ask(frontend, NUMBERS, {"inputs": [X | {"data": [[1, 0.5, 2]]}], "parameters": {"for_another_server": 1}})
     assert (status, answer["outputs"]) == (200, [{"name": "y", "datatype": "FP32", "shape": [1, 3], "data": [5, 2.5, 10]}])
     file = {"name": "x", "shape": [1], "datatype": "BYTES", "data": [base64.b64encode(as_png(tomato())).decode()]}
-    assert ask(front, IMAGES, {"inputs": [file]})[1]["outputs"][0]["data"][:4] == [24, 24, 16, 32]
+    assert ask(frontend, IMAGES, {"inputs": [file]})[1]["outputs"][0]["data"][:4] == [24, 24, 16, 32]
 
 
 GOOD = {"inputs": [X | {"data": [1, 2, 3]}]}
@@ -147,33 +149,33 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_failure_has_its_status_and_reason(front: str, name: str) -> None:
+def test_a_failure_has_its_status_and_reason(frontend: str, name: str) -> None:
     status, text, *request = REFUSED[name]
-    got, answer = ask(front, *request)
+    got, answer = ask(frontend, *request)
     assert (got, text in answer["error"]) == (status, True), answer
 
 
-def test_outputs_that_are_not_finite_come_with_a_warning(front: str) -> None:
-    status, answer = ask(front, NUMBERS, BINARY + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(BINARY))})
+def test_outputs_that_are_not_finite_come_with_a_warning(frontend: str) -> None:
+    status, answer = ask(frontend, NUMBERS, BINARY + np.float32([np.nan] * 3).tobytes(), {api.JSON_LENGTH: str(len(BINARY))})
     assert (status, str(answer["outputs"][0]["data"])) == (200, "[nan, nan, nan]")
     assert "is not finite" in answer["parameters"]["warning"]
 
 
-def test_bodies_and_headers_of_unknown_length_are_limited(front: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bodies_and_headers_of_unknown_length_are_limited(frontend: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(api, "MAX_BODY_BYTES", 1000)
-    assert ask(front, IMAGES, iter([bytes(600), bytes(600)]))[0] == 413
+    assert ask(frontend, IMAGES, iter([bytes(600), bytes(600)]))[0] == 413
     monkeypatch.setattr(api, "MAX_HELD_BYTES", 500)
     monkeypatch.setattr(api, "SMALL_BODY_BYTES", 0)
-    assert ask(front, IMAGES, bytes(600))[0] == 503
-    assert ask(front, NUMBERS, GOOD)[0] == 200, "refused bodies count no longer"
-    host, port = front.split(":")
+    assert ask(frontend, IMAGES, bytes(600))[0] == 503
+    assert ask(frontend, NUMBERS, GOOD)[0] == 200, "refused bodies count no longer"
+    host, port = frontend.split(":")
     with socket.create_connection((host, int(port)), LIMIT_S) as endless:
         endless.sendall(b"GET /v2 HTTP/1.1\r\nX: " + b"a" * 70_000)
         assert endless.recv(100).startswith(b"HTTP/1.1 400")
 
 
-def test_an_offer_of_http_2_is_ignored(front: str) -> None:
-    assert ask(front, NUMBERS, GOOD, {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABk"})[0] == 200
+def test_an_offer_of_http_2_is_ignored(frontend: str) -> None:
+    assert ask(frontend, NUMBERS, GOOD, {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABk"})[0] == 200
 
 
 @pytest.mark.parametrize("ends_with", ["idle connections", "the server"])
@@ -236,18 +238,18 @@ REQUESTS = st.fixed_dictionaries(
 @pytest.mark.long
 @settings(max_examples=250, deadline=None)
 @given(st.sampled_from([NUMBERS, IMAGES]), REQUESTS, st.just(b"") | st.binary(min_size=12, max_size=12))
-def test_no_request_gives_status_500(front: str, path: str, request: dict[str, Any], binary: bytes) -> None:
+def test_no_request_gives_status_500(frontend: str, path: str, request: dict[str, Any], binary: bytes) -> None:
     text = json.dumps(request).encode()
-    status, answer = ask(front, path, text + binary, {api.JSON_LENGTH: str(len(text))})
+    status, answer = ask(frontend, path, text + binary, {api.JSON_LENGTH: str(len(text))})
     assert status in (200, 400, 503, 504), answer
     assert ("error" in answer) == (status != 200)
 
 
 @settings(max_examples=100, deadline=None)
 @given(st.integers(0, 200), st.binary(min_size=1, max_size=4))
-def test_no_damaged_image_gives_status_500(front: str, at: int, damage: bytes) -> None:
+def test_no_damaged_image_gives_status_500(frontend: str, at: int, damage: bytes) -> None:
     file = as_png(tomato())
-    assert ask(front, f"{IMAGES}?deadline_s=30", file[:at] + damage + file[at + len(damage) :])[0] in (200, 400)
+    assert ask(frontend, f"{IMAGES}?deadline_s=30", file[:at] + damage + file[at + len(damage) :])[0] in (200, 400)
 
 
 @pytest.mark.long
@@ -274,7 +276,7 @@ def running(digits_model: Path, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 
 @pytest.mark.long
-def test_the_live_page_answers_a_image_and_another_page_cannot(running: Any, front: str, browser: Any) -> None:  # noqa: F811
+def test_the_live_page_answers_a_image_and_another_page_cannot(running: Any, frontend: str, browser: Any) -> None:  # noqa: F811
     page = browser.new_page()
     page.goto(running.ready["page"])
     page.set_input_files("#try input", SEVEN)
@@ -282,7 +284,7 @@ def test_the_live_page_answers_a_image_and_another_page_cannot(running: Any, fro
     assert page.inner_text("#answer .share span") == "7"
     assert "Computed on" in page.inner_text("#answer")
     page.wait_for_selector("#requests button")
-    page.goto(f"http://{front}/livez")
+    page.goto(f"http://{frontend}/livez")
     with page.expect_response("**/infer") as refused:
         page.evaluate(
             "url => fetch(url, {method: 'POST', mode: 'no-cors', body: 'a'})", f"{running.ready['page']}/v2/models/digits-cnn/infer"

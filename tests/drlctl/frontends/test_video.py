@@ -19,15 +19,15 @@ from PIL import Image
 
 from drlctl.client.client import Client
 from drlctl.experiments.studies.video.frames import encode_frames
-from drlctl.fronts.summary import report_findings
-from drlctl.fronts.video import answer_frames
+from drlctl.frontends.summary import report_findings
+from drlctl.frontends.video import answer_frames
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.errors import InvalidDataset
 from drlctl.runtime.media import video
 from drlctl.runtime.media.video import follow_frames, hide_password, read_frames
 from tests.drlctl.conftest import RunHere
-from tests.drlctl.fronts.conftest import device_config
-from tests.drlctl.fronts.images import LIMIT_S, tomato
+from tests.drlctl.frontends.conftest import device_config
+from tests.drlctl.frontends.images import LIMIT_S, tomato
 from tests.runtime.node.test_process import serving
 from tests.runtime.protocol_helpers import tiny_manifest
 

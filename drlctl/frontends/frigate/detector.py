@@ -17,9 +17,9 @@ import numpy as np
 
 from drlctl.client.answers import Answer
 from drlctl.client.client import Client
-from drlctl.fronts.frigate.decoding import LAYOUTS_OF_TYPE, decode_outputs, select_objects
-from drlctl.fronts.frigate.protocol import READY, Header, describe_losses, encode_status, to_image, to_rows
-from drlctl.fronts.frigate.received import ReceivedModels
+from drlctl.frontends.frigate.decoding import LAYOUTS_OF_TYPE, decode_outputs, select_objects
+from drlctl.frontends.frigate.protocol import READY, Header, describe_losses, encode_status, to_image, to_rows
+from drlctl.frontends.frigate.received import ReceivedModels
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidConfig, InvalidInput, InvalidTensor, PeerLost, UnknownModel
 from drlctl.runtime.host.logs import log_state

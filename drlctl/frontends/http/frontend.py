@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from drlctl.fronts.http.api import InferenceApi
-from drlctl.fronts.http.device import LocalDevice
-from drlctl.fronts.http.pages import forward, make_page_routes
+from drlctl.frontends.http.api import InferenceApi
+from drlctl.frontends.http.device import LocalDevice
+from drlctl.frontends.http.pages import forward, make_page_routes
 from drlctl.http_server.connection import HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import CONTROLS, Health, PagesConfig
 from drlctl.runtime.node.process import NodeLoop
@@ -19,7 +19,7 @@ RELEASE_S = 60.0
 """Longest wait for the controls, which may make a release."""
 
 
-class HttpFront:
+class HttpFrontend:
     """Serves until it is closed.  Raises what `PagesConfig.serve` raises.
 
     `controller` as in `make_page_routes`.  `controls`: the URL of a Playground (drlctl/workflows/playground.py); empty for no controls.

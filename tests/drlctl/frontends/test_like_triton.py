@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from msgspec.structs import replace
 
-from drlctl.fronts.inference_protocol import MAX_BATCH_SIZE
+from drlctl.frontends.inference_protocol import MAX_BATCH_SIZE
 from drlctl.operate.local_site import find_free_port
 from drlctl.runtime.artifacts.tensor_types import DATATYPES
 from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.drlctl.fronts.conftest import serving_http
-from tests.drlctl.fronts.images import LIMIT_S
-from tests.drlctl.fronts.test_http import ask
+from tests.drlctl.frontends.conftest import serving_http
+from tests.drlctl.frontends.images import LIMIT_S
+from tests.drlctl.frontends.test_http import ask
 from tests.drlctl.operate.test_own_models import node
 from tests.runtime.models import onnx_files
 from tests.triton import run_triton, skip_without_triton

@@ -16,8 +16,8 @@ from functools import partial
 from typing import NamedTuple
 
 from drlctl.client.client import Client
-from drlctl.fronts.frigate.detector import Detector, FrigateConfig
-from drlctl.fronts.frigate.protocol import NO_OBJECTS, Header, encode_status, read_message
+from drlctl.frontends.frigate.detector import Detector, FrigateConfig
+from drlctl.frontends.frigate.protocol import NO_OBJECTS, Header, encode_status, read_message
 from drlctl.runtime.errors import DrlctlError
 from drlctl.runtime.host.logs import log_state
 from drlctl.runtime.transport.codecs.payload import MAX_TENSOR_BYTES

@@ -18,8 +18,8 @@ from PIL import Image
 
 from drlctl.operate.founding import prepare_site
 from drlctl.operate.publishing import publish
-from tests.drlctl.fronts import counting_device
-from tests.drlctl.fronts.images import LIMIT_S
+from tests.drlctl.frontends import counting_device
+from tests.drlctl.frontends.images import LIMIT_S
 from tests.drlctl.operate.test_live_releases import Built, versions  # noqa: F401  # a fixture
 from tests.drlctl.processes import daemon, run_joined, until
 

@@ -30,8 +30,8 @@ from drlctl.client.answers import DeadlineMissed, InputRefused, Overloaded, Requ
 from drlctl.client.client import MAX_REPEATS
 from drlctl.client.request_inputs import Data, is_file_array, is_quick_to_convert, takes_drawing
 from drlctl.client.submitter import PreparedRequest, RequestOptions, ServedModel, prepare_request
-from drlctl.fronts.http.device import LocalDevice
-from drlctl.fronts.inference_protocol import (
+from drlctl.frontends.http.device import LocalDevice
+from drlctl.frontends.inference_protocol import (
     InferenceRequest,
     describe_config,
     describe_model,
@@ -40,7 +40,7 @@ from drlctl.fronts.inference_protocol import (
     read_request,
     takes_files,
 )
-from drlctl.fronts.summary import report_computation, report_findings
+from drlctl.frontends.summary import report_computation, report_findings
 from drlctl.http_server.connection import MAX_CONNECTIONS, HttpConnection, HttpRequest, HttpResponse
 from drlctl.monitoring.http_status import make_api_error
 from drlctl.runtime.artifacts.manifest import Manifest

@@ -2,7 +2,7 @@
 
 frigate_rows.json has what Frigate 0.18 finds in these frames.  This command writes it again, with a checkout of Frigate and with OpenCV:
 
-    python -m tests.drlctl.fronts.test_frigate_types CHECKOUT
+    python -m tests.drlctl.frontends.test_frigate_types CHECKOUT
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from drlctl.runtime.models.added.spec import add_spec
 from drlctl.runtime.models.build import build_spec
 from drlctl.runtime.models.spec.options import ModelOptions
 from drlctl.runtime.models.spec.settings import Settings
-from tests.drlctl.fronts.test_frigate import READY, detector
+from tests.drlctl.frontends.test_frigate import READY, detector
 from tests.drlctl.operate.test_own_models import node
 from tests.runtime.models import onnx_files
 from tests.runtime.node.test_process import serving

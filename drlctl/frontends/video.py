@@ -10,7 +10,7 @@ from drlctl.client.answers import RequestFailed
 from drlctl.client.client import Client
 from drlctl.client.request_inputs import Data
 from drlctl.client.submitter import RequestOptions
-from drlctl.fronts.summary import report_computation, report_findings
+from drlctl.frontends.summary import report_computation, report_findings
 from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.errors import InvalidInput, PeerLost
 from drlctl.runtime.media.images import find_all_images

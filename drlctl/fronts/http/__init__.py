@@ -1,1 +1,0 @@
-"""The HTTP front: the Open Inference Protocol, image files, and a page on which to try an image."""

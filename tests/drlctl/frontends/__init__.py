@@ -1,0 +1,1 @@
+"""Tests of the frontends: HTTP, Frigate and video."""

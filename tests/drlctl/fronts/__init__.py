@@ -1,1 +1,0 @@
-"""Tests of the fronts: HTTP, Frigate and video."""
