@@ -41,21 +41,21 @@ class Pruning:
         self._occupancy = Occupancy(model)
         self._advice = Advice(predictor)
 
-    def find_sensible(self, raw: RawState, timeline: Timeline) -> BoolArray:
+    def find_unpruned(self, raw: RawState, timeline: Timeline) -> BoolArray:
         """The allowed decisions that no rule discards. At least one of them remains."""
         allowed = self._predictor.find_allowed(raw, timeline).T
         other_cost = self._advice.compute_other_cost(timeline)
-        sensible = allowed & ~self._advice.find_detours(allowed, timeline, other_cost)
+        kept = allowed & ~self._advice.find_detours(allowed, timeline, other_cost)
 
         if self._model.always_starts_on_device and raw.contention is None:
             can_be_on_time = timeline.latency_s - timeline.wait_s <= USABLE_SLACK * (raw.deadline_s + raw.waited_s)
-            in_misses = np.where(sensible & can_be_on_time, other_cost / self._predictor.price_of_miss, np.nan)
-            sensible &= ~self._find_blocking(timeline, in_misses)
-        sensible = self._predictor.drop_overloading(sensible, timeline)
+            in_misses = np.where(kept & can_be_on_time, other_cost / self._predictor.price_of_miss, np.nan)
+            kept &= ~self._find_blocking(timeline, in_misses)
+        kept = self._predictor.drop_overloading(kept, timeline)
 
-        cheapest = np.where(sensible, timeline.cost, np.inf).argmin(axis=0)
-        sensible &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
-        return sensible
+        cheapest = np.where(kept, timeline.cost, np.inf).argmin(axis=0)
+        kept &= timeline.miss <= timeline.miss[cheapest, np.arange(len(cheapest))] + HOPELESS
+        return kept
 
     def _find_blocking(self, timeline: Timeline, other_cost: FloatArray) -> BoolArray:
         """Under heavy load, a decision may not occupy the device for longer than the equally good one with the highest throughput.

@@ -48,7 +48,7 @@ class QueuePrice(Rule):
         timeline = self.predictor.run(raw)
         cost = self.predictor.compute_queue_cost(timeline, factors)
         if load_factors is None:
-            return np.where(self.pruning.find_sensible(raw, timeline), cost, np.inf)
+            return np.where(self.pruning.find_unpruned(raw, timeline), cost, np.inf)
 
         for_device, for_uplink, for_edge = (load_factors[:3] + load_factors[3:6] * raw.num_in_flight) / self.cost_model.deadline_s
         misses = for_device * self._device_s + for_uplink * timeline.uplink_s + for_edge * self._edge_s

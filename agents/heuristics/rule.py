@@ -46,7 +46,7 @@ class Rule(ABC):
         return values.argmin(axis=0)
 
     def _mask_values(self, raw: RawState) -> FloatArray:
-        return np.where(self.pruning.find_sensible(raw, self.predictor.run(raw)), self.values(raw), np.inf)
+        return np.where(self.pruning.find_unpruned(raw, self.predictor.run(raw)), self.values(raw), np.inf)
 
     def decide(self, observation: Observation) -> Decision:
         """The choice for one request."""

@@ -292,7 +292,7 @@ def test_the_receding_horizon_plans_later_requests_at_the_prices_of_the_goals() 
 @pytest.fixture
 def _as_published(monkeypatch: pytest.MonkeyPatch) -> None:
     """Mask only the forbidden decisions."""
-    monkeypatch.setattr(Pruning, "find_sensible", lambda self, raw, timeline: self._predictor.find_allowed(raw, timeline).T)
+    monkeypatch.setattr(Pruning, "find_unpruned", lambda self, raw, timeline: self._predictor.find_allowed(raw, timeline).T)
 
 
 @pytest.mark.parametrize("name", ["neurosurgeon", "edgent", "dads", "offload-unless-full"])

@@ -41,24 +41,24 @@ def test_the_device_computes_no_more_than_for_the_highest_throughput(changes: di
     raw = RawState.from_observation(make_observation(deadline_s=10.0))
     for name, value in (BUSY | changes).items():
         setattr(raw, name, value)
-    sensible = Pruning(predictor).find_sensible(raw, predictor.run(raw))[:, 0]
-    assert [each.cuts[0] for each, is_kept in zip(model.decisions, sensible, strict=True) if is_kept] == cuts
+    kept = Pruning(predictor).find_unpruned(raw, predictor.run(raw))[:, 0]
+    assert [each.cuts[0] for each, is_kept in zip(model.decisions, kept, strict=True) if is_kept] == cuts
 
 
-def is_sensible(cuts: tuple[int, int], **state: float) -> bool:
+def is_kept_by_pruning(cuts: tuple[int, int], **state: float) -> bool:
     raw = RawState.from_observation(make_observation(**state))
     action = MODEL.find(Decision(model="digits-cnn", variant="fp32", cuts=cuts, exit=2))
-    return bool(Pruning(PREDICTOR).find_sensible(raw, PREDICTOR.run(raw))[action, 0])
+    return bool(Pruning(PREDICTOR).find_unpruned(raw, PREDICTOR.run(raw))[action, 0])
 
 
 def test_a_cut_that_only_adds_time_and_bytes_is_pruned() -> None:
-    assert is_sensible((0, END), deadline_s=10.0)
-    assert not is_sensible((1, END), deadline_s=10.0)
+    assert is_kept_by_pruning((0, END), deadline_s=10.0)
+    assert not is_kept_by_pruning((1, END), deadline_s=10.0)
 
 
 def test_a_late_decision_is_pruned_unless_all_are_late() -> None:
-    assert not is_sensible((END, END), device__backlog_s=10.0)
-    assert is_sensible((END, END), deadline_s=1e-4)
+    assert not is_kept_by_pruning((END, END), device__backlog_s=10.0)
+    assert is_kept_by_pruning((END, END), deadline_s=1e-4)
 
 
 @pytest.mark.parametrize(("link_share", "error_price", "is_allowed"), [(0.9, 1000, False), (1.2, 1000, True), (0.9, 0, True)])
@@ -72,7 +72,7 @@ def test_a_dearer_encoding_is_allowed_only_if_the_link_is_the_bottleneck(link_sh
     raw = RawState.from_observation(make_observation(deadline_s=10.0, uplink__rate_bytes_per_s=profile.input_bytes / (0.3 * link_share)))
     timeline = predictor.run(raw)
     assert timeline.latency_s[1] < timeline.latency_s[0]
-    assert Pruning(predictor).find_sensible(raw, timeline)[:, 0].tolist() == [True, is_allowed]
+    assert Pruning(predictor).find_unpruned(raw, timeline)[:, 0].tolist() == [True, is_allowed]
     assert Encoder(predictor.cost_model).encode(raw).mask[0].tolist() == [True, is_allowed], "the action mask has this rule too"
 
 
