@@ -43,7 +43,7 @@ INPUT_SHARE = 0.25
 """Largest share of the free memory for the inputs of unfinished requests."""
 
 
-class Equipment(msgspec.Struct, frozen=True, kw_only=True):
+class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
     """What a machine gets from its process or from the simulator, beside its configuration."""
 
     models: HostedModels
@@ -70,20 +70,20 @@ class Equipment(msgspec.Struct, frozen=True, kw_only=True):
     ledger: Ledger | None = None
 
 
-def build_machine(config: NodeConfig, equipment: Equipment) -> Machine:
+def build_machine(config: NodeConfig, dependencies: NodeDependencies) -> Machine:
     """The state machine of a node."""
-    downstream = Downstream(equipment.bytes_of, config.topology.telemetry_period_s)
-    node = NodeMachine(_build_identity(config, equipment), equipment.models, _build_peers(config, equipment), downstream)
-    return assemble(node, config, equipment)
+    downstream = Downstream(dependencies.bytes_of, config.topology.telemetry_period_s)
+    node = NodeMachine(_build_identity(config, dependencies), dependencies.models, _build_peers(config, dependencies), downstream)
+    return assemble(node, config, dependencies)
 
 
-def assemble(node: NodeMachine, config: NodeConfig, equipment: Equipment) -> Machine:
+def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependencies) -> Machine:
     """Make a device or a server of a node, and plug in the features that its configuration switches on."""
     topology = config.topology
     tier = config.machine
     power = (topology.compute_power, topology.radio_power) if config.tier == "device" else None
-    participant = Participant(Ports(node.identity, node.peers, node.down, power), node.identity.slowdown, equipment.read_invitation)
-    releases = Releases(node, equipment.release or HeldRelease(None, node.models.in_use, limits=config.limits))
+    participant = Participant(Ports(node.identity, node.peers, node.down, power), node.identity.slowdown, dependencies.read_invitation)
+    releases = Releases(node, dependencies.release or HeldRelease(None, node.models.in_use, limits=config.limits))
     node.plug(Training(participant), releases, Service(node, releases))
     if tier.cache is not None:
         node.plug(RequestCache(tier.cache, node))
@@ -93,9 +93,11 @@ def assemble(node: NodeMachine, config: NodeConfig, equipment: Equipment) -> Mac
     edges = None
     if config.above or config.finds_edges:
         link_to = (lambda edge: topology.get_uplink(config.name, edge).name) if topology.routing != "home" else None
-        edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, equipment.trusts, link_to)
+        edges = EdgeChoice(config.name, node.models.versions, node.peers, config.above, dependencies.trusts, link_to)
     policies = Policies(releases)
-    device = DeviceMachine(node, topology, policies, edges=edges, fallback=equipment.fallback, read=equipment.read, ledger=equipment.ledger)
+    device = DeviceMachine(
+        node, topology, policies, edges=edges, fallback=dependencies.fallback, read=dependencies.read, ledger=dependencies.ledger
+    )
     device.observer.job = participant
     auditor = Auditor(device)
     node.plug(auditor, DeviceReports(device, releases, policies, auditor, config))
@@ -104,14 +106,14 @@ def assemble(node: NodeMachine, config: NodeConfig, equipment: Equipment) -> Mac
     return device
 
 
-def _build_identity(config: NodeConfig, equipment: Equipment) -> Identity:
+def _build_identity(config: NodeConfig, dependencies: NodeDependencies) -> Identity:
     """The node's constant properties. Raises InvalidConfig if it would have to compute faster than this host."""
     tier, *above = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
-    first = next(iter(equipment.models))
+    first = next(iter(dependencies.models))
     # the slowdown of the usual machine of this tier, then of each tier above
-    slowdowns = [1.0 if equipment.is_profiled else one.compute_slowdown(first.full_reference_s) for one in (tier, *above)]
+    slowdowns = [1.0 if dependencies.is_profiled else one.compute_slowdown(first.full_reference_s) for one in (tier, *above)]
     slowdown = slowdowns[0] * config.topology.get_group(config.tier, config.name).time_factor
-    if slowdown < 1 and not equipment.is_profiled:
+    if slowdown < 1 and not dependencies.is_profiled:
         raise InvalidConfig(
             f"{config.name} would compute {1 / slowdown:.3g} times as fast as this host, which cannot be emulated;"
             f" raise its time_factor or topology.{config.tier}.full_model_s"
@@ -123,29 +125,29 @@ def _build_identity(config: NodeConfig, equipment: Equipment) -> Identity:
         tier=config.tier,
         pid=os.getpid(),
         host=platform.node(),
-        processor=equipment.processor,
+        processor=dependencies.processor,
         slowdown=slowdown,
         time_factor=slowdown / slowdowns[0],
         has_emulated_link=bool(config.above or config.finds_edges) and is_emulated,
-        has_fixed_times=tier.emulated or slowdown > 1 or equipment.is_profiled,
-        cores=config.machine.choose_cores(equipment.host_cores),
+        has_fixed_times=tier.emulated or slowdown > 1 or dependencies.is_profiled,
+        cores=config.machine.choose_cores(dependencies.host_cores),
         backend_workers=config.machine.cores or MAX_BACKEND_WORKERS,
         max_waiting=tier.max_waiting,
-        max_input_bytes=min(tier.max_input_bytes, INPUT_SHARE * equipment.free_bytes),
+        max_input_bytes=min(tier.max_input_bytes, INPUT_SHARE * dependencies.free_bytes),
         tenancy=tier.tenancy,
         batching=tier.batching,
-        fixed_fractions=equipment.fixed_fractions,
+        fixed_fractions=dependencies.fixed_fractions,
         slowdowns_above=tuple(slowdowns[1:]),
         instance=secrets.token_hex(8),
     )
 
 
-def _build_peers(config: NodeConfig, equipment: Equipment) -> Peers:
+def _build_peers(config: NodeConfig, dependencies: NodeDependencies) -> Peers:
     if not config.above and not config.finds_edges:
         return Peers()
     topology = config.topology
     sender = config.name if topology.has_named_nodes or topology.has_direct_route else None
-    has_choice = (len(config.above) > 1 or config.finds_edges) and not equipment.is_profiled
+    has_choice = (len(config.above) > 1 or config.finds_edges) and not dependencies.is_profiled
     # with a choice, the connection is a placeholder without an address, until EdgeChoice has the offer of an edge
     address = "" if has_choice else config.above[0]
-    return Peers(Connection(topology.telemetry_period_s, topology.silence_s, address.encode(), equipment.bytes_of, sender))
+    return Peers(Connection(topology.telemetry_period_s, topology.silence_s, address.encode(), dependencies.bytes_of, sender))

@@ -56,8 +56,8 @@ from drlctl.runtime.messages import Cancel, Outcome, StatusReport, Submit
 from drlctl.runtime.messages.health import Condition
 from drlctl.runtime.node.build import build_machine
 from drlctl.runtime.node.config import NodeConfig, load_node_config
+from drlctl.runtime.node.dependencies import build_dependencies, make_edge_trust
 from drlctl.runtime.node.emulation import EmulatedLinks
-from drlctl.runtime.node.equipment import build_equipment, make_edge_trust
 from drlctl.runtime.node.sockets import NodeSockets
 from drlctl.runtime.node.workers.channel import EngineStatus, Poll, StartSlots
 from drlctl.runtime.node.workers.compute_worker import DelayLine
@@ -173,12 +173,12 @@ class NodeLoop:
             stack.push(self._record_stop)
             stack.callback(self._releases.close)
             stack.callback(self._workers.close)  # first, because the loader may wait for it
-            equipment = build_equipment(config, provision, fallback, self._releases.first())
+            dependencies = build_dependencies(config, provision, fallback, self._releases.first())
             if self._releases.power is not None:  # a measured power replaces the configured one
                 config = replace(config, topology=replace(config.topology, compute_power=self._releases.power))
             self._ledger = load_ledger(Path(config.ledger)) if config.ledger else Ledger()
             """A device's accounts for its goals, and its audit results. The state machine changes them, and this loop saves them."""
-            self.machine = build_machine(config, replace(equipment, ledger=self._ledger))
+            self.machine = build_machine(config, replace(dependencies, ledger=self._ledger))
             self._start_saver(stack)
             self._allowed_keys = context.keyring
             self._permissions = Permissions(config.tier, context.keyring)

@@ -34,7 +34,7 @@ from drlctl.runtime.messages import (
     Tier,
     Work,
 )
-from drlctl.runtime.node.build import Equipment, Machine, assemble
+from drlctl.runtime.node.build import Machine, NodeDependencies, assemble
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease, Releases
 from drlctl.runtime.transport.codecs.payload import pack
@@ -104,7 +104,7 @@ def server_of(
     """An edge or a cloud."""
     topology = Topology(**{identity.tier: TierConfig(cache=cache)})
     config = NodeConfig(name=identity.name, tier=identity.tier, topology=topology, controller=controller)
-    return assemble(NodeMachine(identity, models, Peers(up), down), config, Equipment(models=models, release=release))
+    return assemble(NodeMachine(identity, models, Peers(up), down), config, NodeDependencies(models=models, release=release))
 
 
 def device_of(
@@ -143,7 +143,7 @@ def device_of(
         discover=edges is not None,
     )
     node = NodeMachine(identity, models, Peers(up), Downstream())
-    return assemble(node, config, Equipment(models=models, release=release, trusts=trusts, **options))
+    return assemble(node, config, NodeDependencies(models=models, release=release, trusts=trusts, **options))
 
 
 def make_node(tier: Tier = "edge", *, upstream: bool = True, max_waiting: int = 4) -> Machine:

@@ -36,7 +36,7 @@ from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
 from drlctl.runtime.messages import Decision, Outcome, Speed, Submit
-from drlctl.runtime.node.build import Equipment, Machine, build_machine
+from drlctl.runtime.node.build import Machine, NodeDependencies, build_machine
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.node.workers.speed_meter import CHECK_S
@@ -100,10 +100,12 @@ class Host(VirtualNode):
         servers = self._site.situation.servers
         self._running = None
         if self._name in servers:
-            return build_machine(NodeConfig(name=self._name, tier="edge", topology=model.scenario.topology), Equipment(models=models))
+            return build_machine(
+                NodeConfig(name=self._name, tier="edge", topology=model.scenario.topology), NodeDependencies(models=models)
+            )
         config = NodeConfig(name=self._name, tier="device", topology=model.scenario.topology, upstream=servers[0], other_edges=servers[1:])
         release = HeldRelease(None, models.in_use, {model.manifest.model: RunningPolicy(model.policy)})
-        device = build_machine(config, Equipment(models=models, release=release))
+        device = build_machine(config, NodeDependencies(models=models, release=release))
         device.node.limits = replace(model.limits, max_similarity=self._site.situation.max_similarity)
         return device
 

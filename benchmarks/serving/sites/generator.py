@@ -61,7 +61,7 @@ def draw_site(seed: int) -> SiteSpec:
     """A site whose bottleneck has 30 to 250 % load, and whose idle server can meet the SLO."""
     rng = random.Random(seed)
     while True:
-        site = _draw_equipment(rng)
+        site = _draw_hardware(rng)
         rate_per_s = _estimate_capacity_per_s(site) * _draw_log(rng, 0.3, 2.5)
         if RATES_PER_S[0] <= rate_per_s <= RATES_PER_S[1]:
             break
@@ -86,7 +86,7 @@ def _draw_log(rng: random.Random, low: float, high: float) -> float:
     return math.exp(rng.uniform(math.log(low), math.log(high)))
 
 
-def _draw_equipment(rng: random.Random) -> SiteSpec:
+def _draw_hardware(rng: random.Random) -> SiteSpec:
     """A site without an SLO, and with a total load of one request a second."""
     weights = [_draw_log(rng, 1, 4) for _ in range(rng.choice([1, 1, 1, 2, 4, 8, 24]))]
     round_trip_s = _draw_log(rng, 0.001, 0.12)

@@ -29,7 +29,7 @@ from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.inference.batch_cost import ON_ACCELERATOR, ON_CPU, measure_batches
 from drlctl.runtime.inference.speed import SpeedEstimate, Timing
 from drlctl.runtime.messages import ANSWERED, Outcome, Speed, Submit, TensorSpec, Tier
-from drlctl.runtime.node.build import Equipment, build_machine
+from drlctl.runtime.node.build import NodeDependencies, build_machine
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.audits import Auditor
 from drlctl.runtime.node.features.releases import HeldRelease
@@ -119,7 +119,7 @@ class SimulatedHost(VirtualNode):
         self._reported: dict[str, Speed] = {}
         world.clock.at(world.rng.uniform(0.1, 1.1), self._start, upstream)
 
-    def _equip(self, tier: Tier) -> Equipment:
+    def _equip(self, tier: Tier) -> NodeDependencies:
         site = self._world.site
         scenario = self._nodes.scenario
         models = HostedModels(list(self._manifests.values()))
@@ -128,7 +128,7 @@ class SimulatedHost(VirtualNode):
             model.name: RunningPolicy(build_policy(model, degrades=site.degrades)) for model in (site.models if tier == "device" else ())
         }
         release = HeldRelease(None, models.in_use, policies, limits=limits)
-        return Equipment(models=models, release=release, host_cores=self._processor.hardware.cores)
+        return NodeDependencies(models=models, release=release, host_cores=self._processor.hardware.cores)
 
     def _measure(self, manifest: Manifest) -> Speed:
         processor = self._processor

@@ -8,7 +8,7 @@ from drlctl.envs.simulation.event_driven.inspector import SimulatedInspector
 from drlctl.envs.simulation.event_driven.node import SimulatedNode
 from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.messages import Tier
-from drlctl.runtime.node.build import Equipment, build_machine
+from drlctl.runtime.node.build import NodeDependencies, build_machine
 from drlctl.runtime.node.emulation import EmulatedLinks
 from drlctl.runtime.transport.emulated_link import EmulatedLink
 
@@ -22,7 +22,7 @@ def build_simulated_nodes(constants: SimulationConstants, clock: Clock, seed: in
     shared_links: dict[str, EmulatedLink] = {}  # EmulatedLinks fills it by name, so that nodes on the same link share one object
     for config in constants.configs:
         tier = config.tier
-        machine = build_machine(config, _build_equipment(constants, tier))
+        machine = build_machine(config, _build_dependencies(constants, tier))
         links = EmulatedLinks(config, overheads_s, shared_links)
         nodes[config.name] = SimulatedNode(clock, machine, links, constants.get_worker(config), SimulatedInspector(constants, tier, seed))
     for name, node in nodes.items():
@@ -34,10 +34,10 @@ def build_simulated_nodes(constants: SimulationConstants, clock: Clock, seed: in
     return nodes
 
 
-def _build_equipment(constants: SimulationConstants, tier: Tier) -> Equipment:
+def _build_dependencies(constants: SimulationConstants, tier: Tier) -> NodeDependencies:
     profile = constants.profile
     manifests = [constants.manifests[tier]]
-    return Equipment(
+    return NodeDependencies(
         models=HostedModels(manifests, {profile.model: profile.model_version}),
         fixed_fractions=constants.fixed_fractions[tier],
         host_cores=constants.cores[tier].number,

@@ -1,4 +1,4 @@
-"""Collects the `Equipment` with which a live node's state machine starts: models, release, fallback and trusted keys.
+"""Collects the `NodeDependencies` with which a live node's state machine starts: models, release, fallback and trusted keys.
 
 A node has its models either from its first release, or from the folders in its configuration.
 """
@@ -17,7 +17,7 @@ from drlctl.runtime.host.limits import count_usable_cores, describe_processor, r
 from drlctl.runtime.keys.identity import split_address
 from drlctl.runtime.keys.keyring import Keyring, get_keys_dir
 from drlctl.runtime.messages.health import MAX_ERROR_CHARS
-from drlctl.runtime.node.build import Equipment
+from drlctl.runtime.node.build import NodeDependencies
 from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.features.releases import HeldRelease
 from drlctl.runtime.node.workers.provision import Provision
@@ -38,8 +38,10 @@ def _open_keyring(config: NodeConfig) -> Keyring | None:
     return None
 
 
-def build_equipment(config: NodeConfig, provision: Provision, fallback: Fallback | None, first: events.ReleaseLoaded | None) -> Equipment:
-    """Assemble the equipment of a live node. Raises InvalidConfig.
+def build_dependencies(
+    config: NodeConfig, provision: Provision, fallback: Fallback | None, first: events.ReleaseLoaded | None
+) -> NodeDependencies:
+    """Assemble the dependencies of a live node. Raises InvalidConfig.
 
     `first`: the release with which the node starts, if it has a controller. `provision`: the models in the node's memory.
     They count only if no release brings any.
@@ -51,7 +53,7 @@ def build_equipment(config: NodeConfig, provision: Provision, fallback: Fallback
     release = None
     if first is not None:
         release = HeldRelease(first.ref, models.in_use, first.policies, first.moved_to, first.limits, first.error[:MAX_ERROR_CHARS])
-    return Equipment(
+    return NodeDependencies(
         models=models,
         release=release,
         fallback=fallback,
