@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from drlctl.runtime.core.latency import Estimate, compute_surplus_s, compute_window_share, estimate_done_s
-from drlctl.runtime.core.node_spec import CLOUD, EDGE, Identity
+from drlctl.runtime.core.node_spec import CLOUD, EDGE, NodeSpec
 from drlctl.runtime.core.peers import link_estimate
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.table import Peer
@@ -63,11 +63,11 @@ def assume_downlink(link: LinkView, answer_bytes: int) -> LinkView:
 class Estimator:
     """Estimates attempts from a node's own queue, its measurements of links, and the reports of its peers."""
 
-    def __init__(self, identity: Identity, scheduler: Scheduler, bytes_of: BytesOf) -> None:
+    def __init__(self, spec: NodeSpec, scheduler: Scheduler, bytes_of: BytesOf) -> None:
         self.sizes = PayloadSizes(bytes_of)
         self._scheduler = scheduler
-        self._tier = TIERS.index(identity.tier)
-        self._slowdowns = dict(zip(TIERS[self._tier + 1 :], identity.slowdowns_above, strict=False))
+        self._tier = TIERS.index(spec.tier)
+        self._slowdowns = dict(zip(TIERS[self._tier + 1 :], spec.slowdowns_above, strict=False))
 
     def update(self, attempt: Attempt, peer: Peer | None, at_s: float, ahead: WorkAhead = NOTHING_AHEAD) -> Estimate:
         """Estimate an attempt that starts now, and store the result in it. `peer`: its next server, if it has one."""

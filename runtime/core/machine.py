@@ -22,7 +22,7 @@ from drlctl.runtime.core import events
 from drlctl.runtime.core.clients import Clients, KnownClient
 from drlctl.runtime.core.episode_start import EpisodeStarts
 from drlctl.runtime.core.events import Event, Instruction, Received
-from drlctl.runtime.core.node_spec import HostedModels, Identity
+from drlctl.runtime.core.node_spec import HostedModels, NodeSpec
 from drlctl.runtime.core.peers.contention import compute_mean_jobs
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peer, Peers
@@ -44,8 +44,8 @@ Feature = TypeVar("Feature")
 class NodeMachine:
     """The parts that every node has. It passes each event to the part that handles it."""
 
-    def __init__(self, identity: Identity, models: HostedModels, peers: Peers, downstream: Downstream) -> None:
-        self.identity = identity
+    def __init__(self, spec: NodeSpec, models: HostedModels, peers: Peers, downstream: Downstream) -> None:
+        self.spec = spec
         self.throttle_bytes_per_s: int | None = None
         """The bandwidth that the dashboard has set for the uplink. Used only for the node's status."""
         self.models = models
@@ -61,18 +61,18 @@ class NodeMachine:
         self.is_stopping = False
         self.is_sick = False
         """Whether the machine has failed its self-test, and computes nothing."""
-        self.pipeline = Pipeline(identity, models, peers, downstream.bytes_of, self.counters, self.out)
+        self.pipeline = Pipeline(spec, models, peers, downstream.bytes_of, self.counters, self.out)
         self.scheduler = self.pipeline.scheduler
         self.memory_bytes = 0
         """Peak resident set size at the latest Tick."""
-        self._own_speeds = messages.NodeTelemetry(tier=identity.tier, cores=identity.cores, time_factor=identity.time_factor)
+        self._own_speeds = messages.NodeTelemetry(tier=spec.tier, cores=spec.cores, time_factor=spec.time_factor)
         """The node's latest speeds and number of workers, in the form of telemetry."""
         self._providers: dict[str, tuple[str, ...]] = {}
         self.episodes = EpisodeStarts(peers, downstream)
         self.condition = Condition()
-        self._recent_faults = RecentFaults(identity.tier)
+        self._recent_faults = RecentFaults(spec.tier)
         self._notes = StateNotes()
-        self._other_versions = OtherVersions(identity.name)
+        self._other_versions = OtherVersions(spec.name)
         self._features: list[Extension | RequestHook[Any]] = []
         self._extensions: list[Extension] = []
 
@@ -127,7 +127,7 @@ class NodeMachine:
     def _name_sender(self, event: events.NotUnderstood) -> str:
         if event.source == "down":
             return event.sender or "a client or a downstream node"
-        above = "edge" if self.identity.tier == "device" else "cloud"
+        above = "edge" if self.spec.tier == "device" else "cloud"
         return f"the {above if event.source == 'up' else event.source} at {split_address(event.sender)[0]}"
 
     def _handle_from_below(self, event: Received) -> None:
@@ -194,7 +194,7 @@ class NodeMachine:
             self.episodes.note_lost(peer.name)
             self.out += self.episodes.answer()
         for attempt in [each for each in peer.attempts.values() if each.state == "upstream"]:
-            self.pipeline.end(attempt, Failed("peer_lost", f"the {self.identity.tier} lost its upstream node"), at_s)
+            self.pipeline.end(attempt, Failed("peer_lost", f"the {self.spec.tier} lost its upstream node"), at_s)
 
     def _on_undelivered(self, event: events.Undelivered) -> None:
         if event.target != "controller":
@@ -206,9 +206,7 @@ class NodeMachine:
         for peer in self.peers.active:  # the event names no peer
             peer.connection.forget(event.request_id)
             if (attempt := peer.attempts.get(event.request_id)) is not None and attempt.state == "upstream":
-                self.pipeline.end(
-                    attempt, Failed("peer_lost", f"the {self.identity.tier}'s upstream node did not accept the work"), event.at_s
-                )
+                self.pipeline.end(attempt, Failed("peer_lost", f"the {self.spec.tier}'s upstream node did not accept the work"), event.at_s)
 
     # ------------------------------------------------------------ time
 
@@ -258,12 +256,12 @@ class NodeMachine:
         """Add the faults of requests and peers to those that the process knows."""
         self._recent_faults.follow_slo(self.limits.deadline_s, self.counters)
         faults = of_process.faults | self._recent_faults.find(self.counters, self.limits.goals.in_time, at_s)
-        if self.identity.tier == "edge" and self.peers.up is not None and not self.peers.up.takes_work:
+        if self.spec.tier == "edge" and self.peers.up is not None and not self.peers.up.takes_work:
             faults["link"] = UNREACHED.format("cloud")
         if conflict := self._find_privacy_conflict():
             faults["goal"] = conflict
         found = {kind: text[:MAX_ERROR_CHARS] for kind, text in faults.items() if text}
-        self.condition = Condition(self.identity.instance, of_process.membership, found)
+        self.condition = Condition(self.spec.instance, of_process.membership, found)
 
     def _find_privacy_conflict(self) -> str:
         """Why a device must refuse the requests for a model; empty if it need not."""
@@ -281,7 +279,7 @@ class NodeMachine:
     @property
     def is_emulated(self) -> bool:
         """Whether the node's speed or link is emulated."""
-        return self.identity.slowdown > 1 or self.identity.has_emulated_link or self.throttle_bytes_per_s is not None
+        return self.spec.slowdown > 1 or self.spec.has_emulated_link or self.throttle_bytes_per_s is not None
 
     def collect_telemetry(self, at_s: float) -> tuple[messages.NodeTelemetry, ...]:
         """The node's own telemetry, then that of the reachable nodes above."""
@@ -291,12 +289,12 @@ class NodeMachine:
         """The node's report about itself."""
         capacity = self.scheduler.capacities.find_first()
         return messages.NodeTelemetry(
-            tier=self.identity.tier,
+            tier=self.spec.tier,
             backlog_s=self.scheduler.queue.backlog_s(at_s),
             num_waiting=self.scheduler.queue.num_waiting,
             memory_bytes=self.memory_bytes,
             num_overruns=self.counters.get("overruns", 0),
-            tenants=self.scheduler.queue.list_backlogs() if len(self.identity.tenancy.tenants) > 1 else (),
+            tenants=self.scheduler.queue.list_backlogs() if len(self.spec.tenancy.tenants) > 1 else (),
             pace=capacity.pace.estimate_least(at_s),
             versions=self.models.versions,
             other_versions=self.models.other_versions,
@@ -306,7 +304,7 @@ class NodeMachine:
             batch_gain=capacity.batch_gain,
             max_batch=capacity.max_batch,
             capacities=self.scheduler.capacities.report(at_s),
-            time_factor=self.identity.time_factor,
+            time_factor=self.spec.time_factor,
             is_sick=self.is_sick or UNSET,
         )
 
@@ -319,7 +317,7 @@ class NodeMachine:
         return Receipt(
             at_s=at_s,
             # A cloud's receipt goes to an edge, which passes it on to all its devices.
-            backlog_s=queue.backlog_s(at_s, member if self.identity.tier == "edge" else None),
+            backlog_s=queue.backlog_s(at_s, member if self.spec.tier == "edge" else None),
             num_waiting=queue.num_waiting,
             pace=capacities.find_first().pace.estimate_least(at_s),
             arrivals=arrivals,
@@ -352,11 +350,11 @@ class NodeMachine:
         """The node's status. `request_id`: the id of the status query."""
         status = StatusReport(
             request_id=request_id,
-            name=self.identity.name,
-            tier=self.identity.tier,
-            pid=self.identity.pid,
-            host=self.identity.host,
-            processor=self.identity.processor,
+            name=self.spec.name,
+            tier=self.spec.tier,
+            pid=self.spec.pid,
+            host=self.spec.host,
+            processor=self.spec.processor,
             deadline_s=self.limits.deadline_s,
             timeout_s=self.limits.timeout_s,
             emulated=self.is_emulated,

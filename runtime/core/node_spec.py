@@ -21,7 +21,7 @@ from drlctl.runtime.messages.common import LossLevel
 from drlctl.runtime.transport.codecs.payload import Payload, pack
 
 
-class Identity(msgspec.Struct, frozen=True, kw_only=True):
+class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Properties of a node that do not change while it runs."""
 
     name: str

@@ -18,7 +18,7 @@ from drlctl.runtime.artifacts.manifest import Manifest
 from drlctl.runtime.core.admission import ROUNDING_S, refuse_if_late
 from drlctl.runtime.core.estimator import Estimator
 from drlctl.runtime.core.events import Computed, Inspect, Inspected, Instruction, Received, Send
-from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE, HostedModels, Identity, describe_other_version
+from drlctl.runtime.core.node_spec import CLOUD, DEVICE, EDGE, HostedModels, NodeSpec, describe_other_version
 from drlctl.runtime.core.peers import link_estimate
 from drlctl.runtime.core.peers.table import Peer, Peers
 from drlctl.runtime.core.plugins import Hooks
@@ -38,10 +38,10 @@ class Pipeline:
     """Carries attempts through the node's queue and to its peers."""
 
     def __init__(
-        self, identity: Identity, models: HostedModels, peers: Peers, bytes_of: BytesOf, counters: Counter[str], out: list[Instruction]
+        self, spec: NodeSpec, models: HostedModels, peers: Peers, bytes_of: BytesOf, counters: Counter[str], out: list[Instruction]
     ) -> None:
-        self.scheduler = Scheduler(identity, models, out)
-        self.estimator = Estimator(identity, self.scheduler, bytes_of)
+        self.scheduler = Scheduler(spec, models, out)
+        self.estimator = Estimator(spec, self.scheduler, bytes_of)
         self.hooks = Hooks()
         self.on_send: Callable[[Attempt, Send], None] | None = None
         """Gets each Work that is sent. A device charges its energy and traffic with it."""
@@ -49,13 +49,13 @@ class Pipeline:
         """Called before each Work is sent. On a device, it checks the owner's current limits."""
         self.requests: dict[int, Request] = {}
         """By local id."""
-        self.usage = TenantUsage(identity.tenancy, identity.max_input_bytes)
+        self.usage = TenantUsage(spec.tenancy, spec.max_input_bytes)
         self.ended: deque[Attempt] = deque()
         self.next_timeout_at_s = math.inf
         self._timeouts: list[tuple[float, int]] = []
         """A heap of timeouts and local ids. Entries of ended requests stay until they reach the top."""
-        self._identity = identity
-        self._tier = TIERS.index(identity.tier)
+        self._spec = spec
+        self._tier = TIERS.index(spec.tier)
         self._peers = peers
         self._counters = counters
         self._out = out
@@ -67,11 +67,11 @@ class Pipeline:
         used = self.usage.get_usage(tenant)
         if not used.num_bytes or used.num_bytes + input_bytes <= used.max_bytes:
             return None
-        if len(self._identity.tenancy.tenants) == 1:
+        if len(self._spec.tenancy.tenants) == 1:
             limit = "all that may wait"
         else:
             limit = "the share of their tenant"
-        return f"{self._identity.tier}: {used.num_requests} unfinished requests hold {used.num_bytes / 1e6:.3g} MB, which is {limit}"
+        return f"{self._spec.tier}: {used.num_requests} unfinished requests hold {used.num_bytes / 1e6:.3g} MB, which is {limit}"
 
     def find_late(self, new: Request) -> Request | None:
         """The newest late request that counts towards the limits of a new one's tenant, and gives it its room."""
@@ -110,7 +110,7 @@ class Pipeline:
             request_id=request.request_id,
             payload=request.payload,
             framing=request.hosted.manifest.framing if request.is_file else None,
-            slowdown=self._identity.slowdown,
+            slowdown=self._spec.slowdown,
         )
         for hook in self.hooks.preparing:
             inspection = hook.prepare(request, inspection)
@@ -153,8 +153,8 @@ class Pipeline:
             if attempt.state == "upstream":
                 return f"waiting for the {TIERS[attempt.plan.top]}"
             if attempt.state == "computing":
-                return f"running on the {self._identity.tier}"
-        return f"queued on the {self._identity.tier}"
+                return f"running on the {self._spec.tier}"
+        return f"queued on the {self._spec.tier}"
 
     def finish(self, request: Request, computed: Attempt | None, at_s: float) -> None:
         """Forget a request, and cancel its unfinished attempts on every node. `computed`: the attempt whose response it gets."""
@@ -225,7 +225,7 @@ class Pipeline:
     def _send(self, attempt: Attempt, peer: Peer | None, payload: Payload, at_s: float) -> None:
         request = attempt.request
         if peer is None or not peer.connection.takes_work:
-            self.end(attempt, Failed("peer_lost", f"the {self._identity.tier} reaches no upstream node"), at_s)
+            self.end(attempt, Failed("peer_lost", f"the {self._spec.tier} reaches no upstream node"), at_s)
             return
         if not self.may_send(attempt):
             self.end(attempt, Failed("overload", "the owner's limits were tightened while the request waited"), at_s)
@@ -242,7 +242,7 @@ class Pipeline:
             up.count_job(num_bytes, at_s)
         round_trip_s = link_estimate.estimate_until_ack_s(up.estimate, up.list_transfers(), num_bytes, at_s)
         left_s = request.due_at_s - at_s
-        if round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S and self._identity.tenancy.admission:
+        if round_trip_s + attempt.estimate.upstream_s > left_s + ROUNDING_S and self._spec.tenancy.admission:
             self.refuse(attempt, refuse_if_late(0.0, attempt.estimate.remainder_s, left_s) or TOO_LATE, at_s)
             return
         send = peer.send(attempt, attempt.plan.decision.cuts[self._tier], payload, round_trip_s, at_s)
@@ -287,7 +287,7 @@ class Pipeline:
         self._counters[f"refused_{why.reason}"] += 1
         if why.reason == "wait" and not attempt.request.is_late:
             self.scheduler.capacities.count_shed(at_s)
-        self.end(attempt, Failed(why.status, f"{self._identity.tier}: {why.message}"), at_s)
+        self.end(attempt, Failed(why.status, f"{self._spec.tier}: {why.message}"), at_s)
 
     def end(self, attempt: Attempt, end: Response | Failed, at_s: float) -> None:
         """End an attempt, and tell the owner."""

@@ -125,8 +125,8 @@ class ServerMachine:
         """Count what a request adds to the backlog, which the other senders are told."""
         node = self.node
         capacity = node.scheduler.capacities.find(request.hosted)
-        reference_s = request.scale * request.plan.reference_s[TIERS.index(node.identity.tier)]
-        alone_s = capacity.pace.estimate(at_s) * node.identity.slowdown * reference_s
+        reference_s = request.scale * request.plan.reference_s[TIERS.index(node.spec.tier)]
+        alone_s = capacity.pace.estimate(at_s) * node.spec.slowdown * reference_s
         load_s = alone_s * capacity.contention / (capacity.num_workers * capacity.batch_gain)
         node.down.count_work(request.sender, load_s, node.scheduler.queue.backlog_s(at_s), at_s)
 
@@ -140,7 +140,7 @@ class ServerMachine:
             node.counters["other_version"] += 1
             return Failed(
                 "peer_lost",
-                describe_other_version(f"the {node.identity.tier}", model, node.models.versions.get(model, "none"), work.version),
+                describe_other_version(f"the {node.spec.tier}", model, node.models.versions.get(model, "none"), work.version),
             )
         try:
             hosted = hosted or node.models.find(model)
@@ -150,7 +150,7 @@ class ServerMachine:
             node.counters["bad_input"] += 1
             return Failed("bad_input", str(exc))
         budget_s = work.budget_s if work.due_at_s is None else work.due_at_s - event.at_s
-        is_forwarded = node.identity.tier == "cloud" and work.member
+        is_forwarded = node.spec.tier == "cloud" and work.member
         return ServerRequest(
             request_id=request_id,
             hosted=hosted,
@@ -179,9 +179,9 @@ class ServerMachine:
     def _check(self, manifest: Manifest, work: Work, payload: Payload) -> None:
         """Raise InvalidInput unless the decision gives this node the stage, and the tensors are those of its cut."""
         decision = work.decision
-        start, _ = manifest.get_stage_range(decision, self.node.identity.tier)
+        start, _ = manifest.get_stage_range(decision, self.node.spec.tier)
         if work.stage != start or start >= manifest.end(decision):
-            raise InvalidInput(f"cuts {decision.cuts} do not give the {self.node.identity.tier} work at stage {work.stage}")
+            raise InvalidInput(f"cuts {decision.cuts} do not give the {self.node.spec.tier} work at stage {work.stage}")
         if not is_encoded(payload, decision, manifest):
             raise InvalidInput(f"expected tensors in the decision's codec {decision.codec!r}, got {payload.codec!r}")
         manifest.check_tensors(decision.variant, start, payload.specs)
@@ -195,7 +195,7 @@ class ServerMachine:
             self._reply(request, reused, at_s)
         else:
             attempt = Attempt(request, request.plan)
-            if TIERS[request.plan.top] != self.node.identity.tier:
+            if TIERS[request.plan.top] != self.node.spec.tier:
                 pipeline.estimator.update(attempt, self.node.peers.above, at_s)
             pipeline.start(attempt, self.node.peers.above, at_s)
 

@@ -14,7 +14,7 @@ from drlctl.runtime.core.device.ledger import Ledger
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.device.outcomes import ReadAnswer, read_answer
 from drlctl.runtime.core.machine import NodeMachine
-from drlctl.runtime.core.node_spec import HostedModels, Identity
+from drlctl.runtime.core.node_spec import HostedModels, NodeSpec
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.edge_choice import EdgeChoice
@@ -73,7 +73,7 @@ class NodeDependencies(msgspec.Struct, frozen=True, kw_only=True):
 def build_machine(config: NodeConfig, dependencies: NodeDependencies) -> Machine:
     """The state machine of a node."""
     downstream = Downstream(dependencies.bytes_of, config.topology.telemetry_period_s)
-    node = NodeMachine(_build_identity(config, dependencies), dependencies.models, _build_peers(config, dependencies), downstream)
+    node = NodeMachine(_build_spec(config, dependencies), dependencies.models, _build_peers(config, dependencies), downstream)
     return assemble(node, config, dependencies)
 
 
@@ -82,7 +82,7 @@ def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependenci
     topology = config.topology
     tier = config.machine
     power = (topology.compute_power, topology.radio_power) if config.tier == "device" else None
-    participant = Participant(Ports(node.identity, node.peers, node.down, power), node.identity.slowdown, dependencies.read_invitation)
+    participant = Participant(Ports(node.spec, node.peers, node.down, power), node.spec.slowdown, dependencies.read_invitation)
     releases = Releases(node, dependencies.release or HeldRelease(None, node.models.in_use, limits=config.limits))
     node.plug(Training(participant), releases, Service(node, releases))
     if tier.cache is not None:
@@ -106,7 +106,7 @@ def assemble(node: NodeMachine, config: NodeConfig, dependencies: NodeDependenci
     return device
 
 
-def _build_identity(config: NodeConfig, dependencies: NodeDependencies) -> Identity:
+def _build_spec(config: NodeConfig, dependencies: NodeDependencies) -> NodeSpec:
     """The node's constant properties. Raises InvalidConfig if it would have to compute faster than this host."""
     tier, *above = map(config.topology.tier, TIERS[TIERS.index(config.tier) :])
     first = next(iter(dependencies.models))
@@ -120,7 +120,7 @@ def _build_identity(config: NodeConfig, dependencies: NodeDependencies) -> Ident
         )
     kind = "uplink" if config.tier == "device" else "wan"
     is_emulated = any(link.emulated for key, link in config.topology.links.items() if key.endswith(kind))
-    return Identity(
+    return NodeSpec(
         name=config.name,
         tier=config.tier,
         pid=os.getpid(),

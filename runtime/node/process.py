@@ -193,12 +193,12 @@ class NodeLoop:
             self._stack = stack.pop_all()
 
     def _start_computing(self) -> None:
-        identity = self.machine.node.identity
-        if identity.slowdown > 1 or identity.time_factor != 1:
-            emulated = identity.slowdown / identity.time_factor  # the slowdown of the tier's usual machine
+        spec = self.machine.node.spec
+        if spec.slowdown > 1 or spec.time_factor != 1:
+            emulated = spec.slowdown / spec.time_factor  # the slowdown of the tier's usual machine
         else:
             emulated = None
-        self._workers.call(StartSlots(emulated, is_hurried=identity.tier != "device" and self._releases.has_resumed))
+        self._workers.call(StartSlots(emulated, is_hurried=spec.tier != "device" and self._releases.has_resumed))
 
     def _start_saver(self, stack: ExitStack) -> None:
         save = partial(save_ledger, Path(self._config.ledger))

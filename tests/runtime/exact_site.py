@@ -15,7 +15,7 @@ from drlctl.runtime.messages import Decided, Decision, Message, Observation, Out
 from drlctl.runtime.node.build import Machine
 from tests.runtime.faults.machines import upstream
 from tests.runtime.faults.network import CLOUD, DEVICE, EDGE, Network, Process
-from tests.runtime.protocol_helpers import Decide, decision, make_device, make_identity, server_of, tiny_manifest
+from tests.runtime.protocol_helpers import Decide, decision, make_device, make_spec, server_of, tiny_manifest
 
 ON_DEVICE, ON_EDGE, IN_CLOUD = decision((3, 3)), decision((0, 3)), decision((0, 0))
 PLACES = {DEVICE: ON_DEVICE, EDGE: ON_EDGE, CLOUD: IN_CLOUD}
@@ -59,12 +59,12 @@ class ExactSite(Network):
 
     def make(self, name: str) -> Machine:
         slowdown = JOB_S / self._manifest.full_reference_s
-        identity = replace(make_identity(name, slowdown, max_waiting=64), has_fixed_times=True, slowdowns_above=(slowdown, slowdown))
-        identity = replace(identity, **self._identities.get(name, {}))
+        spec = replace(make_spec(name, slowdown, max_waiting=64), has_fixed_times=True, slowdowns_above=(slowdown, slowdown))
+        spec = replace(spec, **self._identities.get(name, {}))
         if name == DEVICE:
-            return make_device(fallback=self._ask_policy, identity=identity, max_in_flight=self._max_in_flight, manifest=self._manifest)
+            return make_device(fallback=self._ask_policy, spec=spec, max_in_flight=self._max_in_flight, manifest=self._manifest)
         up = upstream() if name == EDGE and self._has_cloud else None
-        return server_of(identity, HostedModels([self._manifest]), up, Downstream())
+        return server_of(spec, HostedModels([self._manifest]), up, Downstream())
 
     def time_run(self, name: str, run: Run) -> float:
         self.started[name].append(run.request_id)

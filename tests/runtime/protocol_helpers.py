@@ -11,7 +11,7 @@ from drlctl.runtime.artifacts.manifest import Manifest, VariantInfo
 from drlctl.runtime.core.device.machine import DeviceMachine
 from drlctl.runtime.core.events import Computed, Instruction, Received, Run, Send, Source, Tick
 from drlctl.runtime.core.machine import NodeMachine
-from drlctl.runtime.core.node_spec import HostedModels, Identity
+from drlctl.runtime.core.node_spec import HostedModels, NodeSpec
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peers
@@ -69,8 +69,8 @@ def tiny_manifest() -> Manifest:
     )
 
 
-def make_identity(tier: Tier, slowdown: float = 1.0, max_waiting: int = 4) -> Identity:
-    return Identity(name=tier, tier=tier, pid=1, slowdown=slowdown, max_waiting=max_waiting)
+def make_spec(tier: Tier, slowdown: float = 1.0, max_waiting: int = 4) -> NodeSpec:
+    return NodeSpec(name=tier, tier=tier, pid=1, slowdown=slowdown, max_waiting=max_waiting)
 
 
 Decide = Callable[[Observation], Decision]
@@ -92,7 +92,7 @@ class FixedFallback:
 
 
 def server_of(
-    identity: Identity,
+    spec: NodeSpec,
     models: HostedModels,
     up: Connection | None,
     down: Downstream,
@@ -102,13 +102,13 @@ def server_of(
     release: HeldRelease | None = None,
 ) -> ServerMachine:
     """An edge or a cloud."""
-    topology = Topology(**{identity.tier: TierConfig(cache=cache)})
-    config = NodeConfig(name=identity.name, tier=identity.tier, topology=topology, controller=controller)
-    return assemble(NodeMachine(identity, models, Peers(up), down), config, NodeDependencies(models=models, release=release))
+    topology = Topology(**{spec.tier: TierConfig(cache=cache)})
+    config = NodeConfig(name=spec.name, tier=spec.tier, topology=topology, controller=controller)
+    return assemble(NodeMachine(spec, models, Peers(up), down), config, NodeDependencies(models=models, release=release))
 
 
 def device_of(
-    identity: Identity,
+    spec: NodeSpec,
     models: HostedModels,
     up: Connection | None,
     *,
@@ -135,20 +135,20 @@ def device_of(
     )
     listed, trusts = edges or ((), bool)
     config = NodeConfig(
-        name=identity.name,
+        name=spec.name,
         tier="device",
         topology=topology,
         controller=options.pop("controller", ""),
         other_edges=tuple(listed),
         discover=edges is not None,
     )
-    node = NodeMachine(identity, models, Peers(up), Downstream())
+    node = NodeMachine(spec, models, Peers(up), Downstream())
     return assemble(node, config, NodeDependencies(models=models, release=release, trusts=trusts, **options))
 
 
 def make_node(tier: Tier = "edge", *, upstream: bool = True, max_waiting: int = 4) -> Machine:
     up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
-    node = server_of(make_identity(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream())
+    node = server_of(make_spec(tier, max_waiting=max_waiting), HostedModels([tiny_manifest()]), up, Downstream())
     if upstream:
         hear_from_above(node, 0.6)
     return node
@@ -164,12 +164,12 @@ def make_device(
     max_in_flight: int = 4,
     radio_power: RadioPower | None = None,
     manifest: Manifest | None = None,
-    identity: Identity | None = None,
+    spec: NodeSpec | None = None,
     limits: RequestLimits = DEFAULT_LIMITS,
 ) -> DeviceMachine:
     up = Connection(period_s=0.1, timeout_s=1.0) if upstream else None
     device = device_of(
-        identity or make_identity("device"),
+        spec or make_spec("device"),
         HostedModels([manifest or tiny_manifest()]),
         up,
         max_in_flight=max_in_flight,

@@ -23,7 +23,7 @@ from tests.runtime.protocol_helpers import (
     decision,
     device_of,
     hear_from_above,
-    make_identity,
+    make_spec,
     received,
     sent,
     server_of,
@@ -38,7 +38,7 @@ POWER = ComputePower(busy_watts=5.0, idle_watts=3.0)
 
 def caching_node(cache: CacheConfig | None = CACHE, *, tier: Tier = "edge", manifest: Manifest | None = None) -> Machine:
     up = Connection(period_s=0.1, timeout_s=100.0) if tier == "edge" else None
-    node = server_of(make_identity(tier), HostedModels([manifest or tiny_manifest()]), up, Downstream(), cache=cache)
+    node = server_of(make_spec(tier), HostedModels([manifest or tiny_manifest()]), up, Downstream(), cache=cache)
     if up is not None:
         hear_from_above(node, 0.6)
     return node
@@ -52,7 +52,7 @@ def caching_device(
     asks: bool = False,
 ) -> DeviceMachine:
     device = device_of(
-        make_identity("device"),
+        make_spec("device"),
         HostedModels([manifest or tiny_manifest()]),
         Connection(period_s=0.1, timeout_s=100.0),
         max_in_flight=100,

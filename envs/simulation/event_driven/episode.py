@@ -136,7 +136,7 @@ class EventEpisode:
             del starts_s[0]
         for node, start_s in zip(self.nodes.values(), starts_s, strict=True):
             node.links.restart(RestartLinks(client=NOBODY, seed=seed, zero_s=zero_s, below=b""))
-            self._clock.at(start_s, node.begin, self._constants.profile.memory_bytes.get(node.machine.node.identity.tier, 0))
+            self._clock.at(start_s, node.begin, self._constants.profile.memory_bytes.get(node.machine.node.spec.tier, 0))
         return zero_s
 
     def _schedule(self, seed: int) -> None:

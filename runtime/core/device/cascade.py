@@ -81,7 +81,7 @@ class CascadeGates:
         return traffic.rates
 
     def _make_key(self, request: DeviceRequest) -> tuple[str, str | None]:
-        tenant = None if request.caller.has_episode else self._node.identity.tenancy.choose_lane(request.tenant)
+        tenant = None if request.caller.has_episode else self._node.spec.tenancy.choose_lane(request.tenant)
         return request.hosted.version, tenant
 
     def _find_calibration(self, request: DeviceRequest, step: FirstStep) -> Calibration:

@@ -102,7 +102,7 @@ class Dispatcher:
             self._start(request, attempt, peer, at_s)
         elif _is_unreachable(attempt, peer):
             self._pipeline.end(attempt, UNREACHABLE, at_s)
-        elif estimate.least_s > left_s and self._node.identity.tenancy.admission:
+        elif estimate.least_s > left_s and self._node.spec.tenancy.admission:
             self._pipeline.refuse(attempt, refuse_if_late(0.0, estimate.least_s, left_s) or TOO_LATE, at_s)
         elif request.keeps_place or (is_next and self._may_start(request, attempt, peer, {}, at_s)):
             self._start(request, attempt, peer, at_s)
@@ -114,7 +114,7 @@ class Dispatcher:
     def _needs_no_credit(self, attempt: Attempt, at_s: float) -> bool:
         if attempt.plan.top > DEVICE:
             return False
-        return fits_queue(attempt.estimate, attempt.request.due_at_s, at_s) or not self._node.identity.tenancy.admission
+        return fits_queue(attempt.estimate, attempt.request.due_at_s, at_s) or not self._node.spec.tenancy.admission
 
     def offer(self, request: DeviceRequest, options: Sequence[Attempt], at_s: float) -> None:
         """Start the fastest of a request's further options that is on time and has a credit, or else let those for servers wait."""
@@ -173,7 +173,7 @@ class Dispatcher:
             self.timers[request] = request.hedge_at_s
 
     def _find_latest_s(self, attempt: Attempt) -> float:
-        return attempt.request.due_at_s - attempt.estimate.least_s * self._node.identity.tenancy.admission
+        return attempt.request.due_at_s - attempt.estimate.least_s * self._node.spec.tenancy.admission
 
     def _enqueue(self, request: DeviceRequest, until_s: float) -> None:
         insort(self.queues.setdefault(request.tenant, []), request, key=_PRIORITY)

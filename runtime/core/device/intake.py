@@ -51,7 +51,7 @@ class Intake:
         self._assigner = assigner
         self._ledger = ledger
         self._max_in_flight = max_in_flight
-        tenancy = node.identity.tenancy
+        tenancy = node.spec.tenancy
         self._shares = tenancy.compute_bounds(max_in_flight)
         """Lane -> its most requests in flight. Each configured tenant has a lane. If there is only one, all requests use it."""
         self._similarities = {tenant.name: tenant.max_similarity for tenant in tenancy.tenants}
@@ -76,7 +76,7 @@ class Intake:
             raise InvalidInput("wants_objects needs a detector, and one image as a file or as pixels; request the tensors instead")
         if submit.omitted and (submit.wants_objects or not set(submit.omitted) <= set(list_optional_outputs(manifest))):
             raise InvalidInput(f"a request for tensors may omit only the outputs {list_optional_outputs(manifest)}, got {submit.omitted}")
-        if submit.tenant and self._node.identity.tenancy.choose_lane(submit.tenant) not in self._shares:
+        if submit.tenant and self._node.spec.tenancy.choose_lane(submit.tenant) not in self._shares:
             raise InvalidInput(f"tenant {submit.tenant!r} does not exist; this node has {sorted(self._shares)}")
         if payload.codec != IDENTITY and (is_file or payload.codec != PACKED):
             raise InvalidInput(f"a device node expects raw inputs (codec {IDENTITY}) or tensors in {PACKED}, got codec {payload.codec}")
@@ -114,7 +114,7 @@ class Intake:
         """The strictest privacy limit of device, tenant and request. `with_budget`: nothing may leave while traffic is used up."""
         if with_budget and self._ledger.has_prices and is_used_up(self._ledger.balance.traffic):
             return 0.0
-        of_tenant = self._similarities[self._node.identity.tenancy.choose_lane(submit.tenant)]
+        of_tenant = self._similarities[self._node.spec.tenancy.choose_lane(submit.tenant)]
         return min(self._node.limits.find_max_similarity(submit.tenant), submit.max_similarity, of_tenant)
 
     def find_refusal(self) -> Failed | None:
@@ -133,7 +133,7 @@ class Intake:
         if pipeline.requests and (no_room := pipeline.explain_no_room(request.tenant, request.input_bytes)) is not None:
             return "refused_memory", no_room
         if len(self._shares) > 1:
-            share = self._shares[self._node.identity.tenancy.choose_lane(request.tenant)]
+            share = self._shares[self._node.spec.tenancy.choose_lane(request.tenant)]
             if pipeline.usage.get_usage(request.tenant).num_requests >= share:
                 return "refused_tenant_full", f"tenant {request.tenant!r} has its share of requests in flight already"
         return None

@@ -43,7 +43,7 @@ class Observer:
         self._ledger = ledger
         self._node = node
         self._radio = radio
-        self._own_cores = node.identity.cores if topology.devices else 0
+        self._own_cores = node.spec.cores if topology.devices else 0
         """The cores that observations report. Only a scenario with unequal devices needs them; 0 means as in the cost model."""
         self.reset()
 
@@ -79,7 +79,7 @@ class Observer:
             num_waiting=len(scheduler.queued),
             num_own=num_own,
             age_s=0.0,
-            time_factor=node.identity.time_factor,
+            time_factor=node.spec.time_factor,
             cores=self._own_cores,
             batch_gain=scheduler.capacities.find(request.hosted).batch_gain,
         )

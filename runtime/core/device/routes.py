@@ -65,7 +65,7 @@ class Routes:
         working = [index for index in reachable if "edge" not in failing[index]] or reachable or [0]
         if self._router is None:
             topology = self._topology
-            self._router = routes.make_router(topology.routing, self._node.identity.name, topology.num_devices, request.submit.deadline_s)
+            self._router = routes.make_router(topology.routing, self._node.spec.name, topology.num_devices, request.submit.deadline_s)
         router = self._router
         candidates = [self._make_route(peers[index], views[index]) for index in working]
         best_place = min(range(len(working)), key=lambda place: routes.score(router, candidates[place], place, len(working)))

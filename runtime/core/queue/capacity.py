@@ -18,7 +18,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from drlctl.runtime.core.admission import SMOOTHING, Pace
-from drlctl.runtime.core.node_spec import HostedModel, HostedModels, Identity
+from drlctl.runtime.core.node_spec import HostedModel, HostedModels, NodeSpec
 from drlctl.runtime.inference.batching import estimate_batch_s
 from drlctl.runtime.inference.providers import BACKEND, CPU
 from drlctl.runtime.messages import Speed
@@ -166,9 +166,9 @@ class Capacity:
 class Capacities:
     """The capacities of a node for the model versions that it holds."""
 
-    def __init__(self, identity: Identity, models: HostedModels) -> None:
+    def __init__(self, spec: NodeSpec, models: HostedModels) -> None:
         self.by_version: dict[str, Capacity] = {}
-        self._identity = identity
+        self._spec = spec
         self._models = models
         self._pressure = self._shed_at_s = 0.0
         self._speeds: Mapping[str, Speed] = {}
@@ -192,7 +192,7 @@ class Capacities:
 
     def report(self, at_s: float) -> dict[str, CapacityReport]:
         """The reports by model version; none from a machine with fixed times."""
-        if self._identity.has_fixed_times:
+        if self._spec.has_fixed_times:
             return {}
         pressure = self._estimate_pressure(at_s)
         return {version: each.report(pressure, at_s) for version, each in self.by_version.items()}
@@ -206,21 +206,21 @@ class Capacities:
         return self._pressure * math.exp(min(0.0, self._shed_at_s - at_s) / PRESSURE_MEMORY_S)
 
     def _update(self, hosted: HostedModel) -> Capacity:
-        identity = self._identity
+        spec = self._spec
         provider = self._find_provider(hosted)
         capacity = self.by_version.get(hosted.version)
         if capacity is None or capacity.provider != provider:
-            max_workers = identity.backend_workers if provider == BACKEND else identity.cores
-            capacity = Capacity(max_workers, provider, is_fixed=identity.has_fixed_times)
+            max_workers = spec.backend_workers if provider == BACKEND else spec.cores
+            capacity = Capacity(max_workers, provider, is_fixed=spec.has_fixed_times)
 
         # Until a new version is measured, any other one is a better guess than the build host.
         speed = self._speeds.get(hosted.version) or next((each for each in self._speeds.values() if not each.absent), UNMEASURED)
         if speed != capacity.speed and not capacity.is_fixed:
             capacity.assume(speed)
 
-        batching = identity.batching
+        batching = spec.batching
         capacity.max_batch = 1 if provider == BACKEND else _choose_max_batch(batching.max_batch, speed)
-        profiled = identity.fixed_fractions.get(hosted.key, {}).values()
+        profiled = spec.fixed_fractions.get(hosted.key, {}).values()
         capacity.fixed_fraction = min(profiled, default=speed.fixed_fraction)
         if batching.fixed_fraction is not None:
             capacity.fixed_fraction = batching.fixed_fraction
@@ -229,7 +229,7 @@ class Capacities:
     def _find_provider(self, hosted: HostedModel) -> str:
         """The execution provider of the full model."""
         used = self._providers.get(f"{hosted.manifest.model}/{hosted.manifest.full_variant}", ())
-        if self._identity.has_fixed_times:
+        if self._spec.has_fixed_times:
             return CPU
         if BACKEND in used:
             return BACKEND

@@ -22,7 +22,7 @@ from drlctl.runtime.artifacts.segments import Segment
 from drlctl.runtime.core.admission import refuse_if_late
 from drlctl.runtime.core.events import CancelRun, Computed, Instruction, Run, RunBatch
 from drlctl.runtime.core.latency import SAFETY_SHARE
-from drlctl.runtime.core.node_spec import HostedModels, Identity, Plan
+from drlctl.runtime.core.node_spec import HostedModels, NodeSpec, Plan
 from drlctl.runtime.core.queue.capacity import Capacities, Capacity
 from drlctl.runtime.core.queue.estimates import estimate_work
 from drlctl.runtime.core.queue.fair_queue import Waiting
@@ -61,9 +61,9 @@ class _RunningJob:
 class Scheduler:
     """Keeps a node's workers busy. It puts their instructions at the front of `out`, so that they start before messages are sent."""
 
-    def __init__(self, identity: Identity, models: HostedModels, out: list[Instruction]) -> None:
-        self.capacities = Capacities(identity, models)
-        self.queue = TenantQueue(identity.max_waiting, identity.tenancy, identity.batching, identity.cores)
+    def __init__(self, spec: NodeSpec, models: HostedModels, out: list[Instruction]) -> None:
+        self.capacities = Capacities(spec, models)
+        self.queue = TenantQueue(spec.max_waiting, spec.tenancy, spec.batching, spec.cores)
         self.pool = self.queue.pool
         self.queued: dict[int, Attempt] = {}
         """By local id."""
@@ -71,9 +71,9 @@ class Scheduler:
         """By worker."""
         self.next_start_at_s = math.inf
         """When `start_next` is due without another event: a batch stops waiting for more jobs, or a running job becomes late."""
-        self._identity = identity
-        self._tier = TIERS.index(identity.tier)
-        self._has_rate_limits = any(tenant.rate_requests_per_s is not None for tenant in identity.tenancy.tenants)
+        self._spec = spec
+        self._tier = TIERS.index(spec.tier)
+        self._has_rate_limits = any(tenant.rate_requests_per_s is not None for tenant in spec.tenancy.tenants)
         self._out = out
         self._dropped: list[Attempt] = []
         """Preempted attempts that the queue has not taken back."""
@@ -87,7 +87,7 @@ class Scheduler:
         item = self._make_waiting(attempt, at_s)
         needed_s = item.capacity.pace.estimate(at_s) * item.work_s + attempt.estimate.remainder_s
         # The queue tries a job if its pace is stale. A request with an SLO would then preempt the late work that measures the pace.
-        if request.due_at_s < request.expires_at_s and self._identity.tenancy.admission:
+        if request.due_at_s < request.expires_at_s and self._spec.tenancy.admission:
             refusal = refuse_if_late(0.0, needed_s, request.due_at_s - at_s)
             if refusal is not None:
                 return refusal
@@ -129,25 +129,25 @@ class Scheduler:
         item = Waiting(
             job=self._make_run(attempt),
             capacity=capacity,
-            work_s=self._identity.slowdown * (stages_s + decoding_s),
+            work_s=self._spec.slowdown * (stages_s + decoding_s),
             member=request.member,
-            tenant=self._identity.tenancy.choose_lane(request.tenant),
+            tenant=self._spec.tenancy.choose_lane(request.tenant),
             offered_at_s=at_s,
             expires_at_s=request.due_at_s,
             due_at_s=request.due_at_s - attempt.estimate.remainder_s,
         )
         if capacity.max_batch > 1 and not attempt.is_suspect:
             item.key = _make_batch_key(request.hosted.manifest, item.job)
-            item.fixed_s = self._identity.slowdown * capacity.fixed_fraction * stages_s
+            item.fixed_s = self._spec.slowdown * capacity.fixed_fraction * stages_s
             if not capacity.is_cpu:  # the idle cores decode the rows in parallel
-                item.fixed_s += decoding_s * (1 - 1 / self._identity.cores)
+                item.fixed_s += decoding_s * (1 - 1 / self._spec.cores)
         return item
 
     def _make_run(self, attempt: Attempt) -> Run:
         request = attempt.request
         manifest = request.hosted.manifest
         decision = attempt.plan.decision
-        start, stop = manifest.get_stage_range(decision, self._identity.tier)
+        start, stop = manifest.get_stage_range(decision, self._spec.tier)
         return Run(
             request_id=request.request_id,
             model=request.hosted.key,
@@ -155,10 +155,10 @@ class Scheduler:
             start=start,
             stop=stop,
             exit=decision.exit if attempt.plan.top == self._tier else None,
-            early=manifest.list_early_exits(decision, self._identity.tier),
+            early=manifest.list_early_exits(decision, self._spec.tier),
             payload=request.payload,
             codec=decision.codec,
-            slowdown=self._identity.slowdown,
+            slowdown=self._spec.slowdown,
             wants_objects=request.wants_objects,
             omitted=request.omitted,
             has_waited=len(self.running) >= self.pool.num_workers,
@@ -169,7 +169,7 @@ class Scheduler:
         """Count a request without stages on this node towards its tenant's rate limit. Returns None if it may pass."""
         if not self._has_rate_limits:
             return None
-        return self.queue.count_passing(self._identity.tenancy.choose_lane(request.tenant), at_s)
+        return self.queue.count_passing(self._spec.tenancy.choose_lane(request.tenant), at_s)
 
     def start_next(self, counters: Counter[str], at_s: float) -> list[Attempt]:
         """Start jobs on idle workers, and preempt late work. Returns the attempts that were dropped, because they would end too late."""
@@ -224,7 +224,7 @@ class Scheduler:
             attempt.batch = len(rows)
             if not (request := attempt.request).is_late:
                 job.late_at_s = max(job.late_at_s, request.due_at_s if request.due_at_s < request.expires_at_s else math.inf)
-        if not self._identity.has_fixed_times:
+        if not self._spec.has_fixed_times:
             expected_s = capacity.pace.last * busy.work_s + capacity.serial_fraction * busy.competing_s
             job.stuck_at_s = at_s + STUCK_S + STUCK_FACTOR * expected_s
             # An accelerator would finish a preempted job anyway, and then compute it again.
@@ -235,15 +235,15 @@ class Scheduler:
             rows = [replace(row, worker=worker, is_alone=is_alone) for row in rows]
         if len(rows) == 1:
             return rows[0]
-        profiled = self._identity.fixed_fractions.get(rows[0].model, {})
+        profiled = self._spec.fixed_fractions.get(rows[0].model, {})
         fixed_fraction = profiled.get(rows[0].variant, capacity.fixed_fraction)
         return RunBatch(rows=tuple(rows), fixed_fraction=fixed_fraction)
 
     def _has_spare_cores(self) -> bool:
         """Whether a job may use several threads: if each running and waiting job can have two cores."""
-        cores = self._identity.cores
+        cores = self._spec.cores
         num_jobs = len(self.running) + self.queue.num_waiting
-        if self._identity.has_fixed_times:  # a profile has the gain of threads only for a lone job
+        if self._spec.has_fixed_times:  # a profile has the gain of threads only for a lone job
             return num_jobs == 1 or cores == 1
         return 2 * num_jobs <= cores or cores == 1
 
@@ -264,7 +264,7 @@ class Scheduler:
             if is_retried and (attempt := job.attempts.pop(row.request_id, None)) is not None:
                 attempt.state = "queued"
                 attempt.started_at_s = 0.0
-                tenant = self._identity.tenancy.choose_lane(attempt.request.tenant)
+                tenant = self._spec.tenancy.choose_lane(attempt.request.tenant)
                 attempt.is_suspect |= at_s >= job.stuck_at_s or not job.is_stopping
                 if at_s < job.late_at_s or (is_batch and at_s < attempt.request.due_at_s and attempt.is_suspect):
                     attempt.num_preempted += 1
@@ -330,7 +330,7 @@ class Scheduler:
     def estimate_work_s(self, request: Request, plan: Plan) -> float:
         """Seconds for this node's stages of a request, with the decoding of an image file, at pace 1 and without a batch."""
         speed = self.capacities.find(request.hosted).speed
-        return self._identity.slowdown * sum(estimate_work(request, plan, self._tier, speed))
+        return self._spec.slowdown * sum(estimate_work(request, plan, self._tier, speed))
 
     def estimate_s(self, request: Request, plan: Plan, at_s: float) -> float:
         """The same at the present pace."""

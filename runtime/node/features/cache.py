@@ -35,7 +35,7 @@ class RequestCache(Extension, RequestHook[Request]):
 
     def __init__(self, config: CacheConfig, node: NodeMachine) -> None:
         self._cache = ResultCache(config)
-        self._tier = node.identity.tier
+        self._tier = node.spec.tier
         self._node = node
         self._max_distance = config.max_distance
 

@@ -190,11 +190,11 @@ class ServerReports(Extension):
         if not self._is_open or (isinstance(event, Received) and view == self._reported):
             return ()
         self._reported = view
-        identity = self._node.identity
+        spec = self._node.spec
         load = self._node.make_own_telemetry(event.at_s)
         report = NodeReport(
-            name=identity.name,
-            tier=identity.tier,
+            name=spec.name,
+            tier=spec.tier,
             release=view,
             condition=self._node.condition,
             utilisation=min(1.0, load.mean_jobs / (load.cores * load.max_batch)),
@@ -320,7 +320,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
             self._device.num_arrivals = 0
             self._counted_at_s = at_s
         report = DeviceReport(
-            name=node.identity.name,
+            name=node.spec.name,
             emulated=node.is_emulated,
             nodes=node.collect_telemetry(at_s)[:3],
             links=tuple(node.peers.up.list_link_views(at_s)) if node.peers.up is not None else (),

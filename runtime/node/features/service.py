@@ -48,7 +48,7 @@ class Service(Extension):
 
     def handle(self, event: Notice) -> Sequence[Instruction]:
         """Process an event, and return the instructions that follow from it."""
-        tier = self._node.identity.tier
+        tier = self._node.spec.tier
         match event:
             case Received(source="down", message=Leaving()):
                 self.release(event.peer, event.at_s)
@@ -101,11 +101,11 @@ class Service(Extension):
             del self._devices[next(iter(self._devices))]
 
     def _make_offer(self, request_id: int, at_s: float) -> Offer:
-        name = self._node.identity.name[:MAX_NAME_CHARS] or "edge"
+        name = self._node.spec.name[:MAX_NAME_CHARS] or "edge"
         return Offer(
             request_id=request_id,
             name=name,
-            instance=self._node.identity.instance or name,
+            instance=self._node.spec.instance or name,
             models=self._node.models.versions,
             load=self._node.make_pong(0, at_s),
             stopping=self._node.is_stopping,

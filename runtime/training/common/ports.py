@@ -12,7 +12,7 @@ import itertools
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import Instruction, Send
-from drlctl.runtime.core.node_spec import Identity
+from drlctl.runtime.core.node_spec import NodeSpec
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peers
 from drlctl.runtime.energy.model import ComputePower, RadioPower
@@ -28,8 +28,8 @@ TRANSFER_BASE = NUM_REQUEST_IDS
 class Ports:
     """A node's connections to the node above and the nodes below."""
 
-    def __init__(self, identity: Identity, peers: Peers, downstream: Downstream, power: tuple[ComputePower, RadioPower] | None) -> None:
-        self.name = identity.name
+    def __init__(self, spec: NodeSpec, peers: Peers, downstream: Downstream, power: tuple[ComputePower, RadioPower] | None) -> None:
+        self.name = spec.name
         self.downstream = downstream
         self.out: list[Instruction] = []
         self.last_transfer = -1

@@ -29,7 +29,7 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, FULL, INT8, OWN, scenario_of
 from tests.runtime.exact_site import DEVICE, JOB_S, ON_EDGE, ExactSite
-from tests.runtime.protocol_helpers import make_device, make_identity, runs, submit
+from tests.runtime.protocol_helpers import make_device, make_spec, runs, submit
 
 TIMES_S = {"fp32": JOB_S, "int8": JOB_S / 2, "pruned": JOB_S / 5}
 LADDER = replace(
@@ -53,8 +53,8 @@ class DegradingSite(ExactSite):
     def make(self, name: str) -> Machine:
         if name != DEVICE:
             return super().make(name)
-        identity = replace(make_identity(name, max_waiting=64), has_fixed_times=True, slowdowns_above=(1.0, 1.0))
-        return make_device(policy=self.policy, limits=self._limits, identity=identity, max_in_flight=64, manifest=LADDER)
+        spec = replace(make_spec(name, max_waiting=64), has_fixed_times=True, slowdowns_above=(1.0, 1.0))
+        return make_device(policy=self.policy, limits=self._limits, spec=spec, max_in_flight=64, manifest=LADDER)
 
     def play(self, load: float, **fields: Any) -> list[Outcome]:
         """Four seconds of requests, at this multiple of the exact capacity."""

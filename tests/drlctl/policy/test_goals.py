@@ -28,7 +28,7 @@ from drlctl.runtime.profiling.reference import build_manifest_profile
 from drlctl.runtime.transport.codecs.payload import pack
 from tests.drlctl.policy.test_allowance import EVIDENCE, EXACT, INT8, OWN, scenario_of
 from tests.runtime.core.device.test_idle import run
-from tests.runtime.protocol_helpers import computed, decision, make_device, make_identity, runs, sent, submit
+from tests.runtime.protocol_helpers import computed, decision, make_device, make_spec, runs, sent, submit
 
 AUDITED = ('lossy.under_pressure=["all"]', "workload.max_similarity=0")
 TIGHT_S = 0.02
@@ -207,7 +207,7 @@ def test_heartbeats_count_for_the_energy_budget_at_once_and_only_once() -> None:
 
 
 def test_a_request_gets_its_own_worker_while_an_audit_goes_on() -> None:
-    camera = Camera(*AUDITED, identity=replace(make_identity("device"), cores=2))
+    camera = Camera(*AUDITED, spec=replace(make_spec("device"), cores=2))
     camera.auditor.random.random = lambda: 0.0
     (audit,) = runs(camera.compute(camera.device.handle(submit(next(camera.ids), camera.now_s, deadline_s=TIGHT_S))))
     out = camera.device.handle(submit(99, camera.now_s))

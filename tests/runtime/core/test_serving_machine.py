@@ -38,15 +38,15 @@ def open_manifest() -> Manifest:
 
 def make_edge(tenancy: TenancyConfig = ONE_TENANT, batching: BatchingConfig = BATCHES, manifest: Manifest | None = None) -> Machine:
     """An edge node with a cloud upstream."""
-    identity = msgspec.structs.replace(
-        make.make_identity("edge", max_waiting=8),
+    spec = msgspec.structs.replace(
+        make.make_spec("edge", max_waiting=8),
         tenancy=tenancy,
         batching=batching,
         fixed_fractions={"tiny": {"fp32": 0.5}},
         slowdowns_above=(1.0,),
     )
     up = Connection(period_s=0.1, timeout_s=1.0)
-    edge = server_of(identity, HostedModels([manifest or open_manifest()]), up, Downstream())
+    edge = server_of(spec, HostedModels([manifest or open_manifest()]), up, Downstream())
     make.hear_from_above(edge, 0.6)
     return edge
 
@@ -168,7 +168,7 @@ def test_admission_includes_upstream_time() -> None:
 @pytest.mark.parametrize(("cuts", "remainder_s"), [((1, 2), 1.5 * 0.01 + 2 * 0.011 + 0.05), ((0, 3), 1.5 * 0.031 + 0.01), ((3, 3), 0.0)])
 def test_the_least_time_upstream_by_hand(cuts: tuple[int, int], remainder_s: float) -> None:
     """It consists of link delays in both directions and computing."""
-    device = make.make_device(identity=msgspec.structs.replace(make.make_identity("device"), slowdowns_above=(1.0, 2.0)))
+    device = make.make_device(spec=msgspec.structs.replace(make.make_spec("device"), slowdowns_above=(1.0, 2.0)))
     nodes = (NodeTelemetry(tier="edge", pace=1.5), NodeTelemetry(tier="cloud", pace=1.0))
     wan = LinkView(rate_bytes_per_s=1e6, delay_s=0.02, outstanding_bytes=0.0, age_s=0.0)
     device.node.peers.up.resume(Pong(sequence=0, nodes=nodes, links=(wan,)), 0.01, 1.0)
@@ -187,14 +187,14 @@ def test_telemetry_of_tenants_passes_through() -> None:
 def make_sharing_device() -> DeviceMachine:
     """A device with two tenants, at most four requests in flight, and batches of up to three."""
     plain = make.make_device(upstream=False)
-    identity = msgspec.structs.replace(
-        plain.node.identity,
+    spec = msgspec.structs.replace(
+        plain.node.spec,
         tenancy=TenancyConfig(tenants=(TenantConfig(name="a"), TenantConfig(name="b"))),
         batching=BATCHES,
         fixed_fractions={"tiny": {"fp32": 0.5}},
     )
     return device_of(
-        identity,
+        spec,
         HostedModels([open_manifest()]),
         None,
         max_in_flight=4,

@@ -32,7 +32,7 @@ def check_invariants(machine: Machine, event: Event, out: Sequence[Instruction])
     assert len(scheduler.queued) == scheduler.queue.num_waiting + len(scheduler.queue.late.jobs)
     assert scheduler.running.keys() == scheduler.pool.busy.keys()
 
-    usages = [pipeline.usage.get_usage(tenant.name) for tenant in node.identity.tenancy.tenants]
+    usages = [pipeline.usage.get_usage(tenant.name) for tenant in node.spec.tenancy.tenants]
     assert sum(each.num_requests for each in usages) == len(requests)
     assert sum(each.num_bytes for each in usages) == sum(each.input_bytes for each in requests)
     if isinstance(machine, DeviceMachine):

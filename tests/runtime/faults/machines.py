@@ -42,7 +42,7 @@ from drlctl.runtime.node.workers.input_inspector import Inspector
 from drlctl.runtime.training.common.tasks import Computation, Evaluate, Evaluated, Prepare, Prepared
 from drlctl.runtime.training.federated.tasks import Aggregate, Aggregated, LocalDone, LocalSteps
 from drlctl.runtime.transport.codecs.payload import pack
-from tests.runtime.protocol_helpers import CONTROLLER, device_of, make_identity, server_of, tiny_manifest
+from tests.runtime.protocol_helpers import CONTROLLER, device_of, make_spec, server_of, tiny_manifest
 
 PERIOD_S, TIMEOUT_S = 0.1, 0.4
 EDGES = ("tcp://a:1", "tcp://b:1")
@@ -60,13 +60,13 @@ def upstream(address: str = "") -> Connection:
 def cloud(*, reuses: bool = False) -> Machine:
     """A cloud node. `reuses`: with a result cache."""
     cache = CacheConfig() if reuses else None
-    return server_of(make_identity("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(), cache=cache)
+    return server_of(make_spec("cloud", max_waiting=64), HostedModels([tiny_manifest()]), None, Downstream(), cache=cache)
 
 
 def edge(*, reuses: bool = False, instance: str = "") -> ServerMachine:
     """An edge. `reuses`: with a result cache."""
     return server_of(
-        msgspec.structs.replace(make_identity("edge", max_waiting=64), instance=instance),
+        msgspec.structs.replace(make_spec("edge", max_waiting=64), instance=instance),
         HostedModels([tiny_manifest()]),
         upstream(),
         Downstream(),
@@ -82,7 +82,7 @@ def device(
     `listed`: addresses of its edges; None: one without a name.
     """
     return device_of(
-        make_identity("device", max_waiting=64),
+        make_spec("device", max_waiting=64),
         HostedModels([MEASURED]),
         upstream(listed[0] if listed is not None and len(listed) == 1 else ""),
         edges=(listed, trusts) if listed is not None else None,

@@ -59,7 +59,7 @@ class Process(VirtualNode):
         super().__init__(network.clock, machine)
         self.name, self.peer = name, f"{name} {number}".encode()
         self.alive, self.frozen = True, False
-        self._network, self._worker = network, Worker(machine.node.identity.tier, network.rng, next(iter(machine.node.models)))
+        self._network, self._worker = network, Worker(machine.node.spec.tier, network.rng, next(iter(machine.node.models)))
         self._missed: list[Event] = []
         self._running: dict[int, Computed] = {}
         """Worker -> the event with which its job will end."""

@@ -29,7 +29,7 @@ class Host:
 
     def __init__(self, machine: Machine, rng: random.Random) -> None:
         self.machine, self._rng = machine, rng
-        self._worker = Worker(machine.node.identity.tier, rng)
+        self._worker = Worker(machine.node.spec.tier, rng)
         self._waiting: collections.deque[Instruction] = collections.deque()
 
     def take(self, event: Event) -> None:
@@ -59,7 +59,7 @@ def test_no_message_makes_a_machine_raise(seed: int, monkeypatch: pytest.MonkeyP
 
     def fail(node: NodeMachine, event: Event, exc: Exception) -> list[Instruction]:
         cause = event.message if isinstance(event, Received) else event
-        raise AssertionError(f"{node.identity.tier}: {cause!r:.1500}\n" + "".join(traceback.format_exception(exc)[-4:]))
+        raise AssertionError(f"{node.spec.tier}: {cause!r:.1500}\n" + "".join(traceback.format_exception(exc)[-4:]))
 
     monkeypatch.setattr(NodeMachine, "on_fault", fail)
     rng = random.Random(seed)

@@ -29,7 +29,7 @@ from drlctl.runtime.node.config import NodeConfig
 from drlctl.runtime.node.workers.thread_choice import TRY_EVERY, ThreadChoice
 from drlctl.runtime.transport.codecs.payload import NO_PAYLOAD
 from tests.runtime.node.test_process import serving
-from tests.runtime.protocol_helpers import LOGITS, computed, image, make_identity, runs, sent, server_of, tick, tiny_manifest, work
+from tests.runtime.protocol_helpers import LOGITS, computed, image, make_spec, runs, sent, server_of, tick, tiny_manifest, work
 from tests.runtime.queue_simulation import OneModelQueue
 
 LIMIT_S = 60.0
@@ -37,7 +37,7 @@ WHOLE = (0, 3)
 
 
 def edge_with(**changes: Any) -> ServerMachine:
-    return server_of(replace(make_identity("edge", max_waiting=99), **changes), HostedModels([tiny_manifest()]), None, Downstream())
+    return server_of(replace(make_spec("edge", max_waiting=99), **changes), HostedModels([tiny_manifest()]), None, Downstream())
 
 
 def done(run: Run, at_s: float) -> Any:

@@ -11,13 +11,13 @@ from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.server import ServerMachine
 from drlctl.runtime.inference.tenancy import TenancyConfig, TenantConfig
 from drlctl.runtime.messages import Failure
-from tests.runtime.protocol_helpers import LOGITS, computed, make_identity, runs, server_of, tiny_manifest, work
+from tests.runtime.protocol_helpers import LOGITS, computed, make_spec, runs, server_of, tiny_manifest, work
 from tests.runtime.queue_simulation import Arrival, OneModelQueue, simulate
 
 
 def make_edge(**limits: float) -> ServerMachine:
-    identity = replace(make_identity("edge", max_waiting=100), **limits)
-    return server_of(identity, HostedModels([tiny_manifest()]), None, Downstream())
+    spec = replace(make_spec("edge", max_waiting=100), **limits)
+    return server_of(spec, HostedModels([tiny_manifest()]), None, Downstream())
 
 
 def send(edge: ServerMachine, member: str, request_id: int, *, is_late: bool = False) -> list[Instruction]:

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import Instruction, Received, Send, Source
-from drlctl.runtime.core.node_spec import Identity
+from drlctl.runtime.core.node_spec import NodeSpec
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peers
@@ -36,7 +36,7 @@ def participant(keys: Path) -> Participant:
     up.note_message(0.0)
     down = Downstream()
     down.register(b"below", 0.0)
-    ports = Ports(Identity(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(up), down, None)
+    ports = Ports(NodeSpec(name="shop", tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(up), down, None)
     return Participant(ports, 1.0, partial(read_invitation, Keyring(keys)))
 
 

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from drlctl.runtime.core.events import Instruction, Received, Send, TrainingResult, TrainingTask
-from drlctl.runtime.core.node_spec import Identity
+from drlctl.runtime.core.node_spec import NodeSpec
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peers
@@ -151,8 +151,8 @@ class Wires:
         if node.upstream is not None:
             node.upstream.note_message(self.at_s)
         tier = TIERS.get(node.name, "device")
-        identity = Identity(name=node.name, tier=tier, pid=1, slowdown=1.0, max_waiting=4)
-        node.part = Participant(Ports(identity, Peers(node.upstream), Downstream(), None), 1.0)
+        spec = NodeSpec(name=node.name, tier=tier, pid=1, slowdown=1.0, max_waiting=4)
+        node.part = Participant(Ports(spec, Peers(node.upstream), Downstream(), None), 1.0)
         own = {self.job.data.source: str(self._own[node.name])} if node.name in self._own else self._access.data
         node.worker = TrainingWorker(node.finished.set, lambda: 0.0, msgspec.structs.replace(self._access, data=own))
         self.hand(node.name, SESSION, node.start)

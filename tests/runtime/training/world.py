@@ -16,7 +16,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from drlctl.runtime.core.events import Instruction, Received, Send, TrainingResult, TrainingTask
-from drlctl.runtime.core.node_spec import Identity
+from drlctl.runtime.core.node_spec import NodeSpec
 from drlctl.runtime.core.peers.connection import Connection
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.peers.table import Peers
@@ -113,7 +113,7 @@ class Node(Ports):
     def __init__(self, world: World, name: str, above: str) -> None:
         connection = Connection(period_s=1.0, timeout_s=1e9)
         connection.note_message(0.0)
-        super().__init__(Identity(name=name, tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(connection), Downstream(), None)
+        super().__init__(NodeSpec(name=name, tier="device", pid=1, slowdown=1.0, max_waiting=4), Peers(connection), Downstream(), None)
         self.world, self.above, self.connection = world, above, connection
         self.part = Participant(self, slowdown=1.0)
         self.alive = True

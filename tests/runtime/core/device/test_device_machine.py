@@ -39,7 +39,7 @@ from tests.runtime.protocol_helpers import (
     features,
     image,
     make_device,
-    make_identity,
+    make_spec,
     received,
     runs,
     sent,
@@ -456,7 +456,7 @@ def test_the_limit_of_the_device_holds_for_client_controller_and_fallback() -> N
 def test_a_rate_limit_counts_requests_that_are_only_passed_on() -> None:
     """Offloading is no way around it."""
     tenancy = TenancyConfig(tenants=(TenantConfig(name="slow", rate_requests_per_s=0.1, burst_requests=1.0),))
-    device = make_device(identity=msgspec.structs.replace(make_identity("device"), tenancy=tenancy))
+    device = make_device(spec=msgspec.structs.replace(make_spec("device"), tenancy=tenancy))
     assert any(isinstance(message, Work) for message in sent(device.handle(submit(1, 1.0, decision((0, 3)))), "up"))
     assert outcome_of(device.handle(submit(2, 1.0, decision((0, 3))))).status == "overload"
     assert device.node.counters["refused_rate"] == 1

@@ -18,7 +18,7 @@ from tests.runtime.protocol_helpers import (
     computed,
     decision,
     make_device,
-    make_identity,
+    make_spec,
     pass_time,
     received,
     runs,
@@ -307,8 +307,8 @@ def test_inputs_that_fail_everywhere_open_no_circuit_breaker() -> None:
 
 
 def test_a_request_that_the_cloud_rejects_goes_to_the_edge() -> None:
-    slow = make_identity("device", slowdown=100)
-    device = make_device(fallback=lambda _: decision((0, 0)), identity=slow)
+    slow = make_spec("device", slowdown=100)
+    device = make_device(fallback=lambda _: decision((0, 0)), spec=slow)
     device.handle(submit(1, 1.0))
     failure = Failure(request_id=1, status="overload", message="the cloud is full")
     (work,) = sent(device.handle(received(failure, at_s=1.05, source="up")), "up")

@@ -31,7 +31,7 @@ from tests.runtime.protocol_helpers import (
     device_of,
     hear_from_above,
     make_device,
-    make_identity,
+    make_spec,
     received,
     runs,
     sent,
@@ -130,7 +130,7 @@ def test_each_model_has_its_policy_which_sees_the_load_of_the_other() -> None:
     release = HeldRelease(None, models.in_use, {"tiny": first, "other": second})
     power = {"compute_power": Topology().compute_power, "radio_power": Topology().radio_power}
     up = Connection(period_s=0.1, timeout_s=1.0)
-    device = device_of(make_identity("device"), models, up, max_in_flight=9, decision_budget_s=0.02, release=release, **power)
+    device = device_of(make_spec("device"), models, up, max_in_flight=9, decision_budget_s=0.02, release=release, **power)
     hear_from_above(device, 0.9)
     device.handle(event := submit(1, 1.0))
     device.handle(replace(event, message=replace(event.message, request_id=2, model="other")))

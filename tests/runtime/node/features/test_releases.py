@@ -47,7 +47,7 @@ from tests.runtime.protocol_helpers import (
     computed,
     image,
     make_device,
-    make_identity,
+    make_spec,
     received,
     runs,
     sent,
@@ -86,7 +86,7 @@ def device_with_both(decision: object = ON_DEVICE) -> Machine:
 
 
 def edge_with_both() -> Machine:
-    edge = server_of(make_identity("edge"), HostedModels([OLD]), None, Downstream(), controller=CONTROLLER.decode())
+    edge = server_of(make_spec("edge"), HostedModels([OLD]), None, Downstream(), controller=CONTROLLER.decode())
     edge.handle(ConnectionChanged(source="controller", peer=CONTROLLER, change="opened", at_s=1.0))
     return with_both(edge)
 

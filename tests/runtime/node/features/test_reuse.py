@@ -34,7 +34,7 @@ from drlctl.runtime.node.workers.input_inspector import inspect_input
 from drlctl.runtime.transport.codecs.payload import pack
 from drlctl.runtime.transport.frames import from_frames
 from drlctl.site.description import read_limits
-from tests.runtime.protocol_helpers import LOGITS, decision, features, make_identity, received, runs, sent, server_of, tick, tiny_manifest
+from tests.runtime.protocol_helpers import LOGITS, decision, features, make_spec, received, runs, sent, server_of, tick, tiny_manifest
 from tests.runtime.reuse_helpers import (
     LOOK_S,
     ask,
@@ -69,7 +69,7 @@ def test_each_model_s_inputs_are_sketched_as_its_own() -> None:
     wide = TensorSpec(shape=(1, 1, 4, 4), dtype="uint8")
     cuts = ((wide,), *tiny.variants["fp32"].cuts[1:])
     other = msgspec.structs.replace(tiny, model="other", variants={"fp32": msgspec.structs.replace(tiny.variants["fp32"], cuts=cuts)})
-    edge = server_of(make_identity("edge"), HostedModels([tiny, other]), None, Downstream(), cache=CacheConfig(max_distance=8))
+    edge = server_of(make_spec("edge"), HostedModels([tiny, other]), None, Downstream(), cache=CacheConfig(max_distance=8))
     for number, manifest in enumerate((tiny, other)):
         values = np.arange(np.prod(manifest.input.shape), dtype=np.uint8).reshape(manifest.input.shape)
         (inspection,) = edge.handle(work_of(number, 1.0, msgspec.structs.replace(EDGE_ALL, model=manifest.model), 0, values))
