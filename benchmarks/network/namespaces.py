@@ -45,8 +45,8 @@ def why_impossible() -> str:
     """What this machine lacks for the network; empty if nothing."""
     if missing := [tool for tool in ("unshare", "nsenter", "ip", "tc") if shutil.which(tool) is None]:
         return f"needs Linux with {', '.join(missing)}"
-    trial = "ip tuntap add dev trial mode tun && tc qdisc add dev trial root tbf rate 1mbit burst 1600 limit 30000"
-    done = subprocess.run([*UNSHARE, "sh", "-c", trial], capture_output=True, text=True, check=False)
+    canary = "ip tuntap add dev canary mode tun && tc qdisc add dev canary root tbf rate 1mbit burst 1600 limit 30000"
+    done = subprocess.run([*UNSHARE, "sh", "-c", canary], capture_output=True, text=True, check=False)
     return f"needs network namespaces with TUN and tbf: {done.stderr.strip()}" if done.returncode else ""
 
 
@@ -186,7 +186,7 @@ class Site:
         return self.network.spawn(host, *command, cwd=self.work, **options)
 
     def release(self, bundle: Bundle, rule: str = "") -> str:
-        """Order a policy without a trial, and return its digest."""
+        """Order a policy without a canary, and return its digest."""
         release, _ = publish(self.folder, policies=[ModelPolicy(bundle, rule, bundle.manifest.cost_model if rule else None)], mode="direct")
         return release.policies[bundle.manifest.cost_model.model].digest
 

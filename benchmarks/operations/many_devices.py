@@ -238,7 +238,7 @@ def main() -> None:
     parser.add_argument("--devices", type=int, default=1000)
     parser.add_argument("--rate", type=float, default=1.0, help="requests a second of each device")
     parser.add_argument("--period", type=float, default=REPORT_PERIOD_S, help="most seconds between two reports; default: as real devices")
-    parser.add_argument("--stay", type=float, default=0.0, help="seconds to go on during the trial, for a look at the page and the status")
+    parser.add_argument("--stay", type=float, default=0.0, help="seconds to go on during the canary, for a look at the page and the status")
     options = parser.parse_args()
     with resources.as_file(resources.files("drlctl.envs") / "profiles" / "digits-cnn.json") as path:
         profile = replace(load_profile(path), speeds=(messages.Speed(),) * 3)
@@ -288,7 +288,7 @@ def measure(steps: Steps, devices: list[SimulatedDevice], order: Callable[[Rollo
     unable.error = "the disk is full"
     order("trial")
     steps.run("all fetch a candidate", lambda _: all(len(device.release.held) == 2 and device.rollout.turn for device in able))
-    steps.run("all report in its trial", lambda took_s: took_s >= STEADY_S + stay_s)
+    steps.run("all report in its canary", lambda took_s: took_s >= STEADY_S + stay_s)
     steps.run(f"rest until {len(slow)} drifts are noticed", lambda _: steps.metrics["drlctl_problems drift"] == len(slow))
     number = order("direct")
     steps.run("all use a new release", lambda _: all(device.release.present == number for device in able))

@@ -3,7 +3,7 @@
 A controller, a cloud, an edge and two devices run on this host, each with its own key and its own files.  The edge's are on a small
 tmpfs.  The first device is emulated to be 20 times slower, so that it offloads.  A client sends it 20 requests a second with the deadline
 of 2 s, and compares each answer with that of ONNX Runtime for the version that the answer names.  The second device has such a client
-too, because it votes in trials.  Every process but the first device is killed at random moments, and started again. Each version has
+too, because it votes in canaries.  Every process but the first device is killed at random moments, and started again. Each version has
 other weights and other classes.
 """
 
@@ -211,7 +211,7 @@ class Load(threading.Thread):
 
 
 def roll_with_kills(site: Site, versions: list[Version], num_orders: int, rng: random.Random) -> None:
-    """Every third order is a rollback, and every fourth release has a trial.  One or two processes are killed during each."""
+    """Every third order is a rollback, and every fourth release has a canary.  One or two processes are killed during each."""
     for number in range(num_orders):
         folder = ReleaseFolder(site.site)
         present = folder.read(folder.find_present()).release.versions["net"]

@@ -1,8 +1,8 @@
-"""A candidate release during its rollout: the nodes fetch it, and then it has a trial if it needs one.
+"""A candidate release during its rollout: the nodes fetch it, and then it has a canary if it needs one.
 
-In a trial, the candidate and the present release take turns to decide. This module prices each request, and trial.py compares the costs.
+In a canary, the candidate and the present release take turns to decide. This module prices each request, and canary.py compares the costs.
 A release is a numbered set of model versions, policies and settings.  The Supervisor keeps one Candidate, and takes it through its steps.
-A device reports each request's origin: its observation, the digest of the policy that was asked, and its turn in the trial.
+A device reports each request's origin: its observation, the digest of the policy that was asked, and its turn in the canary.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from drlctl.controller.trial import Trial, TrialState
+from drlctl.controller.canary import Canary, CanaryState
 from drlctl.envs import objective
 from drlctl.envs.cost.comparison import RequestComparer
 from drlctl.policy.model_policy import ModelPolicy
@@ -22,7 +22,7 @@ from drlctl.site.description import parse_description
 from drlctl.site.releases import RolloutMode
 
 NO_REQUESTS_S = 5.0
-"""After this time without a request from a device, a trial reports that it is waiting for that device."""
+"""After this time without a request from a device, a canary reports that it is waiting for that device."""
 FAILURES_OF_POLICY = ("no_decision", "bad_decision", "late_decision", "peer_lost")
 """The reasons for which the fallback replaces a decision.  `peer_lost` covers a policy that keeps choosing an absent tier."""
 
@@ -50,12 +50,12 @@ class LoadedRelease:
 
 
 class Candidate:
-    """A release that should replace `present`.  `state`: the state of its trial before the controller restarted.
+    """A release that should replace `present`.  `state`: the state of its canary before the controller restarted.
 
-    A trial prices the requests of both releases with the candidate's objective weights, because those say what the owner wants now.
+    A canary prices the requests of both releases with the candidate's objective weights, because those say what the owner wants now.
     """
 
-    def __init__(self, loaded: LoadedRelease, present: LoadedRelease, mode: RolloutMode, state: TrialState | None = None) -> None:
+    def __init__(self, loaded: LoadedRelease, present: LoadedRelease, mode: RolloutMode, state: CanaryState | None = None) -> None:
         self.loaded = loaded
         self.number = loaded.release.number
         self.name = f"release {self.number}"
@@ -71,44 +71,44 @@ class Candidate:
             if old is not None and (old.digest, before.get(model)) != (new.digest, after.get(model)):
                 self._tested[model] = RequestComparer(replace(old.cost_model, objective=new.cost_model.objective))
         self.mode: RolloutMode = "direct" if mode == "trial" and not self._tested else mode
-        """`direct` means without a trial.  A release that changes no policy or version of a present model has nothing to test."""
-        self.trial: Trial | None = None
-        """The release's trial; None while the nodes fetch the release."""
+        """`direct` means without a canary.  A release that changes no policy or version of a present model has nothing to test."""
+        self.canary: Canary | None = None
+        """The release's canary; None while the nodes fetch the release."""
         self.silent: list[str] = []
-        """The devices that have lately had no request for its trial."""
+        """The devices that have lately had no request for its canary."""
         self._counted_at_s: dict[str, float] = {}
-        """Device -> when the trial last counted a request of it, or else first saw it."""
+        """Device -> when the canary last counted a request of it, or else first saw it."""
         if state is not None:
-            self.begin_trial(state)
+            self.begin_canary(state)
 
-    def begin_trial(self, state: TrialState | None = None) -> None:
-        """Start the trial once the nodes are ready, or continue it from `state`."""
+    def begin_canary(self, state: CanaryState | None = None) -> None:
+        """Start the canary once the nodes are ready, or continue it from `state`."""
         models = [policy.cost_model for policy in self.loaded.policies.values()]
         miss_costs = [
             objective.compute_cost(one.objective, Outcome(request_id=0, status="deadline", deadline_s=one.deadline_s)) for one in models
         ]
-        self.trial = Trial(max(miss_costs), state)
+        self.canary = Canary(max(miss_costs), state)
 
     @property
     def counted_at_s(self) -> float:
-        """When its trial last had a request or a new device."""
+        """When its canary last had a request or a new device."""
         return max(self._counted_at_s.copy().values(), default=-math.inf)
 
     def find_silent(self, devices: Collection[str], at_s: float) -> None:
         """Set `silent`, given the names of the connected devices."""
-        if self.trial is not None:
+        if self.canary is not None:
             self._counted_at_s = {name: self._counted_at_s.get(name, at_s) for name in devices}
             self.silent = [name for name, counted_at_s in self._counted_at_s.items() if at_s - counted_at_s >= NO_REQUESTS_S]
 
     def count(self, device: str, ended: Ended, origin: DecisionOrigin, at_s: float) -> None:
-        """Add a request to the trial.  The cost of an answered request is adjusted in two ways.
+        """Add a request to the canary.  The cost of an answered request is adjusted in two ways.
 
         The price of the least expected error of its model's version is subtracted.  Two versions may have been tested on different
         examples, and a large constant would hide that one is much slower.
         The prices that the device's goals put on bytes and energy are added, up to the cost of a miss.
         """
         model = origin.observation.model
-        if self.trial is None or model not in self._tested:
+        if self.canary is None or model not in self._tested:
             return
         self._counted_at_s[device] = at_s
         if origin.is_unfit:  # its client would get an error once the candidate is in use
@@ -125,4 +125,4 @@ class Candidate:
             budget_cost_in_misses = min(per_byte * ended.link_bytes[0] + per_joule * ended.energy_joules, 1.0)
             cost += budget_cost_in_misses * objective.price_miss(comparer.cost_model.objective, comparer.cost_model.deadline_s)
         is_decided = origin.reason not in FAILURES_OF_POLICY
-        self.trial.add(device, model, origin.turn, cost, has_failed=ended.status not in ANSWERED, is_decided=is_decided)
+        self.canary.add(device, model, origin.turn, cost, has_failed=ended.status not in ANSWERED, is_decided=is_decided)

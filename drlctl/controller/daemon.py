@@ -337,7 +337,7 @@ class Daemon:
             log.exception("a report of %r caused an error in the controller; please report it", sender.bound_name or report.name)
 
     def _roll_out(self, router: Router) -> None:
-        """Tell the nodes at once if the releases or the trial's turn have changed.  A change of releases is saved first."""
+        """Tell the nodes at once if the releases or the canary's turn have changed.  A change of releases is saved first."""
         if (rollout := self._supervisor.make_rollout()) == self._rollout:
             return
         if (rollout.present, rollout.candidate) != (self._rollout.present, self._rollout.candidate):

@@ -2,7 +2,7 @@
 
 A release is a numbered set of model versions, policies and settings.  The present one is in use, and the candidate should replace it.
 Each node reports the numbers of the releases that it holds.  The Supervisor passes these reports to `read`, and asks `are_ready` before
-it starts the candidate's trial or use.  Servers are the edges and clouds.
+it starts the candidate's canary or use.  Servers are the edges and clouds.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ class Holdings:
         self._awaited_since_s = self._most_ready_since_s = math.inf
 
     def are_ready(self, number: int, at_s: float, *, is_rollback: bool) -> bool:
-        """Whether enough nodes hold this release for its trial or its use to begin.
+        """Whether enough nodes hold this release for its canary or its use to begin.
 
         All servers and more than half of the devices must hold it.  The other devices get PATIENCE_S.  A rollback waits only BACK_S.
         """

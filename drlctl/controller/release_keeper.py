@@ -12,10 +12,10 @@ from collections.abc import Callable
 
 import msgspec
 
+from drlctl.controller.canary import CanaryState
 from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.supervisor import Supervisor
-from drlctl.controller.trial import TrialState
 from drlctl.runtime.errors import DrlctlError, InvalidRelease
 from drlctl.runtime.host.job_thread import JobThread
 from drlctl.site.releases import Order, RolloutState
@@ -83,11 +83,11 @@ class ReleaseKeeper:
     def _resume(self, state: RolloutState) -> None:
         """Offer the candidate from before the restart."""
         try:
-            trial = msgspec.json.decode(state.trial, type=TrialState | None)
-        except msgspec.MsgspecError:  # another version of drlctl has written it, and the trial begins again
-            trial = None
+            canary = msgspec.json.decode(state.canary, type=CanaryState | None)
+        except msgspec.MsgspecError:  # another version of drlctl has written it, and the canary begins again
+            canary = None
         try:
-            self._supervisor.offer(self._source.load(state.view.candidate), state.mode, trial)
+            self._supervisor.offer(self._source.load(state.view.candidate), state.mode, canary)
         except Exception as exc:  # noqa: BLE001  # as in `take_loaded`
             self._supervisor.refuse(f"release {state.view.candidate}", _explain(exc))
 

@@ -1,16 +1,16 @@
 """The controller's logic, without sockets: it reads the reports of the nodes, and chooses the release that they run.
 
-    report --> trial, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
+    report --> canary, recorder, metrics, live page --> rollout: the release in use, a candidate, and whose turn it is
 
 The daemon passes reports to `read` and `read_node`, answers with `make_rollout`, and calls `tick` once a second.
 A release is a numbered set of model versions, policies and settings.  A new one is called the candidate, and takes these steps:
     1. the operator orders it, as with `drlctl release` or `drlctl rollback`, and the ReleaseKeeper passes it to `offer`
     2. the nodes fetch it, if it has new models or a named policy: a rule, class or agent in place of a network (holdings.py)
-    3. it has a trial against the release in use, if its mode asks for one (trial.py)
+    3. it has a canary against the release in use, if its mode asks for one (canary.py)
     4. it comes into use, or is rolled back or withdrawn
 
 Devices decide and watch drift themselves, and their reports say what they did and saw.
-With keys, a device is its key: all connections of a key have one name, one entry in `devices`, and one vote in a trial.
+With keys, a device is its key: all connections of a key have one name, one entry in `devices`, and one vote in a canary.
 
 One thread calls the methods.  Other threads may read the attributes and properties.
 """
@@ -26,6 +26,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from drlctl.controller.canary import CanaryState, Verdict
 from drlctl.controller.candidate import Candidate, LoadedRelease
 from drlctl.controller.history import DecisionBasis, History
 from drlctl.controller.holdings import Holdings
@@ -33,7 +34,6 @@ from drlctl.controller.limits import NOT_FOLLOWED, REASONS, TOLD_S
 from drlctl.controller.metrics import Metrics
 from drlctl.controller.recorder import Recorded, Recorder
 from drlctl.controller.roster import ReportingDevice, Sender
-from drlctl.controller.trial import TrialState, Verdict
 from drlctl.controller.votes import MAX_PAIRS, NUM_PAIRS
 from drlctl.envs.cost.speeds import read_reported_speeds
 from drlctl.monitoring.health import blame, judge_node
@@ -131,14 +131,14 @@ class Supervisor:
             num_more_behind=num_more_behind,
         )
         if candidate:
-            return replace(view, phase="trial" if candidate.trial else "fetching", news=self._describe_progress(candidate))
+            return replace(view, phase="trial" if candidate.canary else "fetching", news=self._describe_progress(candidate))
         return view
 
     def _describe_progress(self, candidate: Candidate) -> str:
-        if candidate.trial is None:
+        if candidate.canary is None:
             late = [node.name for node in self.holdings.list_lacking(candidate.number)]
             return f"{candidate.name} is being fetched" + (f": waiting for {_join_names(late)}" if late else "")
-        text = f"{candidate.name} is in canary: {candidate.trial.num_rounds} of {NUM_PAIRS} to {MAX_PAIRS} rounds measured"
+        text = f"{candidate.name} is in canary: {candidate.canary.num_rounds} of {NUM_PAIRS} to {MAX_PAIRS} rounds measured"
         if not self.devices:
             return f"{text}; waiting for a device"
         if candidate.silent:
@@ -206,16 +206,16 @@ class Supervisor:
     # ------------------------------------------------------------ rollouts, questions and reports
 
     def make_rollout(self, sender: Sender | None = None) -> Rollout:
-        """The releases for a node; without `sender`, for a device that takes part in trials."""
+        """The releases for a node; without `sender`, for a device that takes part in canaries."""
         rollout = Rollout(present=self.loaded.make_ref(), limits=self.limits)
         if (candidate := self._candidate) is None:
             return rollout
         turn = None
-        if trial := candidate.trial:
+        if canary := candidate.canary:
             if sender is None:
-                turn = trial.turn
+                turn = canary.turn
             elif device := self.devices.get(sender.device_id):
-                turn = trial.get_turn(device.name)
+                turn = canary.get_turn(device.name)
         return replace(rollout, candidate=candidate.loaded.make_ref(), turn=turn)
 
     def read(self, sender: Sender, report: DeviceReport, at_s: float) -> None:
@@ -244,7 +244,7 @@ class Supervisor:
             self.limited_at_s["devices"] = at_s
 
     def tick(self, at_s: float, lag_s: float = 0.0) -> None:
-        """Forget silent nodes, and advance trial and timeline.  Reports of the last `lag_s` seconds may still be unread."""
+        """Forget silent nodes, and advance canary and timeline.  Reports of the last `lag_s` seconds may still be unread."""
         self._now_s = at_s
         if lag_s > SILENT_S:
             self.limited_at_s["time"] = at_s
@@ -284,10 +284,10 @@ class Supervisor:
         if (candidate := self._candidate) is None or (len(self.devices) > FEW_DEVICES and at_s - self._advanced_at_s < ADVANCE_S):
             return
         self._advanced_at_s = at_s
-        if candidate.trial is not None:
-            candidate.trial.advance((device.name for device in self.devices.values()), at_s)
-            if candidate.trial.verdict is not None:
-                self._conclude(candidate, candidate.trial.verdict)
+        if candidate.canary is not None:
+            candidate.canary.advance((device.name for device in self.devices.values()), at_s)
+            if candidate.canary.verdict is not None:
+                self._conclude(candidate, candidate.canary.verdict)
         elif self.holdings.are_ready(candidate.number, at_s, is_rollback=candidate.mode == "back"):
             self._begin(candidate)
         else:
@@ -296,7 +296,7 @@ class Supervisor:
                 self._fail(candidate, "withdrawn", f"on {refusing[0].name}, {refusing[0].report.release.error}")
 
     def _count_requests(self, device: ReportingDevice) -> None:
-        """Pass the ended requests of a device's report to the trial, the metrics, the live page and the recorder.
+        """Pass the ended requests of a device's report to the canary, the metrics, the live page and the recorder.
 
         A request's origin says how it got its decision: the observation, the policy and the reason.  Requests without one, such as
         those that came with a decision, count only for the cost metric and the live page.
@@ -347,9 +347,9 @@ class Supervisor:
 
     # ------------------------------------------------------------ changing the release
 
-    def offer(self, loaded: LoadedRelease, mode: RolloutMode = "trial", trial: TrialState | None = None) -> None:
+    def offer(self, loaded: LoadedRelease, mode: RolloutMode = "trial", canary: CanaryState | None = None) -> None:
         """Bring a release into use, in place of any other candidate.  `trial`: from before a restart."""
-        candidate = Candidate(loaded, self.loaded, mode, trial)
+        candidate = Candidate(loaded, self.loaded, mode, canary)
         self._withdraw()
         self._has_failed = False
         self._offered_at_s = self._now_s
@@ -357,7 +357,7 @@ class Supervisor:
         if candidate.number == self.loaded.release.number:
             return
         self._candidate = candidate
-        if candidate.trial is not None:  # it goes on from before a restart
+        if candidate.canary is not None:  # it goes on from before a restart
             return
         if candidate.needs_fetching:
             self.holdings.begin_waiting()
@@ -378,8 +378,8 @@ class Supervisor:
         state = RolloutState(order_id=order_id, earlier=self._earlier, view=self.view, has_failed=self._has_failed)
         if (candidate := self._candidate) is None:
             return state
-        trial = msgspec.json.encode(candidate.trial.state if candidate.trial is not None else None)
-        return replace(state, mode=candidate.mode, trial=msgspec.Raw(trial))
+        canary = msgspec.json.encode(candidate.canary.state if candidate.canary is not None else None)
+        return replace(state, mode=candidate.mode, canary=msgspec.Raw(canary))
 
     def restore(self, state: RolloutState) -> None:
         """Go on from before a restart."""
@@ -388,9 +388,9 @@ class Supervisor:
         self._last_verdict = "" if state.view.candidate else state.view.news
 
     def _begin(self, candidate: Candidate) -> None:
-        """Start the candidate's trial, or put it into use if it needs none.  The nodes already have its models."""
+        """Start the candidate's canary, or put it into use if it needs none.  The nodes already have its models."""
         if candidate.mode == "trial":
-            candidate.begin_trial()
+            candidate.begin_canary()
             self._tell("canary started", "release", candidate.name)
         else:
             self._use(candidate)

@@ -1,13 +1,13 @@
 """One device's vote on a candidate, from its own requests for one model.
 
-In a trial, the present release and the candidate take turns at deciding.  A round is a few turns, of which the candidate has one.
-The Trial (trial.py) keeps a Voter for each device and model.  A vote comes about in one of two ways:
+In a canary, the present release and the candidate take turns at deciding.  A round is a few turns, of which the candidate has one.
+The Canary (canary.py) keeps a Voter for each device and model.  A vote comes about in one of two ways:
     pairs     A pair has the mean costs of the present release and of the candidate, from one or more rounds.  `compute_vote` tests
               their differences.  Requests that follow each other are alike, so only means are compared.
     harm      Several of the candidate's requests in a row fail or cost far too much.  If that happens twice, and the present policy
               does well in between, the device votes against the candidate at once (HarmWatch).
 
-Times are seconds since the trial began, so the structs can be saved and read by another process.
+Times are seconds since the canary began, so the structs can be saved and read by another process.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ class Voter(msgspec.Struct, kw_only=True):
     """What one device has measured for one model."""
 
     measured_at_s: float
-    """When the device joined the trial, or last finished a pair."""
+    """When the device joined the canary, or last finished a pair."""
     num_reported: int = 0
     """Number of its requests since `measured_at_s`."""
     num_in_turn: int = 0

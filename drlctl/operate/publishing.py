@@ -2,7 +2,7 @@
 
 `publish` takes these steps under the lock of the site's releases:
     1. find the release to build on, and apply the owner's changes to the description
-    2. choose whether the release has a trial
+    2. choose whether the release has a canary
     3. copy the new models, and measure what their cuts reveal if a privacy limit needs that
     4. choose a policy for each model
     5. sign and write the release, and write the order that the controller takes up
@@ -65,7 +65,7 @@ POLICY_KEYS = (
 )
 """Patterns of the description's keys from which policies are made.  If one changes, the released policies are adapted."""
 TRIED_KEYS = ("queue_factors", "fleet_factors*", "load_factors", "model", "other_models")
-"""Patterns of the keys that a trial can judge.  All other keys are the owner's requirements, which apply whatever they cost."""
+"""Patterns of the keys that a canary can judge.  All other keys are the owner's requirements, which apply whatever they cost."""
 IDLE_BYTES_PER_S = 90
 """The traffic of a device that no budget stops, about 8 MB a day."""
 HOW_TO_CHANGE_MODELS = "`drlctl release MODEL` adds one, and --remove takes one away"
@@ -170,14 +170,14 @@ def _describe_shortfall(scenario: Scenario) -> str:
 
 
 def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replace: bool) -> Release:
-    """The release that the next one builds on: the last one ordered, unless that still needs a trial; then the one in use.
+    """The release that the next one builds on: the last one ordered, unless that still needs a canary; then the one in use.
 
-    `may_replace`: whether the new release may end that trial.  If not, a pending trial raises InvalidRelease.
+    `may_replace`: whether the new release may end that canary.  If not, a pending canary raises InvalidRelease.
     """
     present = folder.find_present()
     if not present:
         return Release(number=1, models=(), policies={})
-    coming, mode = folder.coming()  # the release that is ordered or on trial; 0 for none
+    coming, mode = folder.coming()  # the release that is ordered or on canary; 0 for none
     if coming in (0, present):
         return folder.read(present).release
     if mode != "trial":
@@ -189,15 +189,15 @@ def _find_base(folder: ReleaseFolder, tell: Callable[[str], None], *, may_replac
 
 
 def _choose_mode(folder: ReleaseFolder, changes: dict[str, str], mode: RolloutMode, *, has_more: bool) -> RolloutMode:
-    """Choose how to roll out a release.  A failed trial must undo neither an owner's requirement nor an earlier, pending order.
+    """Choose how to roll out a release.  A failed canary must undo neither an owner's requirement nor an earlier, pending order.
 
-    `has_more`: whether the release has models or policies, which should have their trial.
+    `has_more`: whether the release has models or policies, which should have their canary.
     """
     in_use = folder.state().view.present
     if mode != "trial" or not in_use:
         return mode
     coming, coming_mode = folder.coming()
-    # `untried` names what must come into use without a trial.
+    # `untried` names what must come into use without a canary.
     untried = sorted(changes.keys() - select_keys(changes, TRIED_KEYS))
     if coming not in (0, in_use) and coming_mode != "trial":
         untried.append(f"release {coming}")

@@ -5,7 +5,7 @@ The three kinds of JSON files each have a spare copy, which is read if the file 
 
 releases/NUMBER.json     a signed release
 releases/order.json      the operator's last order; commands write it
-releases/rollout.json    the release in use, the candidate and its trial; the controller writes it
+releases/rollout.json    the release in use, the candidate and its canary; the controller writes it
 files/SHA256             the files of the releases
 models/SHA256            a copy of each released model's folder, by the hash of its manifest; nodes cannot fetch its examples
 """
@@ -48,7 +48,7 @@ NUM_KEPT = 5
 """Number of the newest releases whose files are kept.  As many releases that were in use are kept too."""
 
 RolloutMode = Literal["trial", "direct", "back"]
-"""How a release comes into use: after a trial, as soon as the nodes hold it, or as a rollback."""
+"""How a release comes into use: after a canary, as soon as the nodes hold it, or as a rollback."""
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
@@ -70,8 +70,8 @@ class RolloutState(msgspec.Struct, frozen=True, kw_only=True):
     """The releases to which rollbacks lead, the next one last."""
     mode: RolloutMode = "direct"
     """The rollout mode of the candidate."""
-    trial: msgspec.Raw = msgspec.Raw(b"null")
-    """The candidate's TrialState."""
+    canary: msgspec.Raw = msgspec.field(name="trial", default=msgspec.Raw(b"null"))
+    """The candidate's CanaryState."""
     view: RolloutView = RolloutView()
     """The numbers of the present release and the candidate (0 for none), what the nodes run, and a sentence of news."""
     has_failed: bool = False

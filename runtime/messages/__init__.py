@@ -88,6 +88,7 @@ from drlctl.runtime.messages.feedback import IDLE_PERIOD_S, PARTS, PATH, Decisio
 from drlctl.runtime.messages.learning_task import DataSpec, ModelFacts, NetworkSpec
 from drlctl.runtime.messages.raw_training_data import Leg, SplitStep, Upload, Wanted
 from drlctl.runtime.messages.releases import (
+    CanaryTurn,
     NodeReport,
     PolicyView,
     ReleaseMessage,
@@ -95,7 +96,6 @@ from drlctl.runtime.messages.releases import (
     ReleaseView,
     Rollout,
     RolloutView,
-    TrialTurn,
 )
 from drlctl.runtime.messages.requests import (
     Ack,

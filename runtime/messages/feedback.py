@@ -76,7 +76,7 @@ class DecisionOrigin(msgspec.Struct, frozen=True, kw_only=True, array_like=True)
     digest: Digest = ""
     """Digest of the policy that was responsible for the request; empty for none."""
     turn: Count | None = None
-    """In a trial, a new release and the present one take turns.  This is the number of the request's turn; None outside a trial."""
+    """In a canary, a new release and the present one take turns.  This is the number of the request's turn; None outside a canary."""
     age_s: Amount = 0.0
     """Time from the observation to the report."""
     is_unfit: bool = False

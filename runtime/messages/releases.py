@@ -20,7 +20,7 @@ from drlctl.runtime.messages.health import Condition, Error
 KILLS = "release {} has ended the node twice, perhaps for lack of memory, and must be released anew"
 """The error of a node that no longer tries a release."""
 MAX_TURN_REQUESTS = 120
-"""Most requests of a device in one turn of a trial. So a candidate does not go on deciding if the controller fails."""
+"""Most requests of a device in one turn of a canary. So a candidate does not go on deciding if the controller fails."""
 
 Digest = Annotated[str, msgspec.Meta(max_length=64)]
 """The digest of a policy; empty for none."""
@@ -35,8 +35,8 @@ class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
     max_drift: Annotated[float, msgspec.Meta(gt=1.0, le=LARGEST)]
 
 
-class TrialTurn(msgspec.Struct, frozen=True, kw_only=True):
-    """A part of a trial in which one release gets the requests. A trial compares a new release, the candidate, with the present one."""
+class CanaryTurn(msgspec.Struct, frozen=True, kw_only=True):
+    """A part of a canary in which one release gets the requests. A canary compares a new release, the candidate, with the present one."""
 
     number: Count
     is_candidates: bool
@@ -50,8 +50,8 @@ class Rollout(Tagged, kw_only=True, omit_defaults=True):
     """None: the node keeps the release that it has."""
     candidate: ReleaseRef | None = None
     """A release that is being fetched or tested."""
-    turn: TrialTurn | None = None
-    """None unless the device takes part in the candidate's trial."""
+    turn: CanaryTurn | None = None
+    """None unless the device takes part in the candidate's canary."""
     limits: bytes = b""
     """The limits of the owner's last order, as JSON of RequestLimits (runtime/core/policy.py). Empty: the node keeps its limits."""
 

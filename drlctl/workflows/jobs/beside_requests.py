@@ -79,7 +79,7 @@ def _keep_last_weights(job: LiveJob, run: RunFolder) -> Iterator[None]:
 class VersionReleaser:
     """A thread releases each version of the job's model that is better than the served one, while the `with` block runs.
 
-    The run's folder has the weights and the model of the last release.  A release has no trial, which would take longer than many rounds.
+    The run's folder has the weights and the model of the last release.  A release has no canary, which would take longer than many rounds.
     """
 
     def __init__(self, job: LiveJob, site: Path, run: RunFolder) -> None:

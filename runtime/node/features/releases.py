@@ -3,7 +3,7 @@
     Rollout --> LoadRelease --> ReleaseLoaded --> in use --> KeepRelease
                                                   no longer named or needed --> DropModel
 
-A release is a numbered set of models, policies and settings. A candidate is a release that a trial compares with the one in use.
+A release is a numbered set of models, policies and settings. A candidate is a release that a canary compares with the one in use.
 The controller sends a `Rollout`, which names the release that the node should use (`present`), and perhaps a candidate.
 The owner's limits come in the Rollout itself. They apply first, whatever becomes of the releases.
 The release in use serves until the next one is ready, so a change loses no request. A release that cannot be loaded changes nothing.
@@ -97,7 +97,7 @@ class Releases(Extension):
         self._is_cancelled = False
         """Whether the node has asked to cancel the load of `loading`."""
         self._former: HeldRelease | None = None
-        """The release that was last replaced, or dropped from a trial. It stays ready for HANDOVER_S."""
+        """The release that was last replaced, or dropped from a canary. It stays ready for HANDOVER_S."""
         self._former_until_s = -math.inf
 
     @property
@@ -164,7 +164,7 @@ class Releases(Extension):
                     hosted.allowance = replace(limits.allowance, withdrawn=hosted.allowance.withdrawn)
             self._node.limits = limits
             out.append(KeepLimits(rollout.limits))
-        # Only a device in a trial has a `turn`. If that trial is over, clients may still name the versions of its candidate.
+        # Only a device in a canary has a `turn`. If that canary is over, clients may still name the versions of its candidate.
         if self.rollout.turn is not None and (tried := self.candidate) is not None and tried.ref != rollout.candidate:
             self._retire(tried, at_s)
         self.rollout = rollout

@@ -429,7 +429,7 @@ class DeviceReports(Extension, RequestHook[DeviceRequest]):
     def _fit_budget(self, report: DeviceReport, at_s: float) -> DeviceReport | None:
         """Trim a report to the traffic budget. The result is the whole report, or only the device's state, or None if both must wait.
 
-        While the budget has room, every report is whole. The trial of a candidate needs all reports, so it may run into more debt.
+        While the budget has room, every report is whole. The canary of a candidate needs all reports, so it may run into more debt.
         """
         balance = self._device.ledger.balance
         has_room = accounts.measure_debt(balance.traffic) < (1.0 if self._releases.rollout.candidate else FREE_DEBT)

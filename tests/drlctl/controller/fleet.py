@@ -1,4 +1,4 @@
-"""Devices that report to a Trial in virtual time, with costs that a test chooses."""
+"""Devices that report to a Canary in virtual time, with costs that a test chooses."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from drlctl.controller.trial import Trial, TrialState, Verdict
-from drlctl.runtime.messages import TrialTurn
+from drlctl.controller.canary import Canary, CanaryState, Verdict
+from drlctl.runtime.messages import CanaryTurn
 from drlctl.runtime.messages.releases import MAX_TURN_REQUESTS
 from drlctl.runtime.node.features.reports import ROLLOUT_PERIOD_S
 
@@ -35,10 +35,10 @@ class Honest:
     num_requests: int = 0
     num_tried: int = 0
     _next_at_s: float = 0.0
-    _turn: TrialTurn | None = None
-    _num_by_turn: Counter[TrialTurn | None] = field(default_factory=Counter)
+    _turn: CanaryTurn | None = None
+    _num_by_turn: Counter[CanaryTurn | None] = field(default_factory=Counter)
 
-    def __call__(self, trial: Trial, name: str, now_s: float, draw: random.Random) -> None:
+    def __call__(self, canary: Canary, name: str, now_s: float, draw: random.Random) -> None:
         while self._next_at_s <= now_s:
             self._next_at_s += draw.expovariate(self.rate_per_s)
             self._num_by_turn[self._turn] += 1
@@ -48,11 +48,11 @@ class Honest:
             self.num_tried += is_tried
             has_failed = draw.random() < self.failing[is_tried] or self.outage_s[0] < now_s < self.outage_s[1]
             cost = MISS_COST if has_failed else self.usual_cost * draw.lognormvariate(0.0, self.spread) * (self.factor if is_tried else 1.0)
-            trial.add(name, self.model, turn and turn.number, cost, has_failed=has_failed, is_decided=True)
-        self._turn = trial.get_turn(name)
+            canary.add(name, self.model, turn and turn.number, cost, has_failed=has_failed, is_decided=True)
+        self._turn = canary.get_turn(name)
 
 
-Device = Callable[[Trial, str, float, random.Random], None]
+Device = Callable[[Canary, str, float, random.Random], None]
 
 
 def idle(*_: object) -> None:
@@ -60,18 +60,18 @@ def idle(*_: object) -> None:
 
 
 def run(devices: list[Device], seed: int = 0, restart_every: int = 0) -> tuple[Verdict, float]:
-    """The verdict and its time.  `restart_every`: after so many reports, a new Trial with another clock reads the saved state."""
-    trial = Trial(MISS_COST)
+    """The verdict and its time.  `restart_every`: after so many reports, a new Canary with another clock reads the saved state."""
+    canary = Canary(MISS_COST)
     named = {f"device {number}": (device, random.Random(f"{seed} {number}")) for number, device in enumerate(devices)}
     offset_s = 0.0
     for step in range(1, 100_000):
         now_s = step * ROLLOUT_PERIOD_S
         for name, (device, draw) in named.items():
-            device(trial, name, now_s, draw)
-            trial.advance(named, now_s + offset_s)
-        if trial.verdict is not None:
-            return trial.verdict, now_s
+            device(canary, name, now_s, draw)
+            canary.advance(named, now_s + offset_s)
+        if canary.verdict is not None:
+            return canary.verdict, now_s
         if restart_every and step % restart_every == 0:
-            trial = Trial(MISS_COST, msgspec.json.decode(msgspec.json.encode(trial.state), type=TrialState))
+            canary = Canary(MISS_COST, msgspec.json.decode(msgspec.json.encode(canary.state), type=CanaryState))
             offset_s -= 1000.0
     raise AssertionError("no verdict")

@@ -1,4 +1,4 @@
-"""Tests of an operator's releases at the controller: waiting for the nodes, the trial, the way back, and a restart."""
+"""Tests of an operator's releases at the controller: waiting for the nodes, the canary, the way back, and a restart."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from drlctl.agents.learned.bundle import save_bundle
+from drlctl.controller.canary import CanaryState
 from drlctl.controller.candidate import LoadedRelease
 from drlctl.controller.holdings import BACK_S, GATHER_S, PATIENCE_S
 from drlctl.controller.metrics import Metrics
@@ -18,7 +19,6 @@ from drlctl.controller.release_keeper import ReleaseKeeper
 from drlctl.controller.release_source import ReleaseSource
 from drlctl.controller.roster import Sender
 from drlctl.controller.supervisor import Supervisor
-from drlctl.controller.trial import TrialState
 from drlctl.operate.founding import prepare_controller
 from drlctl.policy.model_policy import REFUSAL
 from drlctl.runtime.messages import DeviceReport, NodeReport, ReleaseView
@@ -103,7 +103,7 @@ def test_an_order_withdraws_a_candidate() -> None:
     assert "is withdrawn" in supervisor.view.news
 
 
-def test_a_trial_names_the_devices_whose_requests_it_waits_for() -> None:
+def test_a_canary_names_the_devices_whose_requests_it_waits_for() -> None:
     supervisor = started(version("old"))
     supervisor.offer(new := version("new"))
     for at_s in (0.0, 9.0):
@@ -113,7 +113,7 @@ def test_a_trial_names_the_devices_whose_requests_it_waits_for() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("joules", "result"), [(0.0, "accepted"), (20.0, "rolled back")])
-def test_a_trial_ends_although_the_controller_restarts_again_and_again(joules: float, result: str) -> None:
+def test_a_canary_ends_although_the_controller_restarts_again_and_again(joules: float, result: str) -> None:
     old, new = version("old"), version("new")
     supervisor = started(old)
     world = device_of(supervisor, b"first")
@@ -125,7 +125,7 @@ def test_a_trial_ends_although_the_controller_restarts_again_and_again(joules: f
         state = msgspec.json.decode(msgspec.json.encode(supervisor.state(0)), type=RolloutState)
         supervisor = Supervisor(old, Metrics(lambda: True))
         supervisor.restore(state)
-        supervisor.offer(new, state.mode, msgspec.json.decode(state.trial, type=TrialState))
+        supervisor.offer(new, state.mode, msgspec.json.decode(state.canary, type=CanaryState))
         world.exchange = device_of(supervisor, b"first").exchange
         world.run(2.5)
     assert f"is {result}" in supervisor.view.news
@@ -151,7 +151,7 @@ def test_the_errors_of_a_version_at_its_best_neither_withdraw_nor_hide_anything(
     assert f"is {result}" in supervisor.view.news
 
 
-def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_trial() -> None:
+def test_a_policy_that_the_device_does_not_allow_is_withdrawn_also_without_a_canary() -> None:
     supervisor = started(old := version("old"))
     hear(supervisor, 0.0, camera=old)
     supervisor.offer(released(rule_bundle(), "old", policy_spec="own:Rule"), "direct")

@@ -1,4 +1,4 @@
-"""Tests of the statistics of a trial, and of its votes, with simulated devices."""
+"""Tests of the statistics of a canary, and of its votes, with simulated devices."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import stats
 
-from drlctl.controller.trial import GATHER_S, Trial, TrialState, find_majority, is_candidates
+from drlctl.controller.canary import GATHER_S, Canary, CanaryState, find_majority, is_candidates
 from drlctl.controller.votes import (
     NUM_PAIRS,
     T_999,
@@ -58,7 +58,7 @@ def test_the_gain_of_a_costly_model_does_not_hide_the_loss_of_a_cheap_one(factor
 
 
 @pytest.mark.parametrize(("factor", "result"), [(1.0, "accepted"), (1.5, "rolled_back")])
-def test_a_trial_with_one_request_a_second_ends_in_minutes(factor: float, result: str) -> None:
+def test_a_canary_with_one_request_a_second_ends_in_minutes(factor: float, result: str) -> None:
     for seed in range(5):
         verdict, at_s = run([Honest(1.0, factor, spread=0.6)], seed)
         assert verdict.result == result
@@ -127,7 +127,7 @@ def test_unequal_and_idle_devices_reach_a_verdict(rates_per_s: tuple[float, ...]
     assert at_s < 900
 
 
-def test_a_harmed_device_leaves_the_trial_while_the_others_go_on() -> None:
+def test_a_harmed_device_leaves_the_canary_while_the_others_go_on() -> None:
     harmed = Honest(factor=10.0)
     verdict, _ = run([harmed, Honest(), Honest()])
     assert verdict.result == "accepted"
@@ -137,9 +137,9 @@ def test_a_harmed_device_leaves_the_trial_while_the_others_go_on() -> None:
 
 @pytest.mark.parametrize("has_turns", [False, True], ids=["no device takes part", "the fallback decides"])
 def test_a_candidate_that_decides_nothing_fails(has_turns: bool) -> None:
-    def device(trial: Trial, name: str, *_: object) -> None:
+    def device(canary: Canary, name: str, *_: object) -> None:
         for _ in range(5):
-            trial.add(name, "model", trial.turn.number if has_turns else 10**6, 1.0, has_failed=False, is_decided=False)
+            canary.add(name, "model", canary.turn.number if has_turns else 10**6, 1.0, has_failed=False, is_decided=False)
 
     assert run([device])[0].reason.startswith("its policy fails" if has_turns else "it could decide too few")
 
@@ -165,12 +165,12 @@ class Liar:
     turn_offset: int = 0
     silent_from_s: float = math.inf
 
-    def __call__(self, trial: Trial, name: str, now_s: float, _: random.Random) -> None:
+    def __call__(self, canary: Canary, name: str, now_s: float, _: random.Random) -> None:
         for _ in range(self.num_requests if now_s < self.silent_from_s else 0):
-            turn = trial.turn
+            turn = canary.turn
             side = turn is not None and turn.is_candidates
             number = turn and max(0, turn.number + self.turn_offset)
-            trial.add(name, "model", number, self.costs[side], has_failed=self.failing[side], is_decided=True)
+            canary.add(name, "model", number, self.costs[side], has_failed=self.failing[side], is_decided=True)
 
 
 COSTS = st.sampled_from([0.0, 0.3, 4.0, 1e300, math.inf, math.nan]) | st.floats()
@@ -195,22 +195,22 @@ def test_one_liar_among_four_changes_no_verdict(liar: Liar, factor: float, seed:
 
 
 @pytest.mark.parametrize("costs", [(4.0, 0.0), (0.1, 4.0)])
-def test_a_flood_of_reports_ends_no_turn_and_no_trial(costs: tuple[float, float]) -> None:
-    trial = Trial(MISS_COST)
-    before = trial.turn
+def test_a_flood_of_reports_ends_no_turn_and_no_canary(costs: tuple[float, float]) -> None:
+    canary = Canary(MISS_COST)
+    before = canary.turn
     for step in range(520):
-        Liar(32, costs)(trial, "liar", 0.0, random.Random())
-        trial.advance(["liar", "a", "b", "c"], step / 520 * 1.5 * GATHER_S)
-    assert (trial.turn, trial.verdict) == (before, None)
+        Liar(32, costs)(canary, "liar", 0.0, random.Random())
+        canary.advance(["liar", "a", "b", "c"], step / 520 * 1.5 * GATHER_S)
+    assert (canary.turn, canary.verdict) == (before, None)
 
 
 def test_the_first_device_to_connect_does_not_judge_alone() -> None:
-    trial = Trial(MISS_COST)
+    canary = Canary(MISS_COST)
     for step in range(520):
-        Liar(32, (4.0, 0.0))(trial, "liar", 0.0, random.Random())
-        trial.advance(["liar"], step / 520)
-    trial.advance(["liar", "a", "b", "c"], GATHER_S)
-    restarted = Trial(MISS_COST, msgspec.msgpack.decode(msgspec.msgpack.encode(trial.state), type=TrialState))
+        Liar(32, (4.0, 0.0))(canary, "liar", 0.0, random.Random())
+        canary.advance(["liar"], step / 520)
+    canary.advance(["liar", "a", "b", "c"], GATHER_S)
+    restarted = Canary(MISS_COST, msgspec.msgpack.decode(msgspec.msgpack.encode(canary.state), type=CanaryState))
     for at_s in (0.0, 60.0):
         restarted.advance(["liar"], at_s)
-    assert (trial.verdict, restarted.verdict) == (None, None)
+    assert (canary.verdict, restarted.verdict) == (None, None)

@@ -160,7 +160,7 @@ def test_clients_follow_a_release_and_its_rollback_and_a_node_starts_without_the
 
 @pytest.mark.long
 @pytest.mark.live
-def test_the_trial_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp_path: Path) -> None:
+def test_the_canary_withdraws_a_model_that_fails_on_real_requests(site: Path, tmp_path: Path) -> None:
     """It passes its build, but reads beyond a table if an image is red."""
     steps = "shade = MatMul(rgb, redness)  place = Cast<to = 7>(shade)  bias = Gather(table, place)  y = Add(rgb, bias)"
     weights = {"redness": np.array([[1.5], [-0.5], [-0.5]], np.float32), "table": np.ones(1, np.float32)}
@@ -413,7 +413,7 @@ def test_a_device_with_a_model_serves_within_its_limits_whatever_else_is_lost(si
 @pytest.mark.long
 @pytest.mark.live
 @pytest.mark.parametrize("is_http", [False, True])
-def test_the_trial_withdraws_a_model_that_does_not_take_the_clients_tensors(
+def test_the_canary_withdraws_a_model_that_does_not_take_the_clients_tensors(
     site: Path, versions: tuple[Built, Built], is_http: bool
 ) -> None:
     body = json.dumps({"inputs": [{"name": "x", "shape": [1, 3, 16, 16], "datatype": "FP32", "data": [0] * 768}]}).encode()

@@ -105,14 +105,14 @@ def site(tmp_path: Path, versions: list[Path]) -> Path:
     return found_site(tmp_path / "site", versions[0])
 
 
-def carry_out(site: Path, *, passes_trial: bool = True) -> None:
+def carry_out(site: Path, *, passes_canary: bool = True) -> None:
     """Leave the state that a controller leaves when it is done with the last order."""
     folder = ReleaseFolder(site)
     state = folder.state()
     number, mode = folder.coming()
     present = state.view.present
     earlier = state.earlier
-    if number not in (0, present) and (passes_trial or mode != "trial"):
+    if number not in (0, present) and (passes_canary or mode != "trial"):
         earlier = earlier[:-1] if mode == "back" else tuple(filter(None, (*earlier, present)))
         present = number
     order = folder.read_last_order()
@@ -245,22 +245,24 @@ VALUES: dict[str, Any] = {
 READ_BY_COMMANDS = ("name", "description", "training", "evaluation", "fit", "job")
 
 
-def list_trials(kind: Any, key: str = "", default: Any = None, needed: tuple[str, ...] = ()) -> Iterator[tuple[str, Any, tuple[str, ...]]]:
+def list_canaries(
+    kind: Any, key: str = "", default: Any = None, needed: tuple[str, ...] = ()
+) -> Iterator[tuple[str, Any, tuple[str, ...]]]:
     """Each key below a type, with a value that is not its default, and the settings without which its table is incomplete."""
     match kind:
         case inspect.Metadata():
-            yield from list_trials(kind.type, key, default, needed)
+            yield from list_canaries(kind.type, key, default, needed)
         case inspect.UnionType():
             for member in kind.types:
-                yield from list_trials(member, key, default, needed)
+                yield from list_canaries(member, key, default, needed)
         case inspect.DictType():
-            yield from list_trials(kind.value_type, f"{key}.one", None, needed)
+            yield from list_canaries(kind.value_type, f"{key}.one", None, needed)
         case inspect.StructType():
             if kind.tag:
                 needed += (f"{key}.{kind.tag_field}={kind.tag}",)
             needed += tuple(f"{key}.{field.name}=1" for field in kind.fields if field.required and key)
             for field in kind.fields:
-                yield from list_trials(field.type, f"{key}.{field.name}".lstrip("."), getattr(default, field.name, field.default), needed)
+                yield from list_canaries(field.type, f"{key}.{field.name}".lstrip("."), getattr(default, field.name, field.default), needed)
         case inspect.NoneType():
             return
         case _:
@@ -295,7 +297,7 @@ def test_each_key_is_in_force_or_refused(site: Path, versions: list[Path]) -> No
     usual_costs = read_policy(site).cost_model
     reference = measure_reference(versions[0], usual)
     accepted = set()
-    for key, value, needed in list_trials(inspect.type_info(Scenario), default=usual):
+    for key, value, needed in list_canaries(inspect.type_info(Scenario), default=usual):
         try:
             release, _ = publish(site, description=usual, settings=[*needed, tomli_w.dumps({"key": value}).replace("key = ", f"{key}=", 1)])
         except InvalidConfig:
@@ -358,7 +360,7 @@ def test_the_owner_prints_edits_releases_and_rolls_back_the_description(site: Pa
     ("setting", "mode"),
     [("workload.max_similarity=0", "direct"), ("lossy.under_pressure=[]", "direct"), ("queue_factors=[1,1,1]", "trial")],
 )
-def test_a_limit_has_no_trial_that_could_withdraw_it(site: Path, setting: str, mode: str) -> None:
+def test_a_limit_has_no_canary_that_could_withdraw_it(site: Path, setting: str, mode: str) -> None:
     assert publish(site, settings=[setting])[1].mode == mode
 
 
@@ -468,9 +470,9 @@ class Owner(RuleBasedStateMachine):
     def roll_back(self) -> None:
         self.wanted = dict(self.by_release[order_rollback(self.site)[0].number])
 
-    @rule(passes_trial=st.booleans())
-    def let_the_controller_work(self, passes_trial: bool) -> None:
-        carry_out(self.site, passes_trial=passes_trial)
+    @rule(passes_canary=st.booleans())
+    def let_the_controller_work(self, passes_canary: bool) -> None:
+        carry_out(self.site, passes_canary=passes_canary)
 
     @invariant()
     def nothing_is_lost(self) -> None:

@@ -99,7 +99,7 @@ def test_train_release_and_evaluate(clients: list[Client], tmp_path: Path, run_h
             client.infer(SEVEN, deadline_s=DEADLINE_S)
     until(lambda: count_recorded(site) == [60, 60])
 
-    monkeypatch.setattr("drlctl.commands.train.follow_order", lambda *_, **__: None)  # a trial takes a minute, and has its own tests
+    monkeypatch.setattr("drlctl.commands.train.follow_order", lambda *_, **__: None)  # a canary takes a minute, and has its own tests
     # Whether so short a training beats the pretrained policy depends on the measured speeds.  test_measured_site.py tests that comparison.
     monkeypatch.setattr("drlctl.workflows.training.site_offer.may_offer", lambda *_: True)
     run("train --site --model digits-cnn -n 512 --release --out own")

@@ -22,6 +22,7 @@ from drlctl.runtime.core.node_spec import HostedModels
 from drlctl.runtime.core.peers.downstream import Downstream
 from drlctl.runtime.core.policy import RequestLimits
 from drlctl.runtime.messages import (
+    CanaryTurn,
     ManifestQuery,
     NodeTelemetry,
     Outcome,
@@ -31,7 +32,6 @@ from drlctl.runtime.messages import (
     Result,
     Rollout,
     Submit,
-    TrialTurn,
     Work,
 )
 from drlctl.runtime.messages.goals import DeviceGoals
@@ -60,7 +60,7 @@ OLD = tiny_manifest()
 NEW = replace(OLD, classes=tuple(f"new {name}" for name in OLD.classes))
 NEW_KEY = f"tiny@{NEW.version}"
 FIRST, SECOND, THIRD = (ReleaseRef(number=number, sha256=str(number) * 64, num_bytes=1, max_drift=2.0) for number in (1, 2, 3))
-CANDIDATES_TURN = Rollout(present=FIRST, candidate=SECOND, turn=TrialTurn(number=3, is_candidates=True))
+CANDIDATES_TURN = Rollout(present=FIRST, candidate=SECOND, turn=CanaryTurn(number=3, is_candidates=True))
 
 
 def of_kind(kind: type, instructions: list[Instruction]) -> list[Instruction]:

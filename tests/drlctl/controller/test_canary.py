@@ -1,4 +1,4 @@
-"""Tests of trials of policies, with a device that decides and reports."""
+"""Tests of canaries of policies, with a device that decides and reports."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ def test_a_late_response_costs_a_miss_and_an_unfit_input_is_a_failure() -> None:
     world.run(0.25)
     request = supervisor.history.latest[0]
     candidate = Candidate(released(rule_bundle(), policy_spec="greedy"), supervisor.loaded, "trial")
-    candidate.trial = Mock()
+    candidate.canary = Mock()
     for status, is_unfit in (("ok", False), ("late", False), ("ok", True)):
         candidate.count("door", replace(request.ended, status=status), replace(request.origin, is_unfit=is_unfit), 0.0)
-    on_time, late, unfit = calls = candidate.trial.add.call_args_list
+    on_time, late, unfit = calls = candidate.canary.add.call_args_list
     assert [call.kwargs["has_failed"] for call in calls] == [False, False, True]
     assert on_time.args[3] < late.args[3] < unfit.args[3]

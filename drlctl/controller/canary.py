@@ -1,7 +1,7 @@
-"""The trial that a candidate must pass: it takes turns with the release in use, and the costs of neighbouring turns are compared.
+"""The canary that a candidate must pass: it takes turns with the release in use, and the costs of neighbouring turns are compared.
 
 In a turn, one of the two releases decides.  A round has ROUND_TURNS turns, and the candidate has one of them.
-The Supervisor advances the trial, and sends the present turn to the devices.
+The Supervisor advances the canary, and sends the present turn to the devices.
 All devices have the same turn, so a candidate also pays for the queues that it causes on a shared edge.
 With turns, a change of the load hits both sides alike.  Source: switchback experiments; Bojinov, Simchi-Levi, Zhao, Management
 Science 2023.
@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from drlctl.controller.votes import HARM_FACTOR, LEFT_OUT_REQUESTS, Vote, Voter
-from drlctl.runtime.messages import TrialTurn
+from drlctl.runtime.messages import CanaryTurn
 
 ROUND_TURNS = 4
 """Number of turns in a round.  The candidate has one of them, and at most that share of the requests."""
@@ -48,14 +48,14 @@ Result = Literal["accepted", "rolled_back"]
 
 
 class Verdict(NamedTuple):
-    """The end of a trial."""
+    """The end of a canary."""
 
     result: Result
     reason: str
 
 
-class TrialState(msgspec.Struct, kw_only=True):
-    """All that a trial has seen.  Its clock stands still while no controller runs."""
+class CanaryState(msgspec.Struct, kw_only=True):
+    """All that a canary has seen.  Its clock stands still while no controller runs."""
 
     now_s: float = 0.0
     turn: int = 0
@@ -65,16 +65,16 @@ class TrialState(msgspec.Struct, kw_only=True):
     verdict: Verdict | None = None
 
 
-class Trial:
+class Canary:
     """Counts the votes of the devices, and has a `verdict` when they suffice.
 
     Give it requests with `add`.  Call `advance` after each report, and about once a second.
     """
 
-    def __init__(self, miss_cost: float, state: TrialState | None = None) -> None:
-        """`miss_cost`: the cost of a request without an answer.  `state`: the state of an earlier Trial, which this one continues."""
+    def __init__(self, miss_cost: float, state: CanaryState | None = None) -> None:
+        """`miss_cost`: the cost of a request without an answer.  `state`: the state of an earlier Canary, which this one continues."""
         self._highest_cost = MAX_MISSES * miss_cost or MAX_COST
-        self.state = state or TrialState()
+        self.state = state or CanaryState()
         self._started_at_s: float | None = None
         self._advanced_at_s = 0.0
         self.num_rounds = 0
@@ -82,15 +82,15 @@ class Trial:
 
     @property
     def verdict(self) -> Verdict | None:
-        """None while the trial goes on."""
+        """None while the canary goes on."""
         return self.state.verdict
 
     @property
-    def turn(self) -> TrialTurn:
+    def turn(self) -> CanaryTurn:
         """The present turn."""
-        return TrialTurn(number=self.state.turn, is_candidates=is_candidates(self.state.turn))
+        return CanaryTurn(number=self.state.turn, is_candidates=is_candidates(self.state.turn))
 
-    def get_turn(self, device: str) -> TrialTurn | None:
+    def get_turn(self, device: str) -> CanaryTurn | None:
         """The present turn, or None if this device does not take part.  A device that the candidate has harmed stays out."""
         turn = self.turn
         for voter in self.state.voters.get(device, {}).values():
